@@ -6,7 +6,7 @@
 //! messages wait.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,15 +30,27 @@ const KEPT_MS_MIN: u64 = 2 * LOAD_AHEAD_MS;
 const LOAD_BYTES_MAX: usize = if cfg!(test) { 2048 } else { 4 * 1024 * 1024 };
 /// The same while memory is short.
 const LOAD_BYTES_UNDER_PRESSURE: usize = if cfg!(test) { 1024 } else { 512 * 1024 };
+/// Maximum number of loaded messages that the queue adds at once. Adding a whole response would take tens of
+/// milliseconds, in which no due message could leave.
+const ADDED_PER_STEP: usize = if cfg!(test) { 8 } else { 512 };
 
 /// State of the queue's requests for due messages.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct DueLoading {
     /// First message that must still be loaded. It may have been settled.
     next: Option<DueTime>,
     is_loading: bool,
+    /// The part of the last response that was not added yet.
+    response: Option<Box<DueMessages>>,
     /// The next request follows when the messages up to this one have left.
     reload_after: DueTime,
+}
+
+#[cfg(test)]
+impl DueLoading {
+    pub(super) fn is_adding(&self) -> bool {
+        self.response.is_some()
+    }
 }
 
 /// A request for the messages that are due next.
@@ -62,19 +74,29 @@ struct DueChunk {
 /// Response to a [`DueRequest`].
 #[derive(Debug, Default)]
 pub struct DueMessages {
-    records: Vec<(DueTime, Bytes)>,
-    /// For each chunk: first message number, and the next position before and after the request.
-    positions: Vec<(u64, DuePosition, DuePosition)>,
+    /// In the order of the due times.
+    advances: VecDeque<DueAdvance>,
     reload_after: DueTime,
     /// Chunks that are missing or damaged in the cold store.
     pub lost_chunks: Vec<u64>,
+}
+
+/// Moves the next position of a chunk forward. Each one is complete in itself, so the queue may change between them.
+#[derive(Debug)]
+struct DueAdvance {
+    /// First message number of the chunk.
+    first: u64,
+    from: DuePosition,
+    to: DuePosition,
+    /// The message at `from`, unless only settled messages are passed.
+    record: Option<Bytes>,
 }
 
 impl DueMessages {
     /// Returns the number of messages.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.records.len()
+        self.advances.iter().filter(|advance| advance.record.is_some()).count()
     }
 }
 
@@ -212,12 +234,19 @@ impl<'r> DueSearch<'r> {
         let middle = self.found.get(self.found.len() / 2).filter(|_| self.is_truncated);
         let reload_after = middle.map_or((0, 0), |message| message.due);
         let bytes = Bytes::from(self.bytes);
-        let records =
-            self.found.iter().map(|message| (message.due, bytes.slice(message.from..message.to))).collect();
-        let next = self.read_up_to.into_iter().zip(self.dropped).map(|(read, dropped)| read.min(dropped));
-        let chunks = self.request.chunks.iter().zip(next);
-        let positions = chunks.map(|(chunk, next)| (chunk.first, chunk.next, next)).collect();
-        DueMessages { records, positions, reload_after, lost_chunks: self.lost_chunks }
+        let ends = self.read_up_to.into_iter().zip(self.dropped).map(|(read, dropped)| read.min(dropped));
+        let (chunks, mut next) = (&self.request.chunks, ends.collect::<Vec<_>>());
+        let mut advances = VecDeque::with_capacity(self.found.len() + chunks.len());
+        for message in self.found.iter().rev() {
+            let from = DuePosition { due: message.due, part: message.part };
+            let to = std::mem::replace(&mut next[message.chunk], from);
+            let record = Some(bytes.slice(message.from..message.to));
+            advances.push_front(DueAdvance { first: chunks[message.chunk].first, from, to, record });
+        }
+        for (chunk, to) in chunks.iter().zip(next).filter(|(chunk, to)| chunk.next != *to) {
+            advances.push_front(DueAdvance { first: chunk.first, from: chunk.next, to, record: None });
+        }
+        DueMessages { advances, reload_after, lost_chunks: self.lost_chunks }
     }
 }
 
@@ -232,7 +261,9 @@ impl Segment {
 impl Queue {
     /// Returns when the next messages must be loaded.
     pub(super) fn next_load_ms(&self) -> Option<u64> {
-        let DueLoading { next, is_loading, reload_after } = self.due_loading;
+        let DueLoading { next, is_loading, reload_after, response: None } = self.due_loading else {
+            return Some(0);
+        };
         let is_needed = |next: &DueTime| {
             !is_loading
                 && (*next < reload_after || self.due_times.first().is_none_or(|first| first > reload_after))
@@ -242,7 +273,7 @@ impl Queue {
 
     /// Requests the messages that are due next if it is time.
     pub(super) fn load_due_messages(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        if self.next_load_ms().is_none_or(|load_at_ms| load_at_ms > now_ms) {
+        if self.due_loading.is_loading || self.next_load_ms().is_none_or(|load_at_ms| load_at_ms > now_ms) {
             return;
         }
         self.find_next_unloaded();
@@ -272,27 +303,37 @@ impl Queue {
         self.due_loading.next = next.map(|next| next.due);
     }
 
-    /// Adds messages that were loaded because they are due soon.
-    pub(super) fn due_messages_loaded(&mut self, loaded: DueMessages) {
-        for (first, before, after) in loaded.positions {
-            let Some(at) = self.messages.position_of_first(first) else { continue };
-            // If the position has changed, the segment was in memory in the meantime.
-            if self.messages.get(at).and_then(Segment::next_unloaded) == Some(before) {
-                self.change_due_index(at, |index| index.set_next(after));
-            }
+    pub(super) fn due_messages_loaded(&mut self, response: Box<DueMessages>) {
+        (self.due_loading.is_loading, self.due_loading.response) = (true, Some(response));
+    }
+
+    /// Adds the next messages of the last response, if any are left.
+    pub(super) fn add_loaded_messages(&mut self) {
+        let Some(mut response) = self.due_loading.response.take() else { return };
+        let count = response.advances.len().min(ADDED_PER_STEP);
+        response.advances.drain(..count).for_each(|advance| self.advance_due_index(advance));
+        if response.advances.is_empty() {
+            self.due_loading = DueLoading { reload_after: response.reload_after, ..DueLoading::default() };
+            self.find_next_unloaded();
+        } else {
+            self.due_loading.response = Some(response);
         }
-        for (due, record) in loaded.records {
-            let segment = self.messages.position(due.1).and_then(|at| Some((at, self.messages.get(at)?)));
-            let Some((at, segment)) = segment.filter(|(_, segment)| !segment.is_hot()) else { continue };
-            let position = segment.position(due.1);
-            // A message that is not ready is loaded with its chunk when it is requeued.
-            if self.is_ready(due.1) {
-                self.due_times.insert(due);
-                self.change_due_index(at, |index| index.insert_record(position, record));
+    }
+
+    fn advance_due_index(&mut self, DueAdvance { first, from, to, record }: DueAdvance) {
+        let Some(at) = self.messages.position_of_first(first) else { return };
+        let Some(segment) = self.messages.get(at).filter(|segment| !segment.is_hot()) else { return };
+        // A message that is not ready is loaded with its chunk when it is requeued.
+        let record = record.filter(|_| self.is_ready(from.due.1));
+        let record = record.map(|record| (segment.position(from.due.1), record));
+        self.due_times.extend(record.is_some().then_some(from.due));
+        self.change_due_index(at, |index| {
+            // If the position has changed, earlier messages have left memory in the meantime.
+            if index.next() == from {
+                index.set_next(to);
             }
-        }
-        self.due_loading = DueLoading { reload_after: loaded.reload_after, ..DueLoading::default() };
-        self.find_next_unloaded();
+            record.into_iter().for_each(|(position, record)| index.insert_record(position, record));
+        });
     }
 
     /// Prepares the search for due messages after a recovery.

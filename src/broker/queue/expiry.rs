@@ -40,6 +40,7 @@ impl Queue {
             return;
         }
         self.end_retries(now_ms, effects);
+        self.add_loaded_messages();
         let mut left = MESSAGES_PER_STEP;
         self.has_overdue_messages = false;
         while let Some(due) = self.due_times.first().filter(|(due_at_ms, _)| *due_at_ms <= now_ms) {

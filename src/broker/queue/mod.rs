@@ -472,7 +472,7 @@ impl Queue {
             QueueCommand::ReleaseClaims(seqs) => self.release_claims(&seqs, effects),
             QueueCommand::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
             QueueCommand::ChunkLost(first) => self.chunk_lost(first),
-            QueueCommand::DueMessagesLoaded(messages) => self.due_messages_loaded(*messages),
+            QueueCommand::DueMessagesLoaded(messages) => self.due_messages_loaded(messages),
         }
     }
 

@@ -95,6 +95,22 @@ fn messages_spilled_while_others_are_loading_are_not_late() {
 }
 
 #[test]
+fn loaded_messages_are_added_in_steps_between_which_the_queue_may_change() {
+    let mut queue = delay_queue();
+    publish_delayed(&mut queue, &(0..200).map(|at| 20_000 + at * 7919 % 200).collect::<Vec<_>>());
+    spill_all(&mut queue);
+    queue.advance(16_000);
+    assert!(queue.load_due_messages());
+    assert!(queue.queue.due_times.len() <= 8 && queue.queue.next_due_at_ms() == Some(0));
+    while queue.queue.due_loading.is_adding() {
+        spill_all(&mut queue);
+        queue.advance(0);
+    }
+    assert!(run(&mut queue, 6) <= 1000);
+    assert_eq!(queue.queue.counts().ready, 0);
+}
+
+#[test]
 fn messages_that_are_due_soon_stay_in_memory() {
     let mut queue = delay_queue();
     publish_delayed(&mut queue, &[500, 100_000].repeat(20));

@@ -431,10 +431,19 @@ impl TestQueue {
     /// Answers all requests to the cold store.
     pub(super) fn answer_loads(&mut self) {
         let mut count = 0;
-        while self.load_chunk() || self.load_due_messages() {
+        while self.load_chunk() || self.load_due_messages() || self.continue_loading() {
             count += 1;
             assert!(count < 5000, "the queue never stops requesting data");
         }
+    }
+
+    /// Lets the queue add more of the messages that were loaded. Returns whether there were any.
+    fn continue_loading(&mut self) -> bool {
+        let is_adding = self.queue.due_loading.is_adding();
+        if is_adding {
+            self.advance(0);
+        }
+        is_adding
     }
 }
 
