@@ -272,3 +272,19 @@ fn policies_are_listed_for_users_with_access_to_their_vhost() {
         assert_eq!(user.get(&format!("/{kind}/closed")).status, 401, "{kind}");
     }
 }
+
+#[test]
+fn only_administrators_read_the_log() {
+    let Some(broker) = Broker::own() else { return };
+    let http = Http::of(&broker);
+    assert_eq!(http.user("watcher", "monitoring").get("/logs").status, 401);
+    broker.log_info();
+    let lines = |query: &str| http.get(&format!("/logs{query}")).body["lines"].clone();
+    let find = |lines: serde_json::Value| {
+        let is_change = |line: &&serde_json::Value| line.to_string().contains("log filters changed");
+        lines.as_array().expect("a list").iter().find(is_change).cloned()
+    };
+    let line = find(lines("")).expect("the change is logged");
+    assert_eq!(line["level"], "warning");
+    assert_eq!(find(lines(&format!("?after={}", line["id"]))), None);
+}

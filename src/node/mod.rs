@@ -41,7 +41,9 @@ pub use admin::control::{
 };
 pub use admin::control::{NewPassword, PermissionInfo, TopicPermissionInfo, UserInfo};
 pub use admin::events::log_lines::{LineWriter, LogLines, LogWriter};
-pub use admin::logging::{ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, TextFields};
+pub use admin::logging::{
+    ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
+};
 pub use admin::message_jobs::filter::MessageFilter;
 pub use admin::message_jobs::found_message::FoundMessage;
 pub use admin::message_jobs::job_request::{

@@ -10,8 +10,8 @@ mod exchanges;
 mod features;
 mod health;
 mod limits;
-mod log_level;
 mod logins;
+mod logs;
 mod messages;
 mod nodes;
 mod numbers;
@@ -44,7 +44,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(features::routes())
         .merge(health::routes())
         .merge(limits::routes())
-        .merge(log_level::routes())
+        .merge(logs::routes())
         .merge(logins::routes())
         .merge(messages::routes())
         .merge(permissions::routes())

@@ -9,11 +9,12 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tracing::{Level, Metadata};
+use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::emit::text;
 use crate::broker::topology::LOG_EXCHANGE;
+use crate::node::admin::logging::level_name;
 use crate::node::mailbox::Mailbox;
 use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
@@ -121,17 +122,7 @@ impl<'a> MakeWriter<'a> for LogWriter {
     }
 
     fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> LineWriter<'a> {
-        LineWriter { lines: &self.0, key: routing_key_of(*metadata.level()) }
-    }
-}
-
-/// Returns the routing key of a level, which is RabbitMQ's name for it.
-fn routing_key_of(level: Level) -> &'static str {
-    match level {
-        Level::ERROR => "error",
-        Level::WARN => "warning",
-        Level::INFO => "info",
-        _ => "debug",
+        LineWriter { lines: &self.0, key: level_name(*metadata.level()) }
     }
 }
 

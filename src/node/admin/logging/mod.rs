@@ -1,20 +1,25 @@
 //! The log of the process.
 //!
 //! - `output`: writes lines without blocking
+//! - `recent`: keeps the newest lines
 //! - `fields`: formats and escapes values
 //! - `client_lines`: limits lines that clients can cause
 
 mod client_lines;
 mod fields;
 mod output;
+mod recent;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
+
+use tracing::Level;
 
 use super::events::log_lines::LogLines;
 pub use client_lines::ClientLineLimit;
 pub use fields::TextFields;
 pub use output::{LogOutput, OutputLine};
+pub use recent::RecentLine;
 
 type SetFilter = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
@@ -65,4 +70,14 @@ pub struct Logging {
     pub lines: Arc<LogLines>,
     /// Lines that wait to be written.
     pub output: LogOutput,
+}
+
+/// Returns RabbitMQ's name for a level.
+pub(super) fn level_name(level: Level) -> &'static str {
+    match level {
+        Level::ERROR => "error",
+        Level::WARN => "warning",
+        Level::INFO => "info",
+        _ => "debug",
+    }
 }

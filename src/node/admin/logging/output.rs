@@ -9,6 +9,8 @@ use std::time::Duration;
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::fields::escape_json;
+use super::level_name;
+use super::recent::{RecentLine, RecentLines};
 
 /// Maximum size of lines that wait to be written.
 const WAITING_BYTES_MAX: usize = 1 << 20;
@@ -28,6 +30,7 @@ struct OutputQueue {
 struct OutputState {
     lines: Vec<u8>,
     dropped_lines: u64,
+    recent: RecentLines,
     /// Modules whose lines are skipped because there were too many of them.
     skipped_modules: Vec<String>,
     is_writing: bool,
@@ -51,6 +54,12 @@ impl LogOutput {
         let is_busy = |state: &mut OutputState| state.is_writing || !state.lines.is_empty();
         let waited = self.0.changed.wait_timeout_while(self.0.lock(), timeout, is_busy);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    }
+
+    /// Returns the newest lines whose ID is above this one, the oldest first.
+    #[must_use]
+    pub fn lines_after(&self, id: u64) -> Vec<RecentLine> {
+        self.0.lock().recent.after(id)
     }
 
     /// Reports that further lines of this module are skipped.
@@ -98,18 +107,22 @@ impl OutputQueue {
 
 /// Writer for one log line. Expects the whole line in a single write.
 #[derive(Debug)]
-pub struct OutputLine<'a>(&'a OutputQueue);
+pub struct OutputLine<'a> {
+    queue: &'a OutputQueue,
+    level: &'static str,
+}
 
 impl Write for OutputLine<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
-        let text = if self.0.is_json { escape_json(&text) } else { text };
-        let mut state = self.0.lock();
+        let text = if self.queue.is_json { escape_json(&text) } else { text };
+        let mut state = self.queue.lock();
+        state.recent.push(self.level, &text);
         if state.lines.len() + text.len() > WAITING_BYTES_MAX {
             state.dropped_lines += 1;
         } else {
             state.lines.extend_from_slice(text.as_bytes());
-            self.0.changed.notify_all();
+            self.queue.changed.notify_all();
         }
         Ok(line.len())
     }
@@ -123,7 +136,11 @@ impl<'a> MakeWriter<'a> for LogOutput {
     type Writer = OutputLine<'a>;
 
     fn make_writer(&'a self) -> OutputLine<'a> {
-        OutputLine(&self.0)
+        OutputLine { queue: &self.0, level: "info" }
+    }
+
+    fn make_writer_for(&'a self, metadata: &tracing::Metadata<'_>) -> OutputLine<'a> {
+        OutputLine { queue: &self.0, level: level_name(*metadata.level()) }
     }
 }
 

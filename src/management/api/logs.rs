@@ -1,4 +1,4 @@
-//! Shows and changes the log filter of this node. RabbitMQ's API does not have this path.
+//! The newest log lines of this node, and its log filter. RabbitMQ's API does not have these paths.
 
 use axum::Router;
 use axum::extract::State;
@@ -6,11 +6,18 @@ use axum::response::Response;
 use axum::routing::get;
 use serde_json::json;
 
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, reply};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
 use crate::node::Logging;
 
 pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/api/log-level", get(show).put(put))
+    Router::new().route("/api/log-level", get(show).put(put)).route("/api/logs", get(lines))
+}
+
+/// Only administrators may read the log, because it names users and objects of all vhosts.
+async fn lines(State(api): State<Api>, Administrator(_): Administrator, parameters: Parameters) -> ApiResult {
+    let after = parameters.get("after").map_or(Ok(0), str::parse);
+    let after = after.map_err(|_| ApiError::bad_request("after should be the ID of a line"))?;
+    Ok(reply::json(&json!({"node": api.config.node.name, "lines": logging(&api)?.output.lines_after(after)})))
 }
 
 async fn show(State(api): State<Api>, Monitoring(_): Monitoring) -> ApiResult {
@@ -34,9 +41,7 @@ async fn put(State(api): State<Api>, Administrator(caller): Administrator, body:
 }
 
 fn logging(api: &Api) -> Result<&Logging, ApiError> {
-    api.control
-        .logging()
-        .ok_or_else(|| ApiError::not_found("the log filter cannot be changed in this process"))
+    api.control.logging().ok_or_else(|| ApiError::not_found("this process gives no access to its log"))
 }
 
 fn response(api: &Api, logging: &Logging) -> Response {
