@@ -134,3 +134,79 @@ fn moving_messages_loses_none_when_the_leader_is_killed() {
     assert!(lost.is_empty(), "lost messages, such as {lost:?}");
     assert!(moved > 0, "no message was moved");
 }
+
+#[test]
+fn a_message_is_found_in_every_state_through_every_node() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    let runtime = Runtime::new().expect("a runtime");
+    let (_connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
+    nodes.await_healthy();
+    let api = HttpApi::at(&nodes.management()[0]);
+    let send = |method, path: &str, body: Value| {
+        let (status, answer) = api.request(method, path, &body);
+        assert!((200..300).contains(&status), "{path}: {answer}");
+    };
+    let expiring =
+        json!({"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"});
+    let retrying = json!({"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000});
+    let quorum = || json!({"x-queue-type": "quorum"});
+    let queues = [
+        ("dead", quorum()),
+        ("expiring", expiring),
+        ("ready", json!({})),
+        ("retrying", retrying),
+        ("working", quorum()),
+    ];
+    for (queue, arguments) in queues {
+        send("PUT", &format!("/queues/%2F/{queue}"), json!({"durable": true, "arguments": arguments}));
+    }
+    let delayed =
+        json!({"type": "x-delayed-message", "durable": true, "arguments": {"x-delayed-type": "direct"}});
+    send("PUT", "/exchanges/%2F/later", delayed);
+    send("POST", "/bindings/%2F/e/later/q/ready", json!({"routing_key": ""}));
+    let properties = json!({"message_id": "wanted", "correlation_id": "c", "headers": {"x-delay": 600_000}});
+    let message =
+        json!({"properties": properties, "routing_key": "", "payload": "", "payload_encoding": "string"});
+    send("POST", "/exchanges/%2F/later/publish", message);
+    runtime.block_on(async {
+        for queue in ["expiring", "ready", "retrying", "working"] {
+            for id in ["wanted", "other"] {
+                publish(&channel, queue, 1, BasicProperties::default().with_message_id(id.into())).await;
+            }
+        }
+        channel.basic_get("working".into(), BasicGetOptions::default()).await.expect("a message");
+    });
+    send(
+        "POST",
+        "/queues/%2F/retrying/get",
+        json!({"count": 1, "ackmode": "reject_requeue_true", "encoding": "auto"}),
+    );
+
+    let search = |api: &HttpApi, property: &str, id: &str| {
+        let (_, result) = api.request("POST", "/messages/search", &json!({"vhost": "/", property: id}));
+        let place = |found: &Value| json!([found["delayed_exchange"], found["queue"], found["state"]]);
+        let places: Value = result["messages"].as_array().into_iter().flatten().map(place).collect();
+        (places, result["incomplete"].to_string())
+    };
+    let expected = json!([
+        ["later", null, "delayed"],
+        [null, "dead", "ready"],
+        [null, "ready", "ready"],
+        [null, "retrying", "delayed"],
+        [null, "working", "unacknowledged"]
+    ]);
+    for api in nodes.management().iter().map(|address| HttpApi::at(address)) {
+        eventually("all copies", || (search(&api, "message_id", "wanted").0 == expected).then_some(()));
+    }
+    eventually("the delayed copy", || {
+        (search(&api, "correlation_id", "c").0 == json!([expected[0]])).then_some(())
+    });
+    send("PUT", "/users/ann", json!({"password": "secret", "tags": "management"}));
+    send("PUT", "/permissions/%2F/ann", json!({"configure": "", "write": "", "read": "^ready$"}));
+    let ann = HttpApi::at(&nodes.management()[1]).as_user("ann", "secret");
+    assert_eq!(search(&ann, "message_id", "wanted"), (json!([expected[2]]), "[]".to_owned()));
+    nodes.kill(0);
+    let (places, incomplete) = search(&ann, "message_id", "wanted");
+    assert!(places == json!([]) && incomplete.contains("\"ready\""), "{places} {incomplete}");
+}

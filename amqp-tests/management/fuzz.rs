@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 16] = [
+const PATHS: [(&str, &str); 17] = [
     ("PUT", "/queues/%2F/f"),
     ("PUT", "/exchanges/%2F/f"),
     ("POST", "/bindings/%2F/e/amq.topic/e/amq.fanout"),
@@ -24,9 +24,10 @@ const PATHS: [(&str, &str); 16] = [
     ("POST", "/exchanges/%2F/amq.fanout/publish"),
     ("POST", "/queues/%2F/f/get"),
     ("POST", "/queues/%2F/f/actions"),
+    ("POST", "/messages/search"),
 ];
 
-const FIELDS: [&str; 28] = [
+const FIELDS: [&str; 31] = [
     "durable",
     "auto_delete",
     "internal",
@@ -55,6 +56,9 @@ const FIELDS: [&str; 28] = [
     "action",
     "description",
     "default_queue_type",
+    "vhost",
+    "message_id",
+    "timeout_ms",
 ];
 
 fn value() -> impl Strategy<Value = Value> {

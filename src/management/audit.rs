@@ -31,6 +31,7 @@ fn is_change(method: &Method, path: &str) -> bool {
         ["exchanges", _, _, "publish"]
             | ["queues", _, _, "get"]
             | ["queues", _, _, "messages", ..]
+            | ["messages", "search"]
             | ["definitions" | "all-configuration" | "log-level", ..]
     );
     !has_own_log_line && ![Method::GET, Method::HEAD, Method::OPTIONS].contains(method)

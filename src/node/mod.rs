@@ -32,7 +32,9 @@ mod simulation;
 mod start;
 mod timer;
 
-pub use admin::control::{AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication};
+pub use admin::control::{
+    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication, VhostSearchResult,
+};
 pub use admin::control::{
     BindingSpec, Control, ControlError, ExchangeInfo, ExchangeSpec, PolicyInfo, QueueSpec,
 };

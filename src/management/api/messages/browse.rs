@@ -1,4 +1,4 @@
-//! Browses and searches the messages of a queue without changing them.
+//! Browses and searches the messages of a queue or vhost without changing them.
 //!
 //! Message IDs are strings in JSON: they exceed 2^53, the largest exact integer in JavaScript.
 
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
 use super::payload::{Encoding, JsonMessages, as_whole_number, number, properties_to_json};
 use super::require_queue;
+use crate::broker::topology::QueueEntry;
 use crate::node::{FoundMessage, MessageFilter, MessageSearch, QueueName, SearchResult};
 
 /// Default and maximum number of messages in a response.
@@ -64,16 +65,57 @@ pub(super) async fn search(
 ) -> ApiResult {
     require_queue(&caller, &api, &vhost, &queue)?;
     let encoding = Encoding::of(body.text("encoding")?)?;
-    let parameters = SearchParameters {
-        count: number(&body, "count")?,
-        offset: number(&body, "offset")?,
-        from: number(&body, "from")?,
-        truncate: number(&body, "truncate")?,
-        timeout_ms: number(&body, "timeout_ms")?,
-    };
-    let search = parameters.search(read_filter(&body)?.unwrap_or_default());
+    let search = SearchParameters::of(&body)?.search(read_filter(&body)?.unwrap_or_default());
     let result = caller.control(&api).search(&QueueName { vhost, queue }, search).await?;
     Ok(show(result, encoding, &api, &caller_cell).await)
+}
+
+/// Finds messages by `message_id` or `correlation_id`, wherever they are in a vhost.
+pub(super) async fn search_vhost(
+    Manager(caller): Manager,
+    Extension(caller_cell): Extension<CallerCell>,
+    State(api): State<Api>,
+    body: Body,
+) -> ApiResult {
+    let vhost = body.text("vhost")?.ok_or_else(|| ApiError::bad_request("'vhost' is required"))?;
+    caller.require_access(&api, vhost)?;
+    let mut filter = MessageFilter::default();
+    for name in ["message_id", "correlation_id"] {
+        filter.properties.extend(body.text(name)?.map(|value| (name.to_owned(), value.to_owned())));
+    }
+    if filter.properties.is_empty() {
+        return Err(ApiError::bad_request("'message_id' or 'correlation_id' is required"));
+    }
+    let encoding = Encoding::of(body.text("encoding")?)?;
+    // Positions have a meaning in one queue only.
+    let search = SearchParameters { from: None, offset: None, ..SearchParameters::of(&body)? }.search(filter);
+    let result = caller.control(&api).search_vhost(vhost, search).await?;
+    let bytes = result.messages.iter().map(|(_, message)| message.content_bytes()).sum();
+    caller_cell.reserve_memory(bytes, &api.message_memory).await;
+    Ok(reply::json(&ShownVhostResult {
+        messages: JsonMessages(&result.messages, |(queue, message)| {
+            with_location(show_one(message, encoding), queue)
+        }),
+        scanned: result.scanned,
+        timed_out: result.timed_out,
+        incomplete: JsonMessages(&result.incomplete, |(queue, reason)| {
+            with_location(json!({"reason": reason}), queue)
+        }),
+    }))
+}
+
+#[derive(Serialize)]
+struct ShownVhostResult<M, I> {
+    messages: M,
+    scanned: u64,
+    timed_out: bool,
+    incomplete: I,
+}
+
+fn with_location(mut object: Value, queue: &QueueEntry) -> Value {
+    object["queue"] = json!(queue.delay_queue_of.is_none().then_some(&*queue.name));
+    object["delayed_exchange"] = json!(queue.delay_queue_of.as_deref());
+    object
 }
 
 struct SearchParameters {
@@ -85,6 +127,16 @@ struct SearchParameters {
 }
 
 impl SearchParameters {
+    fn of(body: &Body) -> Result<Self, ApiError> {
+        Ok(Self {
+            count: number(body, "count")?,
+            offset: number(body, "offset")?,
+            from: number(body, "from")?,
+            truncate: number(body, "truncate")?,
+            timeout_ms: number(body, "timeout_ms")?,
+        })
+    }
+
     fn search(self, filter: MessageFilter) -> MessageSearch {
         let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         MessageSearch {
@@ -119,8 +171,7 @@ fn read_ids(ids: &Value) -> Result<Vec<u64>, ApiError> {
 
 /// Responds with messages when the user's other responses leave enough memory.
 async fn show(result: SearchResult, encoding: Encoding, api: &Api, caller_cell: &CallerCell) -> Response {
-    let bytes = result.messages.iter().map(|message| message.header.len() + message.body.len()).sum();
-    caller_cell.reserve_memory(bytes, &api.message_memory).await;
+    caller_cell.reserve_memory(result.content_bytes(), &api.message_memory).await;
     reply::json(&ShownResult {
         messages: JsonMessages(&result.messages, |message| show_one(message, encoding)),
         scanned: result.scanned,

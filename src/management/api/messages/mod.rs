@@ -26,6 +26,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/{vhost}/{name}/messages/move", post(jobs::move_to))
         .route("/api/queues/{vhost}/{name}/messages/copy", post(jobs::copy_to))
         .route("/api/queues/{vhost}/{name}/messages/redrive", post(jobs::redrive))
+        .route("/api/messages/search", post(browse::search_vhost))
         .route("/api/jobs", get(jobs::list))
         .route("/api/jobs/{id}", get(jobs::show).delete(jobs::cancel))
 }

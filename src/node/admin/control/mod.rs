@@ -19,7 +19,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-pub use messages::{AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication};
+pub use messages::{
+    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication, VhostSearchResult,
+};
 pub use policies::PolicyInfo;
 pub use statistics::{
     ClusterResult, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo, QueueState,

@@ -37,6 +37,12 @@ pub struct FoundMessage {
 }
 
 impl FoundMessage {
+    /// Returns the size of the header and the truncated body.
+    #[must_use]
+    pub fn content_bytes(&self) -> usize {
+        self.header.len() + self.body.len()
+    }
+
     /// Returns the decoded properties.
     #[must_use]
     pub fn properties(&self) -> MessageProperties {

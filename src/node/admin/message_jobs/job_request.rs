@@ -29,6 +29,14 @@ pub struct MessageSearch {
     pub result_bytes_max: usize,
 }
 
+impl MessageSearch {
+    /// Lowers the limits by messages that were found, so that the search can continue.
+    pub(crate) fn subtract(&mut self, found: &SearchResult) {
+        self.limit = self.limit.saturating_sub(found.messages.len());
+        self.result_bytes_max = self.result_bytes_max.saturating_sub(found.content_bytes());
+    }
+}
+
 /// Result of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct SearchResult {
@@ -46,7 +54,7 @@ impl SearchResult {
     /// Returns the total size of the messages' headers and bodies.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
-        self.messages.iter().map(|message| message.header.len() + message.body.len()).sum()
+        self.messages.iter().map(FoundMessage::content_bytes).sum()
     }
 }
 
@@ -151,6 +159,8 @@ pub struct JobStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum JobRequest {
     Search(QueueName, MessageSearch),
+    /// Searches the delayed messages of the exchange with this name.
+    SearchDelayed(QueueName, MessageSearch),
     Begin(JobSpec),
     Jobs,
     Cancel(String),

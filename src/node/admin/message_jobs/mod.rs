@@ -26,6 +26,7 @@ use queue_access::{QueueAccess, locate};
 
 use crate::broker::batch;
 use crate::broker::queue::{BrowseRequest, MessageState};
+use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs::found_message::{FoundMessage, state_name};
 use crate::node::admin::message_jobs::job_request::{
     JobRequest, JobResponse, JobSpec, JobState, JobStatus, MessageSearch, QueueName, SearchResult,
@@ -43,15 +44,15 @@ const YIELD_INTERVAL_US: u64 = 1000;
 /// Handles a request if this node leads the queue.
 pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) -> JobResponse {
     let node = shared.node_name(shared.own_node());
+    let find_queue = |name: &QueueName| shared.topology().queue(&name.vhost, &name.queue).cloned();
+    let find_delay_queue =
+        |name: &QueueName| shared.topology().exchange(&name.vhost, &name.queue)?.delay_queue.clone();
     match request {
-        JobRequest::Search(name, search) => match own_queue(shared, &name).await {
-            Ok(queue) => match search_messages(shared, queue, search).await {
-                Ok(result) => JobResponse::Findings(result),
-                Err(reason) => JobResponse::Rejected(reason),
-            },
-            Err(response) => response,
-        },
-        JobRequest::Begin(spec) => match own_queue(shared, &spec.name).await {
+        JobRequest::Search(name, search) => search_queue(shared, &name, find_queue(&name), search).await,
+        JobRequest::SearchDelayed(name, search) => {
+            search_queue(shared, &name, find_delay_queue(&name), search).await
+        }
+        JobRequest::Begin(spec) => match own_queue(shared, &spec.name, find_queue(&spec.name)).await {
             Ok(queue) => start_job(shared, queue, spec),
             Err(response) => response,
         },
@@ -68,10 +69,28 @@ pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) ->
     }
 }
 
+async fn search_queue(
+    shared: &Arc<Shared>,
+    name: &QueueName,
+    entry: Option<Arc<QueueEntry>>,
+    search: MessageSearch,
+) -> JobResponse {
+    match own_queue(shared, name, entry).await {
+        Ok(queue) => search_messages(shared, queue, search)
+            .await
+            .map_or_else(JobResponse::Rejected, JobResponse::Findings),
+        Err(response) => response,
+    }
+}
+
 /// Returns access to a queue that this node leads.
-async fn own_queue(shared: &Arc<Shared>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
+async fn own_queue(
+    shared: &Arc<Shared>,
+    name: &QueueName,
+    entry: Option<Arc<QueueEntry>>,
+) -> Result<QueueAccess, JobResponse> {
     let missing = || JobResponse::NotFound(format!("no queue '{}' in vhost '{}'", name.queue, name.vhost));
-    let entry = shared.topology().queue(&name.vhost, &name.queue).cloned().ok_or_else(missing)?;
+    let entry = entry.ok_or_else(missing)?;
     match locate(shared, &entry).await.map_err(JobResponse::Rejected)? {
         queue_access::QueueLocation::Here(access) => Ok(access),
         queue_access::QueueLocation::Node(node) => {

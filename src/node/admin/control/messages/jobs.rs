@@ -1,66 +1,26 @@
-//! Browses queues and runs message jobs, on the node that leads the queue.
+//! Runs message jobs, on the node that leads the queue.
 
 use tokio::sync::oneshot;
 
 use super::{Control, ControlError};
 use crate::broker::ids::NodeId;
+use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs;
-use crate::node::admin::message_jobs::job_request::{
-    JobRequest, JobResponse, JobSpec, JobStatus, MessageSearch, QueueName, SearchResult,
-};
+use crate::node::admin::message_jobs::job_request::{JobRequest, JobResponse, JobSpec, JobStatus};
 use crate::node::admin::message_jobs::queue_access;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 
-/// Maximum duration of a search.
-const SEARCH_TIME_MAX_MS: u64 = 60_000;
-/// A search is sent to the queue's node in steps of this duration, so that it ends soon after its client has left.
-const SEARCH_STEP_MS: u64 = 500;
-
 impl Control {
-    /// Searches the messages of a queue without changing their order, delivery counts or flags.
-    ///
-    /// # Errors
-    /// Fails if the queue does not exist or has no leader.
-    pub async fn search(
-        &self,
-        name: &QueueName,
-        mut search: MessageSearch,
-    ) -> Result<SearchResult, ControlError> {
-        self.check_read(&name.vhost, &name.queue)?;
-        let until_ms = self.shared.clock.now_ms() + search.timeout_ms.min(SEARCH_TIME_MAX_MS);
-        let mut result = SearchResult::default();
-        loop {
-            let remaining_ms = until_ms.saturating_sub(self.shared.clock.now_ms());
-            search.timeout_ms = remaining_ms.min(SEARCH_STEP_MS);
-            let request = JobRequest::Search(name.clone(), search.clone());
-            let step = match self.send_to_leader(name, request).await? {
-                JobResponse::Findings(step) => step,
-                other => return Err(job_error(other)),
-            };
-            search.limit -= step.messages.len().min(search.limit);
-            search.result_bytes_max -= step.content_bytes().min(search.result_bytes_max);
-            result.messages.extend(step.messages);
-            result.scanned += step.scanned;
-            (result.next, result.timed_out) = (step.next, step.timed_out);
-            match step.next {
-                Some(next) if step.timed_out && remaining_ms > SEARCH_STEP_MS => {
-                    (search.from, search.offset) = (next, 0);
-                }
-                _ => return Ok(result),
-            }
-        }
-    }
-
     /// Starts a job on the messages of a queue.
     ///
     /// # Errors
     /// Fails if the queue or the destination does not exist, the filter is invalid, or too many jobs are
     /// running.
     pub async fn start_job(&self, spec: JobSpec) -> Result<JobStatus, ControlError> {
-        let name = spec.name.clone();
         self.check_job(&spec)?;
-        match self.send_to_leader(&name, JobRequest::Begin(spec)).await? {
+        let entry = self.queue_for_messages(&spec.name.vhost, &spec.name.queue)?;
+        match self.send_to_leader(&entry, JobRequest::Begin(spec)).await? {
             JobResponse::Job(job) => Ok(*job),
             other => Err(job_error(other)),
         }
@@ -105,13 +65,12 @@ impl Control {
     }
 
     /// Sends a request to the node that leads the queue.
-    async fn send_to_leader(
+    pub(super) async fn send_to_leader(
         &self,
-        name: &QueueName,
+        entry: &QueueEntry,
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
-        let entry = self.queue_for_messages(&name.vhost, &name.queue)?;
-        let owner = queue_access::locate(&self.shared, &entry).await.map_err(ControlError::Invalid)?;
+        let owner = queue_access::locate(&self.shared, entry).await.map_err(ControlError::Invalid)?;
         let node = match owner {
             queue_access::QueueLocation::Here(_) => self.shared.own_node(),
             queue_access::QueueLocation::Node(node) => node,
@@ -155,7 +114,7 @@ fn node_of_job(id: &str) -> Option<NodeId> {
     id.split('-').next()?.parse().ok()
 }
 
-fn job_error(answer: JobResponse) -> ControlError {
+pub(super) fn job_error(answer: JobResponse) -> ControlError {
     match answer {
         JobResponse::NotFound(text) => ControlError::NotFound(text),
         JobResponse::Rejected(text) => ControlError::Invalid(text),

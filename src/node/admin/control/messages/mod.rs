@@ -1,15 +1,17 @@
 //! Publishes and fetches messages for operators.
 //!
 //! - `get`: fetches messages as `basic.get` does
-//! - `jobs`: browses queues; deletes, moves and copies messages
+//! - `jobs`: deletes, moves and copies messages
 //! - `permissions`: checks the operator's permissions
 //! - `properties`: message properties as typed values
+//! - `search`: browses and searches queues
 //! - `tracing`: copies all messages of a vhost to its trace exchange
 
 mod get;
 mod jobs;
 mod permissions;
 mod properties;
+mod search;
 mod tracing;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,6 +19,7 @@ use std::sync::Arc;
 
 pub use get::{AckMode, FetchedMessage, GET_BYTES_MAX};
 pub use properties::MessageProperties;
+pub use search::VhostSearchResult;
 
 use super::{Control, ControlError};
 use crate::broker::topology::QueueEntry;

@@ -1,0 +1,146 @@
+//! Searches the messages of a queue or a whole vhost, on the nodes that lead the queues.
+
+use std::sync::Arc;
+
+use super::jobs::job_error;
+use super::{Control, ControlError};
+use crate::broker::queue::MessageState;
+use crate::broker::rights::Right;
+use crate::broker::topology::QueueEntry;
+use crate::node::admin::message_jobs::found_message::{FoundMessage, state_name};
+use crate::node::admin::message_jobs::job_request::{
+    JobRequest, JobResponse, MessageSearch, QueueName, SearchResult,
+};
+use crate::node::clients::auth::ObjectKind;
+
+/// Maximum duration of a search.
+const SEARCH_TIME_MAX_MS: u64 = 60_000;
+/// A search is sent to the queue's node in steps of this duration, so that it ends soon after its client has left.
+const SEARCH_STEP_MS: u64 = 500;
+
+/// Result of a search in all queues of a vhost.
+#[derive(Debug, Default)]
+pub struct VhostSearchResult {
+    /// The messages, each with its queue or the internal queue of its delayed exchange.
+    pub messages: Vec<(Arc<QueueEntry>, FoundMessage)>,
+    /// Number of checked messages.
+    pub scanned: u64,
+    pub timed_out: bool,
+    /// Queues that were not searched to their end, each with the reason.
+    pub incomplete: Vec<(Arc<QueueEntry>, String)>,
+}
+
+impl Control {
+    /// Searches the messages of a queue without changing their order, delivery counts or flags.
+    ///
+    /// # Errors
+    /// Fails if the queue does not exist or has no leader.
+    pub async fn search(
+        &self,
+        name: &QueueName,
+        search: MessageSearch,
+    ) -> Result<SearchResult, ControlError> {
+        self.check_read(&name.vhost, &name.queue)?;
+        let entry = self.queue_for_messages(&name.vhost, &name.queue)?;
+        self.search_queue(&entry, search).await
+    }
+
+    /// Searches all queues and delayed messages of a vhost that the user may read. The limits of `search` apply to
+    /// all of them together.
+    ///
+    /// # Errors
+    /// Fails if the filter is invalid.
+    pub async fn search_vhost(
+        &self,
+        vhost: &str,
+        mut search: MessageSearch,
+    ) -> Result<VhostSearchResult, ControlError> {
+        search.filter.prepare().map_err(ControlError::Invalid)?;
+        let until_ms = self.shared.clock.now_ms() + search.timeout_ms.min(SEARCH_TIME_MAX_MS);
+        let mut result = VhostSearchResult::default();
+        for entry in self.readable_queues(vhost) {
+            search.timeout_ms = until_ms.saturating_sub(self.shared.clock.now_ms());
+            let found = match search.timeout_ms {
+                0 => Ok(SearchResult { timed_out: true, ..SearchResult::default() }),
+                _ => self.search_queue(&entry, search.clone()).await,
+            };
+            match found {
+                Ok(found) => {
+                    search.subtract(&found);
+                    result.add(entry, found);
+                }
+                // The queue was deleted during the search.
+                Err(ControlError::NotFound(_)) => {}
+                Err(error) => result.incomplete.push((entry, error.to_string())),
+            }
+        }
+        Ok(result)
+    }
+
+    /// Returns delay queues first: a message whose delay ends during the search is then found in its target.
+    fn readable_queues(&self, vhost: &str) -> Vec<Arc<QueueEntry>> {
+        let topology = self.shared.topology();
+        let delay_queues =
+            topology.exchanges(vhost).into_iter().filter_map(|exchange| exchange.delay_queue.clone());
+        let mut queues: Vec<_> = delay_queues.chain(topology.queues(vhost)).collect();
+        drop(topology);
+        queues.retain(|queue| {
+            let kind = if queue.delay_queue_of.is_some() { ObjectKind::Exchange } else { ObjectKind::Queue };
+            queue.exclusive.is_none() && self.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
+        });
+        queues
+    }
+
+    async fn search_queue(
+        &self,
+        entry: &QueueEntry,
+        mut search: MessageSearch,
+    ) -> Result<SearchResult, ControlError> {
+        let name = QueueName { vhost: entry.vhost.to_string(), queue: entry.name.to_string() };
+        let request =
+            if entry.delay_queue_of.is_some() { JobRequest::SearchDelayed } else { JobRequest::Search };
+        let until_ms = self.shared.clock.now_ms() + search.timeout_ms.min(SEARCH_TIME_MAX_MS);
+        let mut result = SearchResult::default();
+        loop {
+            let remaining_ms = until_ms.saturating_sub(self.shared.clock.now_ms());
+            search.timeout_ms = remaining_ms.min(SEARCH_STEP_MS);
+            let step = match self.send_to_leader(entry, request(name.clone(), search.clone())).await? {
+                JobResponse::Findings(step) => step,
+                other => return Err(job_error(other)),
+            };
+            search.subtract(&step);
+            result.messages.extend(step.messages);
+            result.scanned += step.scanned;
+            (result.next, result.timed_out) = (step.next, step.timed_out);
+            match step.next {
+                Some(next) if step.timed_out && remaining_ms > SEARCH_STEP_MS => {
+                    (search.from, search.offset) = (next, 0);
+                }
+                _ => return Ok(result),
+            }
+        }
+    }
+}
+
+impl VhostSearchResult {
+    fn add(&mut self, queue: Arc<QueueEntry>, found: SearchResult) {
+        self.scanned += found.scanned;
+        self.timed_out |= found.timed_out;
+        for mut message in found.messages {
+            if queue.delay_queue_of.is_some() {
+                state_name(MessageState::Delayed).clone_into(&mut message.state);
+            }
+            self.messages.push((Arc::clone(&queue), message));
+        }
+        let reason = if found.timed_out {
+            "the time for the search is over"
+        } else if found.next.is_some() {
+            "the result is full"
+        } else if queue.migration.is_some_and(|migration| !migration.is_complete) {
+            "older messages are still being migrated to this queue"
+        } else {
+            return;
+        };
+        self.incomplete.push((queue, reason.to_owned()));
+    }
+}
