@@ -248,3 +248,27 @@ fn the_timeout_must_be_a_non_negative_integer() {
         ch.open().ok();
     }
 }
+
+#[test]
+fn basic_qos_renews_the_timeout_of_its_channel() {
+    let conn = Conn::open();
+    let [renewing, silent] = [1, 2].map(|number| {
+        let ch = conn.channel(number);
+        let queue = queue_with_timeout(ch, 1500);
+        ch.put(&queue, "long job");
+        ch.qos(0, 1, false).ok();
+        ch.consume(&queue, "worker").ok();
+        ch.delivery();
+        (ch, queue)
+    });
+    for _ in 0..45 {
+        std::thread::sleep(Duration::from_millis(100));
+        renewing.0.qos(0, 1, false).ok();
+    }
+    assert_eq!(renewing.0.counts(&renewing.1), (0, 1), "the job has taken three times the timeout");
+    // Without further renewals, the timeout applies to both.
+    for (ch, queue) in [silent, renewing] {
+        assert_eq!(expect_cancel(ch), "worker");
+        assert!(ch.pull_soon(&queue).redelivered);
+    }
+}

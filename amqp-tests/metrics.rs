@@ -258,3 +258,27 @@ fn metrics_of_10000_queues_are_returned_quickly() {
     assert!(aggregated < Duration::from_secs(1), "{aggregated:?}");
     assert!(each < Duration::from_secs(10), "{each:?}");
 }
+
+#[test]
+fn the_age_of_the_oldest_unacknowledged_delivery_is_reported() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("jobs").ok();
+    let name = r#"warren_queue_unacked_oldest_age_seconds{vhost="/",queue="jobs"}"#;
+    let age_s = || Scrape::of(&broker, "/metrics/per-object").0[name];
+    let deliver = || {
+        ch.put("jobs", "job");
+        (Instant::now(), ch.get_soon("jobs").tag)
+    };
+    let (_, first) = deliver();
+    eventually("the age to grow", || (age_s() > 1.0).then_some(()));
+    let (second_at, second) = deliver();
+    assert!(age_s() > 1.0);
+    ch.ack(first).send();
+    eventually("the age of the second", || {
+        (0.01..second_at.elapsed().as_secs_f64() + 0.5).contains(&age_s()).then_some(())
+    });
+    ch.ack(second).send();
+    eventually("no age", || (age_s() == 0.0).then_some(()));
+}

@@ -131,6 +131,8 @@ async fn detailed(State(control): State<Control>, RawQuery(query): RawQuery) -> 
 
 async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, writer: &Writer) -> Option<()> {
     let mut text = Text::default();
+    let mut connections = control.own_connections();
+    connections.retain(|connection| query.has_vhost(&connection.details.vhost));
     if query.wants_queues() {
         let queues = fetch_queues(control, query).await;
         for at in 0..queues::family_count() {
@@ -139,11 +141,10 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
         }
         if query.wants("queue_metrics") {
             queues::write_ages(&mut text, &queues, control.now_ms());
+            queues::write_unacked_ages(&mut text, control, &queues, &connections);
             writer.write(&mut text).await?;
         }
     }
-    let mut connections = control.own_connections();
-    connections.retain(|connection| query.has_vhost(&connection.details.vhost));
     clients::write(&mut text, prefix, |group| query.wants(group), &connections);
     if query.wants("exchange_metrics") {
         let mut exchanges = control.own_exchange_stats();

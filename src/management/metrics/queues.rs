@@ -1,8 +1,12 @@
 //! Metrics of queues, per queue or summed over a node.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use super::text::{Kind, Text, to_f64};
 use crate::broker::topology::QueueEntry;
 use crate::node::statistics::{NodeStats, QueueStats, QueueTotals};
+use crate::node::{ConnectionInfo, Control};
 
 /// A metric of queues.
 struct Family {
@@ -125,7 +129,7 @@ pub(super) fn write(
     at: usize,
     prefix: &str,
     is_requested: impl Fn(&str) -> bool,
-    queues: &[(std::sync::Arc<QueueEntry>, QueueStats)],
+    queues: &[(Arc<QueueEntry>, QueueStats)],
 ) {
     let Some(family) = FAMILIES.get(at).filter(|family| is_requested(family.group)) else { return };
     text.family(prefix, family.name, family.kind, family.help);
@@ -135,7 +139,7 @@ pub(super) fn write(
 }
 
 /// Writes metrics that RabbitMQ does not have: the age of the oldest message and the lag of consumers.
-pub(super) fn write_ages(text: &mut Text, queues: &[(std::sync::Arc<QueueEntry>, QueueStats)], now_ms: u64) {
+pub(super) fn write_ages(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats)], now_ms: u64) {
     let age_s = |stats: &QueueStats| {
         stats.oldest_ms.map_or(0.0, |oldest_ms| to_f64(now_ms.saturating_sub(oldest_ms)) / 1000.0)
     };
@@ -148,5 +152,28 @@ pub(super) fn write_ages(text: &mut Text, queues: &[(std::sync::Arc<QueueEntry>,
     text.family("warren_", "queue_time_lag_seconds", Kind::Gauge, help);
     for (entry, stats) in queues.iter().filter(|(_, stats)| stats.consumers > 0) {
         text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], age_s(stats));
+    }
+}
+
+/// Writes the age of the oldest delivery that a client of this node has not acknowledged. Only that node knows the
+/// time, so the metric also has queues of other nodes.
+pub(super) fn write_unacked_ages(
+    text: &mut Text,
+    control: &Control,
+    own_queues: &[(Arc<QueueEntry>, QueueStats)],
+    connections: &[ConnectionInfo],
+) {
+    let now_ms = control.now_ms();
+    let mut ages_ms: BTreeMap<_, u64> = own_queues.iter().map(|(entry, _)| (entry.id.0, 0)).collect();
+    for (queue, at_ms) in connections.iter().flat_map(|connection| &connection.stats.oldest_deliveries) {
+        let age_ms = ages_ms.entry(*queue).or_default();
+        *age_ms = now_ms.saturating_sub(*at_ms).max(*age_ms);
+    }
+    let help = "Age of the oldest unacknowledged delivery to a client of this node";
+    text.family("warren_", "queue_unacked_oldest_age_seconds", Kind::Gauge, help);
+    for entry in control.declared_queues() {
+        if let Some(age_ms) = ages_ms.get(&entry.id.0) {
+            text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], to_f64(*age_ms) / 1000.0);
+        }
     }
 }

@@ -120,6 +120,8 @@ pub struct Unacked {
     freed_places: u64,
     /// Time of the next deliveries.
     tick: u32,
+    /// Time of the last [`Self::renew_timeouts`], Unix milliseconds.
+    renewed_ms: Option<u64>,
     /// Settled in the open transaction.
     uncommitted: Vec<(UnackedDelivery, Settlement)>,
 }
@@ -191,15 +193,32 @@ impl Unacked {
         &self.sources
     }
 
+    /// Starts the timeouts of all deliveries again.
+    pub fn renew_timeouts(&mut self, now_ms: u64) {
+        self.renewed_ms = Some(now_ms);
+    }
+
+    /// Returns the queue and the time of the oldest delivery from each source, in Unix milliseconds.
+    pub fn oldest_deliveries(&self, now_ms: u64) -> impl Iterator<Item = (QueueId, u64)> {
+        let mut unseen: Vec<_> = self.sources.iter().map(Some).collect();
+        let unsettled = self.entries.iter().filter(|entry| !entry.has_flag(SETTLED | TIMED_OUT));
+        let oldest = unsettled.filter_map(move |entry| {
+            let source = unseen.get_mut(entry.source_index())?.take()?;
+            Some((source.target.id, now_ms.saturating_sub(entry.age_ms(tick_of(now_ms)))))
+        });
+        oldest.take(self.sources.len())
+    }
+
     /// Checks for deliveries that exceed the timeout of their source. `limits_ms` has a timeout for each
     /// source. Returns `None` if there are no unacknowledged deliveries.
     #[must_use]
     pub fn check_timeouts(&self, now_ms: u64, limits_ms: &[u64]) -> Option<AckTimeout> {
         let tick = tick_of(now_ms);
         let shortest_ms = limits_ms.iter().copied().min().unwrap_or(u64::MAX);
+        let since_renewal_ms = self.renewed_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms));
         let mut next_ms = None;
         for entry in self.entries.iter().filter(|entry| !entry.has_flag(SETTLED | TIMED_OUT)) {
-            let age_ms = entry.age_ms(tick);
+            let age_ms = entry.age_ms(tick).min(since_renewal_ms);
             if age_ms < shortest_ms {
                 // All later deliveries are younger.
                 let left_ms = shortest_ms - age_ms;

@@ -168,6 +168,10 @@ pub struct ConnectionStats {
     /// Current network traffic per second.
     #[serde(default)]
     pub rates: TrafficRates,
+    /// For each consumer with unacknowledged deliveries: ID of its queue, and time of the oldest one in Unix
+    /// milliseconds. Known on the connection's node only.
+    #[serde(skip)]
+    pub oldest_deliveries: Vec<(u64, u64)>,
 }
 
 /// Properties of a consumer that do not change.

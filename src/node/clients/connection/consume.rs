@@ -48,7 +48,10 @@ impl Session {
     }
 
     fn qos(&mut self, number: u16, qos: &basic::Qos) -> Result<(), AmqpError> {
+        let now_ms = self.now_ms;
         let channel = self.channel(number)?;
+        // AMQP has no method for this purpose, and every client library can send this one.
+        channel.unacked.renew_timeouts(now_ms);
         if qos.global {
             self.set_channel_prefetch(number, qos.prefetch_count)?;
         } else {

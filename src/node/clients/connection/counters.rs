@@ -270,8 +270,13 @@ impl Session {
             stats.channels.sort_unstable_by_key(|known| known.number);
         }
         let now_ms = self.shared.clock.to_unix_ms(self.now_ms);
+        stats.oldest_deliveries.clear();
         for reported in &mut stats.channels {
             let Some(channel) = self.channels.get(reported.number) else { continue };
+            let oldest = channel.unacked.oldest_deliveries(self.now_ms);
+            stats
+                .oldest_deliveries
+                .extend(oldest.map(|(queue, at_ms)| (queue.0, self.shared.clock.to_unix_ms(at_ms))));
             let transaction = channel.transaction.as_deref();
             let is_active = reported.active_ms == 0 || is_new && reported.counts != channel.counts;
             *reported = ChannelStats {
