@@ -88,6 +88,10 @@ enum ClusterCommand {
     },
     /// Distributes the leaders evenly over the nodes
     Rebalance,
+    /// Switches to the formats of the new release after all nodes were upgraded
+    ///
+    /// Enables its new features. Afterwards no node can return to the previous release. Also for a single node.
+    FinalizeUpgrade,
     /// Transfers all leaders of a node to other nodes until it restarts
     Drain {
         /// Name or number [default: the connected node]
@@ -132,6 +136,7 @@ fn send_over_http(client: &ApiClient, request: ClusterRequest) -> Result<Cluster
         ClusterRequest::ContinueAlone => ("continue-alone", json!({})),
         ClusterRequest::Transfer { group, node } => ("transfer", json!({"group": group, "node": node})),
         ClusterRequest::Rebalance => ("rebalance", json!({})),
+        ClusterRequest::FinalizeUpgrade => ("finalize-upgrade", json!({})),
         ClusterRequest::Drain { node, on } => ("drain", json!({"node": node, "on": on})),
     };
     let reply = client.call("POST", &format!("cluster/{command}"), Some(&body))?;
@@ -177,6 +182,13 @@ pub(crate) async fn run(cluster: ClusterArgs, progress: impl FnMut(&str)) -> Res
         }
         ClusterCommand::Transfer { group, node } => ClusterRequest::Transfer { group, node },
         ClusterCommand::Rebalance => ClusterRequest::Rebalance,
+        ClusterCommand::FinalizeUpgrade => {
+            confirm(
+                &cluster.access,
+                "finalize the upgrade, so that no node can return to the previous release",
+            )?;
+            ClusterRequest::FinalizeUpgrade
+        }
         ClusterCommand::Drain { node, end } => ClusterRequest::Drain { node, on: !end },
     };
     match connection.send(request).await? {

@@ -29,6 +29,7 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
                     .to_owned(),
             );
         }
+        lines.push(version_line(status));
         lines.push(String::new());
     }
     let nodes: Vec<_> = status.nodes.iter().map(|node| node_row(node, is_leaderless)).collect();
@@ -50,6 +51,20 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
         lines.extend(section_lines(columns, rows, output, width));
     }
     lines.join("\n")
+}
+
+fn version_line(status: &ClusterStatus) -> String {
+    let line = format!("cluster version {}", status.version());
+    match (status.next_version(), status.finalize_in_s()) {
+        (Ok(None), _) => line,
+        (Ok(Some(next)), Some(seconds)) => {
+            format!("{line} (all nodes support {next}, in use within {} min)", seconds.div_ceil(60).max(1))
+        }
+        (Ok(Some(next)), None) => {
+            format!("{line} (all nodes support {next}: run `warren cluster finalize-upgrade`)")
+        }
+        (Err(problem), _) => format!("{line} ({problem})"),
+    }
 }
 
 fn section_lines(
@@ -172,6 +187,7 @@ mod tests {
     fn the_text_shows_nodes_groups_and_queues() {
         let expected = "\
 cluster 00000000000000aa: 2 of 3 nodes up
+cluster version 1
 
 node  name   state  leaders  replicas  address          client address  version
 1     node1  up     1        2         127.0.0.1:25682  127.0.0.1:5672  0.1.0
@@ -200,6 +216,7 @@ vhost  queue   group  leader  in sync  lag entries  members
         let expected = "\
 cluster 00000000000000aa: 1 of 3 nodes up
 no majority: replicated queues are unavailable until more nodes are up, their data is still on disk
+cluster version 1
 
 node  name   state  leaders  replicas  address          client address  version
 1     node1  up     0        -         127.0.0.1:25682  127.0.0.1:5672  0.1.0

@@ -10,7 +10,7 @@
 //! - [`deduplication`]: detection of repeated messages
 //! - [`counts`]: message counters
 //! - [`channel`]: publishes, confirms, deliveries and acknowledgements of one channel
-//! - [`codec`]: encoding of stored and sent values
+//! - [`codec`]: encoding of stored and sent values; [`versions`]: which encodings a cluster uses
 //! - [`ids`]: IDs of queues, nodes and groups; `maps`: hash maps
 
 pub mod arguments;
@@ -30,3 +30,4 @@ pub mod policy;
 pub mod queue;
 pub mod rights;
 pub mod topology;
+pub mod versions;

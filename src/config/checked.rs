@@ -60,6 +60,8 @@ pub struct Node {
     pub name: String,
     /// Number of shards; 0 means one per core.
     pub shards: u16,
+    /// Time after which a single node finalizes an upgrade; 0 means only by command.
+    pub finalize_upgrade_after_s: u64,
 }
 
 /// Listeners for AMQP clients.
@@ -323,6 +325,11 @@ impl Validator<'_> {
             data_dir: PathBuf::from(raw.data_dir),
             name: raw.name,
             shards: self.number("node.shards", raw.shards, 0..=1024)?,
+            finalize_upgrade_after_s: self.number(
+                "node.finalize_upgrade_after_s",
+                raw.finalize_upgrade_after_s,
+                0..=31_536_000,
+            )?,
         })
     }
 

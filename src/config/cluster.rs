@@ -43,6 +43,8 @@ pub struct ClusterConfig {
     pub member_changes_max: u16,
     /// Timeout for transferring leadership during a shutdown.
     pub drain_timeout_ms: u64,
+    /// Time after the start of the last node at which an upgrade is finalized; 0 means only by command.
+    pub finalize_upgrade_after_s: u64,
 }
 
 /// How nodes authenticate to each other.
@@ -148,6 +150,11 @@ impl Validator<'_> {
             )?,
             member_changes_max: self.number("cluster.member_changes_max", raw.member_changes_max, 1..=256)?,
             drain_timeout_ms: self.number("cluster.drain_timeout_ms", raw.drain_timeout_ms, 0..=600_000)?,
+            finalize_upgrade_after_s: self.number(
+                "cluster.finalize_upgrade_after_s",
+                raw.finalize_upgrade_after_s,
+                0..=31_536_000,
+            )?,
             security: self.peer_security(&raw, bind)?,
             seeds: raw.seeds,
         })

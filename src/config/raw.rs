@@ -30,11 +30,17 @@ pub(super) struct Node {
     pub data_dir: String,
     pub name: String,
     pub shards: i64,
+    pub finalize_upgrade_after_s: i64,
 }
 
 impl Default for Node {
     fn default() -> Self {
-        Self { data_dir: "./data".to_owned(), name: "warren".to_owned(), shards: 0 }
+        Self {
+            data_dir: "./data".to_owned(),
+            name: "warren".to_owned(),
+            shards: 0,
+            finalize_upgrade_after_s: 3600,
+        }
     }
 }
 
@@ -345,6 +351,7 @@ pub(super) struct Cluster {
     pub leader_moves_per_second: i64,
     pub member_changes_max: i64,
     pub drain_timeout_ms: i64,
+    pub finalize_upgrade_after_s: i64,
 }
 
 impl Default for Cluster {
@@ -369,6 +376,7 @@ impl Default for Cluster {
             leader_moves_per_second: 2,
             member_changes_max: 4,
             drain_timeout_ms: 5000,
+            finalize_upgrade_after_s: 3600,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A running node: drives the state machines of `broker` and `protocol` with tasks, sockets, a clock and a
 //! disk.
 //!
-//! - `start`: starts and stops a node
+//! - `start`: starts and stops a node; `upgrade`: switches to the formats of a new release
 //! - `clients`: connections of clients, login and TLS
 //! - `queues`: the tasks that own queues, transactions, and storage with recovery
 //! - `metadata`: declarations of exchanges, queues, users and other objects
@@ -31,6 +31,7 @@ mod shared;
 mod simulation;
 mod start;
 mod timer;
+mod upgrade;
 
 pub use admin::control::{
     AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication, VhostSearchResult,
@@ -65,3 +66,4 @@ pub use cluster::manager::cluster_status::{
 };
 pub use resources::machine::FileLimits;
 pub use start::{Node, StartError};
+pub use upgrade::NodeVersions;

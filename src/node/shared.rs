@@ -38,6 +38,7 @@ use crate::node::resources::large_message_budget::LargeMessageBudget;
 use crate::node::resources::resource_alarm::ResourceAlarms;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
+use crate::storage::FormatFile;
 
 /// Shard number of the topology's records in the log. The shards with queues start at 1.
 pub(crate) const METADATA_SHARD: u16 = 0;
@@ -55,6 +56,8 @@ pub(crate) struct Shared {
     /// ([`crate::config::ConfigChange::is_reloadable`]).
     pub(crate) live_config: ArcSwap<Config>,
     pub(crate) clock: Clock,
+    /// Version of the data directory. Simulated nodes have none.
+    pub(crate) format_file: OnceLock<Arc<FormatFile>>,
     /// Only the metadata task writes it. Hold the lock only for a short time.
     topology: RwLock<Topology>,
     /// Version of the topology, readable without the lock.
@@ -127,6 +130,7 @@ impl Shared {
         Self {
             live_config: ArcSwap::from_pointee(config.clone()),
             config,
+            format_file: OnceLock::new(),
             clock,
             topology_version: AtomicU64::new(topology.version()),
             topology: RwLock::new(topology),

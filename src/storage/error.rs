@@ -11,6 +11,8 @@ pub enum StorageError {
     Locked { dir: PathBuf },
     /// A file has another format or version than this program can read.
     Format { path: PathBuf, found: String, expected: String },
+    /// This release does not support the cluster version of the data directory.
+    UnsupportedVersion { path: PathBuf, reason: String },
     /// Synced data cannot be read back.
     Corrupt { path: PathBuf, offset: u64, reason: String },
     /// A required log segment is missing.
@@ -57,6 +59,7 @@ impl fmt::Display for StorageError {
             Self::Format { path, found, expected } => {
                 write!(f, "'{}' has format '{found}', this version reads '{expected}'", path.display())
             }
+            Self::UnsupportedVersion { path, reason } => write!(f, "'{}': {reason}", path.display()),
             Self::Corrupt { path, offset, reason } => {
                 write!(f, "'{}' is damaged at offset {offset}: {reason}", path.display())
             }
@@ -97,6 +100,7 @@ impl std::error::Error for StorageError {
             Self::Io { source, .. } => Some(source),
             Self::Locked { .. }
             | Self::Format { .. }
+            | Self::UnsupportedVersion { .. }
             | Self::Corrupt { .. }
             | Self::MissingSegment { .. }
             | Self::MissingPart { .. }

@@ -2,27 +2,32 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, Write},
+    io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use super::error::StorageError;
-
-/// Content of the file `FORMAT`, without the line end.
-const FORMAT: &str = "warren data format 2";
+use super::format_file::FormatFile;
 
 /// An open data directory. It is unlocked when the value is dropped or the process ends.
 #[derive(Debug)]
 pub struct DirectoryLock {
     dir: PathBuf,
     lock: File,
+    format: Arc<FormatFile>,
 }
 
 impl DirectoryLock {
     /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.dir
+    }
+
+    /// Returns the file that says which releases may open the directory.
+    pub fn format(&self) -> &Arc<FormatFile> {
+        &self.format
     }
 
     /// Returns the directory for [`super::Log::recover`].
@@ -51,8 +56,8 @@ impl Drop for DirectoryLock {
 pub fn open_directory(dir: &Path) -> Result<DirectoryLock, StorageError> {
     create_dir(dir)?;
     let lock = lock(dir)?;
-    check_format(dir)?;
-    Ok(DirectoryLock { dir: dir.to_path_buf(), lock })
+    let format = Arc::new(FormatFile::open(dir)?);
+    Ok(DirectoryLock { dir: dir.to_path_buf(), lock, format })
 }
 
 /// Creates a directory and its missing parents durably. Only their owner can read them, because they contain
@@ -99,37 +104,6 @@ fn lock(dir: &Path) -> Result<File, StorageError> {
     }
 }
 
-fn check_format(dir: &Path) -> Result<(), StorageError> {
-    let path = dir.join("FORMAT");
-    let found = match fs::read(&path) {
-        Ok(found) => String::from_utf8_lossy(&found).trim_end().to_owned(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return write_format(dir, path),
-        Err(error) => return Err(StorageError::io("read", path)(error)),
-    };
-    if found == FORMAT { Ok(()) } else { Err(unknown_format(path, found)) }
-}
-
-/// A directory without `FORMAT` must be new. Existing data of an unknown format must not be changed.
-fn write_format(dir: &Path, path: PathBuf) -> Result<(), StorageError> {
-    if dir.join("log").exists() || dir.join("cold").exists() {
-        return Err(unknown_format(path, "(no such file)".to_owned()));
-    }
-    let draft = dir.join("FORMAT.tmp");
-    let write = || -> io::Result<()> {
-        let mut file = File::create(&draft)?;
-        file.write_all(FORMAT.as_bytes())?;
-        file.write_all(b"\n")?;
-        file.sync_all()?;
-        fs::rename(&draft, &path)
-    };
-    write().map_err(StorageError::io("write", &path))?;
-    sync_dir(dir)
-}
-
-fn unknown_format(path: PathBuf, found: String) -> StorageError {
-    StorageError::Format { path, found, expected: FORMAT.to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,20 +130,5 @@ mod tests {
         let _copy = lock.lock.try_clone().unwrap();
         drop(lock);
         open_directory(dir.path()).unwrap();
-    }
-
-    #[test]
-    fn unknown_format_is_rejected_by_name() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "warren data format 1\n").unwrap();
-        let text = open_directory(dir.path()).unwrap_err().to_string();
-        assert!(text.contains("'warren data format 2'") && text.contains("'warren data format 1'"), "{text}");
-    }
-
-    #[test]
-    fn data_without_a_format_file_is_rejected() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("cold")).unwrap();
-        assert!(matches!(open_directory(dir.path()), Err(StorageError::Format { .. })));
     }
 }

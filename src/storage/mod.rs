@@ -1,7 +1,7 @@
 //! Durable storage: the node's log, the cold store, and the directory that contains both.
 //!
 //! - `error`: errors of the store
-//! - `lock`: the data directory, its lock and its format version
+//! - `lock`: the data directory and its lock; `format_file`: its version
 //! - `shared_buffers`: large messages of several queues, which are written once
 //! - `state_file`: a small file with facts about other files
 //! - `log`: the append-only log that receives all durable changes first
@@ -9,6 +9,7 @@
 
 pub mod cold;
 pub mod error;
+mod format_file;
 pub mod lock;
 pub mod log;
 pub mod shared_buffers;
@@ -18,6 +19,7 @@ pub use cold::{
     ColdBatch, ColdOptions, ColdSnapshot, ColdStore, SNAPSHOT_PIECE_BYTES, SnapshotRestore, SnapshotScope,
 };
 pub use error::StorageError;
+pub use format_file::FormatFile;
 pub use lock::{DirectoryLock, open_directory};
 pub use log::{
     Append, Entry, Log, LogHandle, LogOptions, LogPosition, LogWriter, PAYLOAD_BYTES_MAX, READABLE_SHARDS,

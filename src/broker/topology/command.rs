@@ -7,6 +7,7 @@ use crate::broker::codec::field_table;
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::versions::ClusterVersion;
 
 use super::settings::{UserLimits, VhostLimits};
 
@@ -127,6 +128,9 @@ pub enum Command {
     /// Marks a migration as complete: the successor has received all messages. No effect if the queue does
     /// not exist.
     CompleteMigration { id: QueueId },
+    /// Switches to newer formats. The caller has checked that all nodes support them. No effect if the version is
+    /// in use already. Since version 2.
+    RaiseClusterVersion { version: ClusterVersion },
 }
 
 /// The destination of a binding.

@@ -24,6 +24,7 @@ impl Topology {
     #[must_use]
     pub fn rows(&self) -> Vec<Row> {
         let mut rows = vec![self.queues.counter_row()];
+        rows.extend(self.versions.row());
         for user in self.users.values() {
             rows.push(user.row());
             rows.extend(user.limits_row());

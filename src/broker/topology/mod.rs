@@ -5,7 +5,7 @@
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `large_arguments`: limits the memory for arguments
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`: one kind of object each
-//! - `parameters`: global parameters
+//! - `parameters`: global parameters; `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
 //! - `settings`, `policies`: settings and limits of vhosts and users; policies for queues and exchanges
 //! - `homes`: queues whose node has stopped, or that move to another; `queue_migration`: replicated
@@ -17,6 +17,7 @@
 
 mod bindings;
 mod change;
+mod cluster_version;
 mod command;
 mod errors;
 mod exchanges;
@@ -61,6 +62,7 @@ pub use settings::{UserLimits, VhostLimits, VhostSettings};
 pub use users::User;
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE};
 
+use cluster_version::VersionHistory;
 use queues::Queues;
 use vhost::Vhost;
 
@@ -72,6 +74,7 @@ pub struct Topology {
     /// Global parameters by name; the values are JSON.
     parameters: BTreeMap<String, String>,
     queues: Queues,
+    versions: VersionHistory,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
     vhosts_with_new_policies: BTreeSet<Arc<str>>,
     version: u64,
@@ -86,6 +89,7 @@ impl Topology {
             users: Map::default(),
             parameters: BTreeMap::new(),
             queues: Queues::new(layout),
+            versions: VersionHistory::default(),
             vhosts_with_new_policies: BTreeSet::new(),
             version: 0,
         }
@@ -198,6 +202,7 @@ impl Topology {
             Command::ForgetNode { node, replacement } => Ok(self.forget_node(node, replacement)),
             Command::StartMigration { id } => Ok(self.start_migration(id)),
             Command::CompleteMigration { id } => Ok(self.complete_migration(id)),
+            Command::RaiseClusterVersion { version } => Ok(self.raise_cluster_version(version)),
         }
     }
 

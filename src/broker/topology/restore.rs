@@ -12,6 +12,7 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::table;
 
 use super::bindings::Binding;
+use super::cluster_version::VersionHistory;
 use super::exchanges::ExchangeEntry;
 use super::large_arguments::table_bytes;
 use super::queues::{QueueDeclaration, is_replicated};
@@ -68,6 +69,7 @@ impl Topology {
 
     fn restore_row(&mut self, row: Row) -> Result<(), RestoreError> {
         match row {
+            Row::ClusterVersions(raises) => self.versions = VersionHistory::restore(raises),
             Row::Counter { next_queue } => self.queues.resume_ids_at(next_queue),
             Row::User { name, password_hash, tags } => {
                 let user = User::new(&name, password_hash, tags);

@@ -9,6 +9,7 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{ConnectionId, Home, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
 
@@ -18,6 +19,7 @@ use super::{Destination, MigrationState};
 /// Version of a row's value and of a change.
 pub(super) const VERSION: u8 = 1;
 
+const CLUSTER_VERSIONS: u8 = 0;
 const COUNTER: u8 = 1;
 const USER: u8 = 2;
 const VHOST: u8 = 3;
@@ -44,7 +46,7 @@ const OPERATOR_POLICY: u8 = 2;
 pub enum Row {
     /// Queue IDs below `next_queue` have been assigned or reserved.
     Counter { next_queue: u64 },
-    /// A user. Without explicit permissions it comes from a version that had none, and has full access.
+    /// A user.
     User { name: String, password_hash: String, tags: String },
     /// A user's permissions in a vhost.
     Permission { user: String, vhost: String, spec: PermissionSpec },
@@ -101,6 +103,8 @@ pub enum Row {
     Parameter { name: String, value: String },
     /// Data of the cluster that is stored with the topology and not interpreted here.
     Cluster { key: Vec<u8>, value: Vec<u8> },
+    /// Each raise of the cluster version, with the ID of the next queue at that time. Since version 2.
+    ClusterVersions(Vec<(ClusterVersion, QueueId)>),
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -113,7 +117,7 @@ impl Row {
     pub fn key(&self) -> RowKey {
         let mut key = vec![self.kind()];
         match self {
-            Self::Counter { .. } => {}
+            Self::Counter { .. } | Self::ClusterVersions(_) => {}
             Self::User { name, .. } | Self::Vhost { name } | Self::Parameter { name, .. } => {
                 put_text(&mut key, name);
             }
@@ -191,6 +195,7 @@ impl Row {
             Self::UserLimits { .. } => USER_LIMITS,
             Self::Parameter { .. } => PARAMETER,
             Self::Cluster { .. } => CLUSTER,
+            Self::ClusterVersions(_) => CLUSTER_VERSIONS,
         }
     }
 }

@@ -7,7 +7,7 @@ use axum::routing::{get, post};
 use serde_json::json;
 
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
-use crate::node::{ClusterRequest, ClusterStatus, NodeStatus};
+use crate::node::ClusterRequest;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -19,25 +19,12 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/cluster/leave", post(leave))
         .route("/api/cluster/forget", post(forget))
         .route("/api/cluster/continue-alone", post(continue_alone))
+        .route("/api/cluster/finalize-upgrade", post(finalize_upgrade))
 }
 
 async fn status(State(api): State<Api>, Monitoring(_): Monitoring, parameters: Parameters) -> ApiResult {
     let status = api.control.cluster_status(parameters.is_set("queues")).await?;
-    Ok(reply::json(&status.unwrap_or_else(|| single_node_status(&api))))
-}
-
-/// Returns the status of a single node in the form of a cluster with one member.
-fn single_node_status(api: &Api) -> ClusterStatus {
-    let amqp = api.control.listeners().into_iter().find(|(protocol, _)| *protocol == "amqp");
-    let this_node = NodeStatus {
-        node: 1,
-        name: api.config.node.name.clone(),
-        client_address: amqp.map(|(_, address)| address.to_string()).unwrap_or_default(),
-        is_up: true,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        ..NodeStatus::default()
-    };
-    ClusterStatus { reporting_node: 1, replicas: 1, nodes: vec![this_node], ..ClusterStatus::default() }
+    Ok(reply::json(&status))
 }
 
 async fn rebalance(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
@@ -69,6 +56,10 @@ async fn forget(State(api): State<Api>, Administrator(_): Administrator, body: B
 
 async fn continue_alone(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
     execute(&api, ClusterRequest::ContinueAlone).await
+}
+
+async fn finalize_upgrade(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
+    execute(&api, ClusterRequest::FinalizeUpgrade).await
 }
 
 fn node(body: &Body) -> Result<String, ApiError> {

@@ -33,7 +33,7 @@ async fn rows(api: &Api, parameters: &Parameters) -> Vec<Value> {
         None => Vec::new(),
     };
     let (nodes, status) = tokio::join!(api.control.node_list(), api.control.cluster_status(false));
-    let members = status.ok().flatten().map(|status| status.nodes).unwrap_or_default();
+    let members = status.map(|status| status.nodes).unwrap_or_default();
     let is_drained = |name: &str| members.iter().any(|node| node.name == name && node.is_draining);
     let mut rows: Vec<_> = nodes
         .value

@@ -12,6 +12,7 @@ use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::{Command, Outcome};
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::metadata::replicated_state::{EntryEffects, MetadataCommand, MetadataEntry};
+use crate::node::upgrade;
 use crate::replication::shard_of;
 use crate::storage::StorageError;
 
@@ -41,6 +42,10 @@ impl MetadataGroup {
                 return self.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
             }
         };
+        if let Err(error) = upgrade::record_version(&shared, topology.cluster_version()) {
+            drop(topology);
+            return self.fail(&error);
+        }
         self.log_changes(&changes);
         if topology.version() != version || steps.iter().any(|(_, step)| changes_anything(step)) {
             self.propagation.set_last_change(index);

@@ -16,6 +16,7 @@ use crate::node::cluster::peer::{PeerMessage, SnapshotPiece};
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
 use crate::node::shared::METADATA_SHARD;
+use crate::node::upgrade;
 use crate::replication::SnapshotMeta;
 
 const PIECE_BYTES: usize = 256 * 1024;
@@ -224,6 +225,10 @@ impl MetadataGroup {
         let Ok((state, mut after)) = MetadataState::from_rows(self.cluster.layout, rows.clone()) else {
             return false;
         };
+        if let Err(error) = upgrade::record_version(&self.shared, after.cluster_version()) {
+            self.fail(&error);
+            return false;
+        }
         self.cold.send_committed(self.index);
         let (shared, cluster) = (self.shared.clone(), self.cluster.clone());
         let mut topology = shared.topology_mut();

@@ -23,7 +23,9 @@ use tokio::sync::oneshot;
 use super::clock::Clock;
 use super::inputs::ShardInput;
 use super::shared::{METADATA_SHARD, Shared};
+use super::upgrade;
 use crate::broker::ids::MailboxLayout;
+use crate::broker::versions;
 use crate::config::Config;
 use crate::node::admin::control::Control;
 use crate::node::admin::events::log_exchange;
@@ -171,6 +173,7 @@ impl Node {
             peer_setup.map(|peer_setup| ClusterMember::start(peer_setup, layout, &config)).transpose()?;
         let cluster = cluster_member.as_ref().map(|cluster_member| Arc::clone(&cluster_member.cluster));
         let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster));
+        shared.format_file.get_or_init(|| Arc::clone(directory.format()));
         let failure = Failure::default();
         let log = start_log(log, &shared, &failure);
         shared.statistics.set_log_metrics(log.metrics());
@@ -197,8 +200,12 @@ impl Node {
         }
         if is_initial || node.is_up_to_date_creator() {
             node.is_new = node.is_unconfigured();
+            if is_initial && node.is_new {
+                upgrade::raise(&node.shared, versions::NEWEST).await.map_err(StartError::System)?;
+            }
             node.create_defaults(skip_default_user).await?;
         }
+        node.supervise("upgrade", upgrade::finalize_when_due(Arc::clone(&node.shared)));
         if let Some(tls) = node.tls.clone() {
             node.supervise(
                 "certificates",

@@ -169,9 +169,7 @@ fn protocol(name: &str) -> String {
 /// Checks whether Raft groups would lose their majority without this node, or have already lost it. All users
 /// see the result, but only the queues of virtual hosts that they have access to.
 async fn node_is_quorum_critical(Manager(caller): Manager, State(api): State<Api>) -> ApiResult {
-    let Some(status) = api.control.cluster_status(true).await? else {
-        return Ok(reply::json(&json!({"status": "ok", "reason": "single node cluster"})));
-    };
+    let status = api.control.cluster_status(true).await?;
     if status.nodes.len() < 2 {
         return Ok(reply::json(&json!({"status": "ok", "reason": "single node cluster"})));
     }
@@ -227,7 +225,7 @@ async fn without_leaders_in(
 
 async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> ApiResult {
     let pattern = NamePattern::new(pattern.unwrap_or(""))?;
-    let Some(status) = api.control.cluster_status(true).await? else { return Ok(ok()) };
+    let status = api.control.cluster_status(true).await?;
     let has_leader =
         |group| status.groups.iter().any(|overview| overview.group == group && overview.leader != 0);
     let is_leaderless =
@@ -244,10 +242,7 @@ async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> Ap
 /// A running node has loaded its metadata. In a cluster, the metadata group must also have a leader.
 async fn metadata_store(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
     let status = api.control.cluster_status(false).await?;
-    let has_leader = status.is_none_or(|status| {
-        status.groups.iter().any(|overview| overview.group == 0 && overview.leader != 0)
-    });
-    if has_leader {
+    if status.groups.iter().all(|overview| overview.group != 0 || overview.leader != 0) {
         return Ok(ok());
     }
     Ok(failed("Metadata store has not been initialized", json!({})))
@@ -286,10 +281,7 @@ fn connections(node: &NodeStats) -> Response {
 /// The seeds are the initial nodes of the cluster, so their number is the target size.
 async fn reached_target_cluster_size(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
     let target = api.config.cluster.as_ref().map_or(1, |cluster| cluster.seeds.len());
-    let online = match api.control.cluster_status(false).await? {
-        Some(status) => status.nodes.iter().filter(|node| node.is_up).count(),
-        None => 1,
-    };
+    let online = api.control.cluster_status(false).await?.nodes.iter().filter(|node| node.is_up).count();
     if online >= target {
         return Ok(ok());
     }
@@ -298,7 +290,7 @@ async fn reached_target_cluster_size(Manager(_): Manager, State(api): State<Api>
 }
 
 async fn is_drained(api: &Api) -> Result<bool, ApiError> {
-    let Some(status) = api.control.cluster_status(false).await? else { return Ok(false) };
+    let status = api.control.cluster_status(false).await?;
     let this_node = status.nodes.iter().find(|node| node.node == status.reporting_node);
     Ok(this_node.is_some_and(|node| node.is_draining || node.is_leaving))
 }

@@ -80,9 +80,10 @@ pub(super) async fn status(
         let failed = json!({"status": "failed", "reason": "classic_queue_not_supported"});
         return Ok(reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &failed));
     }
-    let Some(status) = api.control.cluster_status(true).await? else {
+    let status = api.control.cluster_status(true).await?;
+    if status.groups.is_empty() {
         return Ok(reply::json(&[Row::single_replica(api.config.node.name.clone())]));
-    };
+    }
     let overview = status.queues.iter().find(|queue| queue.vhost == vhost && queue.name == name);
     let group = overview.and_then(|queue| status.groups.iter().find(|group| group.group == queue.group));
     let group = group

@@ -7,20 +7,35 @@ use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_client::ClusterRequest;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
-use crate::node::cluster::manager::cluster_status::ClusterStatus;
+use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
+use crate::node::upgrade;
 
 impl Control {
-    /// Returns the cluster's status, with its replicated queues if `queues` is set; `None` if the node is not
-    /// clustered.
+    /// Returns the cluster's status, with its replicated queues if `queues` is set. A single node has no groups.
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn cluster_status(&self, queues: bool) -> Result<Option<ClusterStatus>, ControlError> {
-        let Some(cluster) = &self.shared.cluster else { return Ok(None) };
+    pub async fn cluster_status(&self, queues: bool) -> Result<ClusterStatus, ControlError> {
+        let Some(cluster) = &self.shared.cluster else { return Ok(self.single_node_status()) };
         match self.ask_manager(cluster, &AdminRequest::Status { queues }).await? {
-            AdminResponse::Status(status) => Ok(Some(status)),
+            AdminResponse::Status(status) => Ok(status),
             _ => Err(ControlError::Stopping),
         }
+    }
+
+    /// Returns the status of a single node in the form of a cluster with one member.
+    fn single_node_status(&self) -> ClusterStatus {
+        let amqp = self.listeners().into_iter().find(|(protocol, _)| *protocol == "amqp");
+        let this_node = NodeStatus {
+            node: 1,
+            name: self.shared.config.node.name.clone(),
+            client_address: amqp.map(|(_, address)| address.to_string()).unwrap_or_default(),
+            is_up: true,
+            cluster_versions: upgrade::own_versions(&self.shared),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            ..NodeStatus::default()
+        };
+        ClusterStatus { reporting_node: 1, replicas: 1, nodes: vec![this_node], ..ClusterStatus::default() }
     }
 
     /// Executes a cluster command and returns a line for the operator. Commands that name no node apply to
@@ -30,6 +45,12 @@ impl Control {
     /// Fails if the node is not clustered, or the cluster rejects the command.
     pub async fn run_cluster_command(&self, command: ClusterRequest) -> Result<String, ControlError> {
         let Some(cluster) = &self.shared.cluster else {
+            if command == ClusterRequest::FinalizeUpgrade {
+                let raise = |version| upgrade::raise(&self.shared, version);
+                return upgrade::finalize(&self.single_node_status(), raise)
+                    .await
+                    .map_err(ControlError::Invalid);
+            }
             return Err(ControlError::Invalid("this node is not clustered".to_owned()));
         };
         let own = || self.shared.config.node.name.clone();
@@ -42,6 +63,7 @@ impl Control {
             ClusterRequest::ContinueAlone => AdminRequest::ContinueAlone,
             ClusterRequest::Transfer { group, node } => AdminRequest::TransferLeadership { group, node },
             ClusterRequest::Rebalance => AdminRequest::Rebalance,
+            ClusterRequest::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,
             ClusterRequest::Drain { node, on } => AdminRequest::Drain { node, on },
         };
         match self.ask_manager(cluster, &request).await? {

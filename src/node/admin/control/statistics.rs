@@ -309,7 +309,7 @@ impl Control {
         if entries.iter().all(|entry| matches!(entry.home, Home::Node(_))) {
             return members;
         }
-        let status = self.cluster_status(false).await.ok().flatten().unwrap_or_default();
+        let status = self.cluster_status(false).await.unwrap_or_default();
         for group in status.groups {
             members.insert(group.group, group.members.iter().map(|member| member.node).collect());
         }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::broker::ids::{FIRST_NODE, NodeId};
+use crate::broker::versions;
 use crate::config::{ClusterConfig, Config};
 use crate::node::cluster::formation::membership::{KnownMember, Membership, MembershipError};
 use crate::node::cluster::manager::admin_requests::{
@@ -457,6 +458,7 @@ impl<S: SeedTransport> Formation<'_, S> {
             peer_address: self.addresses.peers.clone(),
             client_address: self.addresses.clients.clone(),
             token: random()?,
+            newest_version: versions::NEWEST,
         };
         let request = AdminRequest::Join(joining_node);
         // Last problem of each seed, and when it was logged.

@@ -48,6 +48,8 @@ pub enum ClusterRequest {
     },
     /// Balances the leaders at once.
     Rebalance,
+    /// Raises the cluster version if all nodes support a newer one.
+    FinalizeUpgrade,
     /// Starts or ends draining a node: a drained node leads no group.
     Drain {
         /// Defaults to the node that receives the request.
@@ -92,6 +94,7 @@ pub async fn send_cluster_request(
         ClusterRequest::ContinueAlone => AdminRequest::ContinueAlone,
         ClusterRequest::Transfer { group, node } => AdminRequest::TransferLeadership { group, node },
         ClusterRequest::Rebalance => AdminRequest::Rebalance,
+        ClusterRequest::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,
         ClusterRequest::Drain { node, on } => AdminRequest::Drain { node, on },
     };
     match send_to_target(to, &admin_request).await? {

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::broker::ids::{ConnectionId, GroupId, NodeId, RunNumber};
+use crate::broker::versions::{self, ClusterVersion};
 use crate::node::admin::message_jobs::job_request::{JobRequest, JobResponse};
 use crate::node::admin::statistics::collector::{StatsRequest, StatsResponse};
 use crate::node::cluster::formation::membership::KnownMember;
@@ -47,6 +48,8 @@ pub(crate) enum AdminRequest {
     },
     /// Balances the leaders at once.
     Rebalance,
+    /// Raises the cluster version if all nodes support a newer one.
+    FinalizeUpgrade,
     /// Starts (`true`) or ends draining a node.
     Drain {
         node: Option<String>,
@@ -99,6 +102,9 @@ pub(crate) struct JoiningNode {
     pub(crate) client_address: String,
     /// Stays the same when the request is repeated, so that the node gets only one ID if a response is lost.
     pub(crate) token: u64,
+    /// The newest cluster version that the node supports.
+    #[serde(default = "versions::first")]
+    pub(crate) newest_version: ClusterVersion,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -204,6 +210,7 @@ mod tests {
             peer_address: "127.0.0.1:25683".to_owned(),
             client_address: "127.0.0.1:5673".to_owned(),
             token: u64::MAX,
+            newest_version: 2,
         };
         for request in
             [AdminRequest::Identify, AdminRequest::Join(joining_node), AdminRequest::Status { queues: true }]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
 use crate::node::cluster::inputs::GroupStatus;
+use crate::node::upgrade::NodeVersions;
 
 /// Status of the cluster as collected by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -36,6 +37,9 @@ pub struct NodeStatus {
     pub is_up: bool,
     /// Version of Warren; empty if the node is down.
     pub version: String,
+    /// Only valid if the node is up.
+    #[serde(default)]
+    pub cluster_versions: NodeVersions,
     /// Number of groups that the node leads.
     pub leaders: u64,
     /// Number of groups that the node has a replica of.
@@ -93,6 +97,8 @@ pub struct QueueOverview {
 pub(crate) struct NodeReport {
     pub(crate) node: NodeId,
     pub(crate) version: String,
+    #[serde(default)]
+    pub(crate) cluster_versions: NodeVersions,
     pub(crate) is_draining: bool,
     pub(crate) groups: Vec<GroupOverview>,
     /// Number of queues whose messages are still being migrated. Only set by a node that knows it is leaving.

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::future::Future;
 
 use crate::broker::ids::{ConnectionId, GroupId, NodeId, RunNumber};
+use crate::broker::versions::ClusterVersion;
 use crate::node::admin::statistics::collector::StatsRequest;
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, JoiningNode};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
+use crate::node::upgrade::NodeVersions;
 use crate::replication::MembersChange;
 
 /// A member of the cluster.
@@ -31,6 +33,10 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// Returns the ID of the next node to join, or 0 if unknown. Lower IDs that are not in the member list
     /// belong to removed nodes, because IDs are never reused.
     fn next_node(&self) -> NodeId;
+    /// Returns the cluster versions of this node.
+    fn versions(&self) -> NodeVersions;
+    /// Raises the cluster version.
+    fn raise_version(&self, version: ClusterVersion) -> impl Future<Output = Result<(), String>> + Send;
     /// Returns the node's time.
     fn now_ms(&self) -> u64;
     /// Returns whether there is a link to the node.

@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 
 use super::{Environment, Manager, describe_node};
 use crate::broker::ids::{NODES_MAX, NodeId};
+use crate::broker::versions;
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode,
@@ -16,6 +17,13 @@ const JOINED_TOKENS_MAX: usize = 64;
 impl<E: Environment> Manager<E> {
     /// Adds a node. It replaces a member with the same name if that member is down and no data is lost.
     pub(super) async fn join(&self, joining_node: JoiningNode) -> AdminResponse {
+        let version = self.environment.versions().in_use;
+        if !versions::supports(joining_node.newest_version, version) {
+            return AdminResponse::reject(format!(
+                "the cluster uses version {version}, which the node's release does not support; install Warren {}",
+                env!("CARGO_PKG_VERSION")
+            ));
+        }
         let members = self.environment.members();
         if let Some(node) = self.node_of_token(joining_node.token).filter(|node| members.contains_key(node)) {
             return self.join_answer(node);

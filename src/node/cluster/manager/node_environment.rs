@@ -15,6 +15,7 @@ use super::{Environment, KnownNode, KnownNodes};
 use crate::broker::ids::{ConnectionId, GroupId, Home, METADATA_GROUP, NodeId};
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::QueueEntry;
+use crate::broker::versions::ClusterVersion;
 use crate::node::admin::control::statistics::close_own_connection;
 use crate::node::admin::statistics::collector;
 use crate::node::admin::statistics::collector::StatsRequest;
@@ -33,6 +34,7 @@ use crate::node::cluster::transport::{LinkOptions, PeerLinks, send_request};
 use crate::node::inputs::{MetadataInput, ShardInput};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::node::shared::Shared;
+use crate::node::upgrade::{self, NodeVersions};
 use crate::replication::MembersChange;
 
 /// Timeouts for tasks of this node and for other nodes.
@@ -156,6 +158,14 @@ impl Environment for NodeEnvironment {
 
     fn next_node(&self) -> NodeId {
         self.cluster.members().next_node
+    }
+
+    fn versions(&self) -> NodeVersions {
+        upgrade::own_versions(&self.shared)
+    }
+
+    async fn raise_version(&self, version: ClusterVersion) -> Result<(), String> {
+        upgrade::raise(&self.shared, version).await
     }
 
     fn now_ms(&self) -> u64 {

@@ -32,6 +32,7 @@ impl<E: Environment> Manager<E> {
         NodeReport {
             node: self.own.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_versions: self.environment.versions(),
             is_draining: self.is_draining(),
             groups: groups.iter().map(GroupOverview::from).collect(),
             unmigrated_queues,
@@ -111,6 +112,7 @@ impl<E: Environment> Manager<E> {
                 client_address: known.client_address,
                 is_up: report.is_some(),
                 version: report.map(|report| report.version.clone()).unwrap_or_default(),
+                cluster_versions: report.map(|report| report.cluster_versions).unwrap_or_default(),
                 leaders: count(&|group| group.leader == node),
                 replicas: count(&|group| group.members.iter().any(|member| member.node == node)),
                 is_draining: report.is_some_and(|report| report.is_draining),

@@ -7,6 +7,7 @@ use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, MembershipStatus, NodeIdentity,
 };
+use crate::node::upgrade;
 
 /// Source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +50,11 @@ impl<E: Environment> Manager<E> {
             }
             AdminRequest::Report => AdminResponse::Report(self.report().await),
             AdminRequest::Status { queues } => AdminResponse::Status(self.status(queues).await),
+            AdminRequest::FinalizeUpgrade => {
+                let raise = |version| self.environment.raise_version(version);
+                let result = upgrade::finalize(&self.status(false).await, raise).await;
+                result.map_or_else(AdminResponse::reject, AdminResponse::Done)
+            }
             AdminRequest::ContinueAlone => self.continue_alone().await,
             AdminRequest::TransferLeadership { group, node } => self.transfer(group, &node).await,
             AdminRequest::Drain { node, on } => self.drain_node(source, node, on).await,

@@ -85,7 +85,7 @@ async fn link(context: &Arc<LinkContext>, peer: &Peer, stream: Stream, hello: &H
         return;
     }
     let name = &hello.from.name;
-    tracing::info!(node = peer.node, name, %address, "link established");
+    tracing::info!(node = peer.node, name, %address, version = hello.version, "link established");
     let reason = connection.run(context, peer, stream).await;
     tracing::warn!(node = peer.node, name, %reason, "link lost");
 }

@@ -11,6 +11,9 @@
 //! Each message is a frame: length (u32), magic, version (u16), kind (u8), content. The fields up to the
 //! kind, and a refusal as text, must never change, so that nodes of all versions can tell each other why they
 //! are incompatible.
+//!
+//! The version in the `Hello` is the cluster version of the connection. A dialer offers its newest one, and if that is
+//! refused, the one before.
 
 use ring::hmac;
 use serde::de::DeserializeOwned;
@@ -18,9 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::codec;
 use crate::broker::ids::NodeId;
+use crate::broker::versions::{self, ClusterVersion};
 
-/// Version of the handshake and of all messages after it.
-const VERSION: u8 = 1;
+/// Version of the derived content of a frame.
+const CONTENT_VERSION: u8 = 1;
+
+/// Part of the refusal of a version. It must never change, because dialers recognize it.
+pub(super) const INCOMPATIBLE: &str = "incompatible protocol versions";
 
 /// Maximum size of a handshake frame.
 pub(crate) const FRAME_BYTES_MAX: usize = 4096;
@@ -61,6 +68,9 @@ pub(crate) enum Purpose {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
+    /// Version of the handshake and of all messages after it. It is in the header of each frame.
+    #[serde(skip)]
+    pub(crate) version: ClusterVersion,
     pub(crate) purpose: Purpose,
     pub(crate) from: PeerIdentity,
     /// Expected node at the other end; 0 for any.
@@ -89,23 +99,23 @@ pub(crate) struct HandshakeError(pub(crate) String);
 
 impl Hello {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        encode_frame(HELLO, self)
+        encode_frame(self.version, HELLO, self)
     }
 
     /// # Errors
-    /// If the frame is not a valid `Hello` of this version.
+    /// If the frame is not a valid `Hello` of a supported version.
     pub(crate) fn decode(frame: &[u8]) -> Result<Self, HandshakeError> {
-        decode_frame(HELLO, frame)
+        Ok(Self { version: version_of(frame), ..decode_frame(HELLO, frame)? })
     }
 }
 
 impl Challenge {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        encode_frame(CHALLENGE, self)
+    pub(crate) fn encode(&self, version: ClusterVersion) -> Vec<u8> {
+        encode_frame(version, CHALLENGE, self)
     }
 
     /// # Errors
-    /// If the frame is not a valid `Challenge` of this version. For a refusal, the error contains its text.
+    /// If the frame is not a valid `Challenge` of a supported version. For a refusal, the error contains its text.
     pub(crate) fn decode(frame: &[u8]) -> Result<Self, HandshakeError> {
         decode_frame(CHALLENGE, frame)
     }
@@ -114,7 +124,7 @@ impl Challenge {
 /// Encodes the proof of one side, computed over both frames.
 pub(crate) fn encode_proof(secret: &[u8], end: Side, hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     let tag = hmac::sign(&key(secret), &transcript(end, hello, challenge));
-    let mut out = frame_header(PROOF);
+    let mut out = frame_header(version_of(hello), PROOF);
     out.extend_from_slice(tag.as_ref());
     out
 }
@@ -135,7 +145,7 @@ pub(crate) fn check_proof(
 
 /// Encodes a refusal. The sender closes the connection after it.
 pub(crate) fn encode_refusal(text: &str) -> Vec<u8> {
-    let mut out = frame_header(REFUSAL);
+    let mut out = frame_header(versions::FIRST, REFUSAL);
     let text = truncate(text, FRAME_BYTES_MAX / 2);
     out.extend_from_slice(text.as_bytes());
     out
@@ -201,10 +211,15 @@ fn transcript(end: Side, hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     [label, lengths.as_flattened(), hello, challenge].concat()
 }
 
-fn frame_header(kind: u8) -> Vec<u8> {
+/// Returns the version in the header of a frame; 0 if the frame is too short.
+fn version_of(frame: &[u8]) -> ClusterVersion {
+    frame.get(MAGIC.len()..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u16::from_le_bytes(*bytes))
+}
+
+fn frame_header(version: ClusterVersion, kind: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(MAGIC);
-    out.extend_from_slice(&u16::from(VERSION).to_le_bytes());
+    out.extend_from_slice(&version.to_le_bytes());
     out.push(kind);
     out
 }
@@ -212,10 +227,7 @@ fn frame_header(kind: u8) -> Vec<u8> {
 /// Checks the header and returns the content of a frame.
 fn frame_content(frame: &[u8], kind: u8) -> Result<&[u8], HandshakeError> {
     let (head, content) = frame.split_first_chunk::<HEADER_BYTES>().ok_or_else(unexpected_response)?;
-    let (magic, [low, high, found]) = head
-        .split_first_chunk::<8>()
-        .and_then(|(magic, rest)| Some((magic, rest.first_chunk::<3>()?)))
-        .ok_or_else(unexpected_response)?;
+    let [magic @ .., _, _, found] = head;
     if magic != MAGIC {
         return Err(unexpected_response());
     }
@@ -225,11 +237,13 @@ fn frame_content(frame: &[u8], kind: u8) -> Result<&[u8], HandshakeError> {
             String::from_utf8_lossy(content)
         )));
     }
-    let version = u16::from_le_bytes([*low, *high]);
-    if version != u16::from(VERSION) {
+    let version = version_of(frame);
+    if !versions::supports(versions::NEWEST, version) {
         return Err(HandshakeError(format!(
-            "incompatible protocol versions: {VERSION} here, {version} on the other node; all nodes of a \
-             cluster must run compatible versions of Warren"
+            "{INCOMPATIBLE}: {} to {} here, {version} on the other node; nodes of a cluster can be at most one \
+             release apart",
+            versions::OLDEST,
+            versions::NEWEST
         )));
     }
     if *found == kind { Ok(content) } else { Err(unexpected_response()) }
@@ -241,14 +255,14 @@ fn unexpected_response() -> HandshakeError {
     )
 }
 
-fn encode_frame<T: Serialize>(kind: u8, content: &T) -> Vec<u8> {
-    let mut out = frame_header(kind);
-    codec::append(&mut out, VERSION, content);
+fn encode_frame<T: Serialize>(version: ClusterVersion, kind: u8, content: &T) -> Vec<u8> {
+    let mut out = frame_header(version, kind);
+    codec::append(&mut out, CONTENT_VERSION, content);
     out
 }
 
 fn decode_frame<T: DeserializeOwned>(kind: u8, frame: &[u8]) -> Result<T, HandshakeError> {
-    codec::decode(VERSION, frame_content(frame, kind)?).map_err(|_| unexpected_response())
+    codec::decode(CONTENT_VERSION, frame_content(frame, kind)?).map_err(|_| unexpected_response())
 }
 
 /// Truncates a text to `bytes_max` bytes at a character boundary.
@@ -264,7 +278,7 @@ mod tests {
 
     fn hello(name: &str) -> Hello {
         let from = PeerIdentity { cluster: "c".to_owned(), node: 3, name: name.to_owned(), run: 9 };
-        Hello { purpose: Purpose::Link, from, to: 4, attempt: 5, nonce: [6; 32] }
+        Hello { version: versions::NEWEST, purpose: Purpose::Link, from, to: 4, attempt: 5, nonce: [6; 32] }
     }
 
     fn challenge(nonce: u8) -> Challenge {
@@ -275,7 +289,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_decoded_without_a_panic(kind in 0..5u8, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let mut frame = frame_header(kind);
+            let mut frame = frame_header(versions::NEWEST, kind);
             frame.extend_from_slice(&bytes);
             for frame in [&frame, &bytes] {
                 let _ = (Hello::decode(frame), Challenge::decode(frame));
@@ -294,14 +308,20 @@ mod tests {
 
     #[test]
     fn a_proof_is_valid_for_one_side_secret_and_handshake_only() {
-        let (hello_frame, challenge_frame) = (hello("a").encode(), challenge(1).encode());
+        let (hello_frame, challenge_frame) = (hello("a").encode(), challenge(1).encode(versions::NEWEST));
         let frame = encode_proof(b"secret", Side::Dialer, &hello_frame, &challenge_frame);
         assert_eq!(check_proof(&frame, b"secret", Side::Dialer, &hello_frame, &challenge_frame), Ok(()));
         let others = [
             check_proof(&frame, b"secret", Side::Acceptor, &hello_frame, &challenge_frame),
             check_proof(&frame, b"Secret", Side::Dialer, &hello_frame, &challenge_frame),
             check_proof(&frame, b"secret", Side::Dialer, &hello("b").encode(), &challenge_frame),
-            check_proof(&frame, b"secret", Side::Dialer, &hello_frame, &challenge(2).encode()),
+            check_proof(
+                &frame,
+                b"secret",
+                Side::Dialer,
+                &hello_frame,
+                &challenge(2).encode(versions::NEWEST),
+            ),
             // The same bytes with another boundary between the frames.
             check_proof(
                 &frame,

@@ -11,9 +11,10 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::{LinkContext, LinkOptions};
+use crate::broker::versions;
 use crate::node::cluster::transport::handshake::{
-    Challenge, FRAME_BYTES_MAX, HandshakeError, Hello, Nonce, PeerIdentity, Purpose, Side, check_challenge,
-    check_hello, check_proof, encode_proof, encode_refusal,
+    Challenge, FRAME_BYTES_MAX, HandshakeError, Hello, INCOMPATIBLE, Nonce, PeerIdentity, Purpose, Side,
+    check_challenge, check_hello, check_proof, encode_proof, encode_refusal,
 };
 
 /// First byte of a TLS connection: a handshake record (RFC 8446, section 5.1).
@@ -56,13 +57,13 @@ impl fmt::Display for LinkError {
 }
 
 impl LinkError {
-    /// Returns whether the error is normal while nodes start or join. Some nodes may not know a new member
-    /// yet, or the other end has timed out.
+    /// Returns whether the error is normal while nodes start, join or are upgraded. Some nodes may not know a new
+    /// member yet, or the other end has timed out.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Refused => true,
             Self::Other(text) => {
-                let transient = [NOT_A_MEMBER, NO_CLUSTER_YET, NO_ANSWER, CLOSED_EARLY];
+                let transient = [NOT_A_MEMBER, NO_CLUSTER_YET, NO_ANSWER, CLOSED_EARLY, INCOMPATIBLE];
                 transient.iter().any(|transient| text.contains(transient))
             }
         }
@@ -93,6 +94,20 @@ pub(super) async fn dial(
     address: &str,
     hello: &Hello,
 ) -> Result<(Stream, PeerIdentity), LinkError> {
+    match dial_once(options, address, hello).await {
+        Err(LinkError::Other(text)) if text.contains(INCOMPATIBLE) => {
+            let previous = Hello { version: hello.version - 1, nonce: nonce()?, ..hello.clone() };
+            dial_once(options, address, &previous).await
+        }
+        result => result,
+    }
+}
+
+async fn dial_once(
+    options: &LinkOptions,
+    address: &str,
+    hello: &Hello,
+) -> Result<(Stream, PeerIdentity), LinkError> {
     let socket = connect(options, address).await?;
     let handshake = async {
         let mut stream = connect_tls(options, address, socket).await?;
@@ -112,7 +127,7 @@ pub(super) fn new_hello(
     to: u16,
     attempt: u64,
 ) -> Result<Hello, LinkError> {
-    Ok(Hello { purpose, from: own.clone(), to, attempt, nonce: nonce()? })
+    Ok(Hello { version: versions::NEWEST, purpose, from: own.clone(), to, attempt, nonce: nonce()? })
 }
 
 impl LinkContext {
@@ -204,7 +219,7 @@ pub(super) async fn accept_peer(
         check_peer(&hello).map(|()| hello)
     });
     let hello = reject_on_error(checked, &mut stream).await?;
-    let sent = Challenge { from: own.clone(), nonce: nonce()? }.encode();
+    let sent = Challenge { from: own.clone(), nonce: nonce()? }.encode(hello.version);
     write_frame(&mut stream, &sent).await?;
     let answer = read_frame(&mut stream, FRAME_BYTES_MAX).await?;
     let checked = check_proof(&answer, secret, Side::Dialer, &received, &sent);

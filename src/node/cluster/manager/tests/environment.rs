@@ -1,0 +1,208 @@
+//! The environment of a manager in the simulated cluster.
+
+use super::*;
+
+impl Environment for FakeEnvironment {
+    fn members(&self) -> KnownNodes {
+        self.state().members.clone()
+    }
+
+    fn next_node(&self) -> NodeId {
+        self.state().next + 1
+    }
+
+    fn versions(&self) -> NodeVersions {
+        let state = self.state();
+        let newest = 1 + state.upgrades.get(&self.node).copied().unwrap_or(0);
+        NodeVersions { in_use: 1 + state.finalized_upgrades, newest, finalize_in_s: None }
+    }
+
+    async fn raise_version(&self, version: u16) -> Result<(), String> {
+        self.state().finalized_upgrades = version - 1;
+        Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        0
+    }
+
+    fn is_linked(&self, node: NodeId) -> bool {
+        let state = self.state();
+        let link = (self.node.min(node), self.node.max(node));
+        let is_up = state.members.contains_key(&node) && !state.down.contains(&node);
+        is_up && !state.unlinked.contains(&node) && !state.cut_links.contains(&link)
+    }
+
+    fn is_responsive(&self, node: NodeId) -> bool {
+        self.is_linked(node)
+    }
+
+    fn set_linked_nodes(&self, nodes: &KnownNodes) {
+        self.state().linked = nodes.clone();
+    }
+
+    fn save_members(&self, _: Vec<KnownMember>) {}
+
+    fn unreplicated_queues(&self, _: NodeId) -> u64 {
+        self.state().unreplicated_queues
+    }
+
+    async fn unmigrated_queues(&self) -> u64 {
+        self.state().unmigrated_queues
+    }
+
+    fn replicated_queues(&self) -> Vec<QueueOverview> {
+        vec![QueueOverview { vhost: "/".to_owned(), name: "q".to_owned(), group: 1 }]
+    }
+
+    async fn groups(&self) -> Vec<GroupStatus> {
+        let state = self.state();
+        let status = |(group, (leader, voters, learners)): (GroupId, &(NodeId, BTreeSet<_>, BTreeSet<_>))| {
+            let member = |node: &NodeId, is_voter| GroupMember {
+                node: *node,
+                is_voter,
+                is_in_sync: !state.down.contains(node),
+                ..GroupMember::default()
+            };
+            let all = voters.iter().map(|node| member(node, true));
+            let all = all.chain(learners.iter().map(|node| member(node, false)));
+            let seen = all.filter(|member| *leader == self.node || member.node == self.node);
+            GroupStatus {
+                group,
+                leader: *leader,
+                term: 5,
+                last_index: 100,
+                members: seen.collect(),
+                members_version: 1,
+                ..GroupStatus::default()
+            }
+        };
+        (0..).zip(&state.groups).map(status).collect()
+    }
+
+    async fn statistics(&self, _request: StatsRequest) -> AdminResponse {
+        AdminResponse::reject("there are no statistics here")
+    }
+
+    fn close_connection(&self, _id: ConnectionId, _reason: &str) -> AdminResponse {
+        AdminResponse::reject("there are no connections here")
+    }
+
+    fn has_reply_consumer(&self, _vhost: &str, _name: &str) -> AdminResponse {
+        AdminResponse::reject("there are no channels here")
+    }
+
+    async fn set_members(&self, group: GroupId, change: MembersChange) -> bool {
+        let mut state = self.state();
+        let group = &mut state.groups[usize::from(group)];
+        if group.0 != self.node {
+            return false;
+        }
+        assert!(group.1.iter().all(|node| change.voters.contains(node) || change.leaving.contains(node)));
+        (group.1, group.2) = (change.voters.into_iter().collect(), change.learners.into_iter().collect());
+        true
+    }
+
+    async fn continue_alone(&self, group: GroupId) -> Option<bool> {
+        let mut state = self.state();
+        let state = state.groups.get_mut(usize::from(group))?;
+        let has_data = state.1.contains(&self.node);
+        *state = (self.node, BTreeSet::from([self.node]), BTreeSet::new());
+        Some(has_data)
+    }
+
+    fn transfer(&self, group: GroupId, to: NodeId) {
+        let mut state = self.state();
+        let group = &mut state.groups[usize::from(group)];
+        if group.0 == self.node && group.1.contains(&to) {
+            group.0 = to;
+        }
+    }
+
+    #[expect(refining_impl_trait, reason = "recursive calls between managers need a named type")]
+    fn ask(&self, node: NodeId, request: &AdminRequest) -> AnswerFuture {
+        let (is_linked, manager) = {
+            let mut state = self.state();
+            if *request == AdminRequest::Removed {
+                state.notified_of_removal.insert(node);
+            }
+            let link = (self.node.min(node), self.node.max(node));
+            let is_linked = !state.down.contains(&node) && !state.cut_links.contains(&link);
+            (is_linked, state.managers.get(&node).and_then(Weak::upgrade))
+        };
+        let request = request.clone();
+        Box::pin(async move {
+            match manager.filter(|_| is_linked) {
+                Some(manager) => Ok(manager.answer(RequestSource::Node, request).await),
+                None => Err("no link".to_owned()),
+            }
+        })
+    }
+
+    #[expect(refining_impl_trait, reason = "recursive calls between managers need a named type")]
+    fn ask_address(&self, address: &str, request: &AdminRequest) -> AnswerFuture {
+        let node: Option<NodeId> =
+            address.strip_prefix("node").and_then(|rest| rest.split(':').next()?.parse().ok());
+        let manager = {
+            let state = self.state();
+            let is_up = |node: &NodeId| !state.down.contains(node);
+            node.filter(is_up).and_then(|node| state.managers.get(&node).and_then(Weak::upgrade))
+        };
+        let (request, address) = (request.clone(), address.to_owned());
+        Box::pin(async move {
+            match manager {
+                Some(manager) => Ok(manager.answer(RequestSource::External, request).await),
+                None => Err(format!("{address} is not there")),
+            }
+        })
+    }
+
+    async fn add_member(
+        &self,
+        joining_node: &JoiningNode,
+        replaces: Option<NodeId>,
+    ) -> Result<NodeId, String> {
+        let mut state = self.state();
+        if let Some(replaced) = replaces {
+            state.members.remove(&replaced);
+        }
+        state.next += 1;
+        let node = state.next;
+        let known = KnownNode {
+            name: joining_node.name.clone(),
+            peer_address: joining_node.peer_address.clone(),
+            client_address: joining_node.client_address.clone(),
+            is_leaving: false,
+            run: 1,
+        };
+        state.members.insert(node, known);
+        Ok(node)
+    }
+
+    async fn set_addresses(&self, node: NodeId, peer: String, client: String) -> Result<(), String> {
+        let mut state = self.state();
+        let known = state.members.get_mut(&node).ok_or("no such node")?;
+        (known.peer_address, known.client_address) = (peer, client);
+        Ok(())
+    }
+
+    async fn set_leaving(&self, node: NodeId, is_leaving: bool) -> Result<(), String> {
+        self.state().members.get_mut(&node).ok_or("no such node")?.is_leaving = is_leaving;
+        Ok(())
+    }
+
+    async fn remove_member(&self, node: NodeId) -> Result<(), String> {
+        self.state().members.remove(&node);
+        Ok(())
+    }
+
+    async fn removed_from_cluster(&self) {
+        self.state().removed.insert(self.node);
+    }
+
+    async fn found_outdated_data(&self) {
+        panic!("no test uses outdated data");
+    }
+
+    async fn left_cluster(&self) {}
+}
