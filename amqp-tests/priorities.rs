@@ -312,3 +312,22 @@ fn put_persistent(ch: Channel<'_>, body: &str, priority: u8) {
     let props = Props { delivery_mode: Some(2), ..with_priority(priority) };
     ch.publish("", "backlog", body).props(props).send();
 }
+
+#[test]
+fn quorum_queues_have_32_priorities_also_after_a_restart() {
+    let Some(mut broker) = Broker::own() else { return };
+    for priorities in [[Some(0), Some(4), Some(31), None], [Some(9), Some(4), Some(200), Some(3)]] {
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.queue_declare("q").durable().arg("x-queue-type", "quorum").ok();
+        ch.confirm_select().ok();
+        for priority in priorities {
+            let body = priority.map_or_else(|| "none".to_owned(), |priority: u8| priority.to_string());
+            ch.publish("", "q", body).props(with_priority(priority)).persistent().send();
+        }
+        assert_eq!(ch.confirms(1, 4), [true; 4]);
+        broker.kill();
+        broker.restart();
+    }
+    assert_eq!(broker.connect().channel(1).pull_all("q"), ["31", "200", "9", "4", "none", "4", "3", "0"]);
+}

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
 use warren::broker::batch::{Batch, Message};
-use warren::broker::queue::{ConsumerSpec, Effect, Options, Queue, QueueCommand, SeqRange, SharedPrefetch};
+use warren::broker::queue::{
+    ConsumerSpec, Effect, Options, Priorities, Queue, QueueCommand, SeqRange, SharedPrefetch,
+};
 use warren::protocol::properties::{self, Properties};
 
 /// The allocator of the broker binary, because a queue allocates the data that it delivers.
@@ -59,7 +61,7 @@ fn deliver_and_ack(bencher: Bencher<'_, '_>, count: u16) {
 #[divan::bench(args = [(0, 8), (1, 8), (10, 8), (0, 500), (1, 500), (10, 500)])]
 fn deliver_and_ack_by_priority(bencher: Bencher<'_, '_>, (priorities, count): (u8, u16)) {
     let mut bench = QueueBench::with_options(Options {
-        max_priority: (priorities > 0).then_some(255),
+        priorities: (priorities > 0).then_some(Priorities::up_to(255)),
         ..Options::default()
     });
     bench.consume(false, 0);
@@ -207,7 +209,8 @@ fn batch_of(count: u16, due_at_ms: impl Fn(u64) -> Option<u64>, priority: impl F
     };
     let mut records = Vec::new();
     for index in 0..u64::from(count) {
-        Message { due_at_ms: due_at_ms(index), priority: priority(index), ..message }.encode(&mut records);
+        Message { due_at_ms: due_at_ms(index), priority: Some(priority(index)), ..message }
+            .encode(&mut records);
     }
     Batch::parse(records.into()).unwrap()
 }

@@ -7,7 +7,7 @@
 //! 0   u32  length of the record
 //! 4   u32  length of the content header payload
 //! 8   u64  arrival time, Unix milliseconds
-//! 16  u16  flags: 1 persistent, 2 has a due time
+//! 16  u16  flags: 1 persistent, 2 has a due time, 4 has a priority (may be missing if the priority is above 0)
 //! 18  u8   priority
 //! 19  u8   length of the exchange name
 //! 20  u8   length of the routing key
@@ -25,6 +25,7 @@ pub const PREFIX_BYTES_MAX: usize = FIXED_LENGTH + 8;
 const COPIES: std::ops::Range<usize> = 21..24;
 const PERSISTENT: u16 = 1;
 const HAS_DUE_TIME: u16 = 2;
+const HAS_PRIORITY: u16 = 4;
 
 /// Position of the body size in the content header payload (AMQP 0-9-1, section 2.3.5.2).
 pub(super) const BODY_SIZE_OFFSET: usize = 4;
@@ -42,8 +43,7 @@ pub struct Message<'a> {
     pub enqueued_ms: u64,
     /// Time at which the message expires, or at which its delay ends. Unix milliseconds.
     pub due_at_ms: Option<u64>,
-    /// 0 if the publisher set none.
-    pub priority: u8,
+    pub priority: Option<u8>,
     /// Whether the delivery mode is 2, or [`make_persistent`] has set it.
     pub persistent: bool,
 }
@@ -73,14 +73,15 @@ impl Message<'_> {
     #[inline]
     pub fn encode_prefix(&self, out: &mut Vec<u8>) {
         let length = self.length();
-        let flags =
-            u16::from(self.persistent) * PERSISTENT + u16::from(self.due_at_ms.is_some()) * HAS_DUE_TIME;
+        let flags = u16::from(self.persistent) * PERSISTENT
+            + u16::from(self.due_at_ms.is_some()) * HAS_DUE_TIME
+            + u16::from(self.priority.is_some()) * HAS_PRIORITY;
         out.extend_from_slice(&to_u32(length).to_le_bytes());
         out.extend_from_slice(&to_u32(self.header.len()).to_le_bytes());
         out.extend_from_slice(&self.enqueued_ms.to_le_bytes());
         out.extend_from_slice(&flags.to_le_bytes());
         out.extend_from_slice(&[
-            self.priority,
+            self.priority.unwrap_or(0),
             to_u8(self.exchange.len()),
             to_u8(self.routing_key.len()),
             0,
@@ -219,7 +220,7 @@ pub fn read(bytes: &[u8]) -> Option<(Message<'_>, usize)> {
         body,
         enqueued_ms,
         due_at_ms,
-        priority: head[18],
+        priority: priority(head, flags),
         persistent: flags & PERSISTENT != 0,
     };
     Some((message, length))
@@ -233,8 +234,7 @@ pub struct RecordSummary {
     /// Whether the delivery mode is 2, or [`make_persistent`] has set it.
     pub persistent: bool,
     pub has_due_time: bool,
-    /// 0 if the publisher set none.
-    pub priority: u8,
+    pub priority: Option<u8>,
     /// Arrival time, Unix milliseconds.
     pub enqueued_ms: u64,
 }
@@ -252,7 +252,7 @@ pub fn summarize(bytes: &[u8]) -> Option<RecordSummary> {
         length,
         persistent: flags & PERSISTENT != 0,
         has_due_time: flags & HAS_DUE_TIME != 0,
-        priority: head[18],
+        priority: priority(head, flags),
         enqueued_ms: arrival_ms(head),
     })
 }
@@ -304,6 +304,11 @@ impl Batch {
     }
 }
 
+#[inline]
+fn priority(head: &[u8; FIXED_LENGTH], flags: u16) -> Option<u8> {
+    (flags & HAS_PRIORITY != 0 || head[18] > 0).then_some(head[18])
+}
+
 fn u32_at(head: &[u8; FIXED_LENGTH], at: usize) -> u32 {
     u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]])
 }
@@ -338,7 +343,7 @@ mod tests {
             body in prop::collection::vec(any::<u8>(), 0..2000),
             due_at_ms in any::<Option<u64>>(),
             enqueued_ms in any::<u64>(),
-            priority in any::<u8>(),
+            priority in any::<Option<u8>>(),
             persistent in any::<bool>(),
         ) {
             let message = Message {
@@ -376,7 +381,7 @@ mod tests {
             names in ("[a-z]{0,9}", "[a-z]{0,9}"),
             properties in prop::collection::vec(any::<u8>(), 2..30),
             bodies in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..50), any::<u64>()), 1..5),
-            priority in any::<u8>(),
+            priority in any::<Option<u8>>(),
             persistent in any::<bool>(),
         ) {
             let header =

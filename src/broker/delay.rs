@@ -145,7 +145,7 @@ mod tests {
     fn delayed_messages_are_persistent_and_expire_only_after_the_delay() {
         let fields = Properties { expiration: Some(b"60"), ..Properties::default() };
         let header = properties::encode_header(0, &fields);
-        let message = Message { header: &header, enqueued_ms: 1000, priority: 3, ..Message::default() };
+        let message = Message { header: &header, enqueued_ms: 1000, priority: Some(3), ..Message::default() };
         let delayed = delay_message(&message, 5);
         assert_eq!(delayed, Message { due_at_ms: Some(1006), persistent: true, ..message });
         assert_eq!(delay_message(&message, u64::MAX).due_at_ms, Some(u64::MAX));

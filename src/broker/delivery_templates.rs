@@ -153,7 +153,7 @@ mod tests {
                 body: &bodies[at],
                 enqueued_ms,
                 due_at_ms: None,
-                priority: fields[at].3,
+                priority: Some(fields[at].3),
                 persistent: fields[at].4,
             };
             let (mut first, mut second) = (Vec::new(), Vec::new());

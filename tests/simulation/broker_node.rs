@@ -503,7 +503,13 @@ pub(super) fn declare_queues(
     let mut entries = Vec::new();
     for (number, kind) in (1..).zip(queues) {
         let mut arguments = FieldTable::default();
-        // Quorum queues do not support priorities, so the policy replicates these.
+        if number == 2 {
+            // The first queue is from the previous release.
+            topology
+                .apply(Command::RaiseClusterVersion { version: crate::broker::versions::NEWEST })
+                .unwrap();
+        }
+        // Quorum queues do not support `x-max-priority`, so the policy replicates these.
         if kind.max_priority.is_none() {
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
         }

@@ -92,7 +92,7 @@ impl Publisher {
                 routing_key: b"q",
                 header: &content_header(priority),
                 body: &body,
-                priority,
+                priority: Some(priority),
                 ..Message::default()
             };
             Message { enqueued_ms: now_ms, persistent: true, ..message }.encode(&mut records);

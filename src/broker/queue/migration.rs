@@ -44,8 +44,8 @@ impl Queue {
     /// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the
     /// predecessor may have delivered them.
     pub(super) fn enqueue_migrated(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        let parts = match self.options.max_priority {
-            Some(max) => split_by_priority(batch, max),
+        let parts = match self.options.priorities {
+            Some(priorities) => split_by_priority(batch, priorities),
             // This selects the first lane, which existing queues on disk use for migrated messages.
             None => vec![(MIGRATED_PRIORITY_MAX, batch.clone())],
         };

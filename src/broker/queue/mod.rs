@@ -79,6 +79,7 @@ pub use due_loading::{DueMessages, DueRequest};
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, RequeueRun, RetryRun, SeqRange};
 pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
 pub use prefetch::SharedPrefetch;
+pub use priorities::Priorities;
 pub use replica::Digest;
 pub use sizes::Sizes;
 
@@ -132,8 +133,8 @@ pub struct Options {
     pub delivery_limit: Option<u64>,
     /// Delay before requeued messages are delivered again.
     pub retry: Option<RetrySchedule>,
-    /// Highest priority; `None` ignores priorities.
-    pub max_priority: Option<u8>,
+    /// `None` ignores priorities.
+    pub priorities: Option<Priorities>,
     /// Drop messages with repeated IDs.
     pub deduplication: Option<Deduplication>,
     /// Capacity of the ID cache for an exchange that checks for duplicates itself.
@@ -295,7 +296,7 @@ impl Queue {
     /// Sets the options of a new or recovering queue. Must be called before [`Self::finish_recovery`] and
     /// before the first delivery.
     pub fn set_options(&mut self, options: Options) {
-        if options.max_priority.is_some() || options.migration != MigrationState::None {
+        if options.priorities.is_some() || options.migration != MigrationState::None {
             self.messages.lanes.split();
         }
         self.messages.lanes.set_keep_idle(options.replicated);
@@ -408,8 +409,8 @@ impl Queue {
     }
 
     fn enqueue_all(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        if let Some(max) = self.options.max_priority {
-            self.enqueue_by_priority(batch, max, now_ms, effects);
+        if let Some(priorities) = self.options.priorities {
+            self.enqueue_by_priority(batch, priorities, now_ms, effects);
         } else {
             let lane = self.publish_lane();
             let first = self.enqueue(lane, batch, now_ms, effects);

@@ -1,8 +1,31 @@
-//! Sorts the messages of a batch into lanes, for queues with `x-max-priority` (RabbitMQ: Classic Queue
-//! Priorities).
+//! Sorts the messages of a batch into lanes, for queues with priorities (RabbitMQ: Priority Support in Queues).
 
 use super::{Effect, Queue};
 use crate::broker::batch::{self, Batch};
+
+/// The priorities that a queue distinguishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Priorities {
+    max: u8,
+    /// Priority of messages without one.
+    default: u8,
+}
+
+impl Priorities {
+    /// Those of every quorum queue, as in RabbitMQ 4.3.
+    pub const QUORUM: Self = Self { max: 31, default: 4 };
+
+    /// Returns those of a classic queue with this `x-max-priority`.
+    #[must_use]
+    pub fn up_to(max: u8) -> Self {
+        Self { max, default: 0 }
+    }
+
+    /// Returns the priority that a message with this property has in the queue.
+    pub(super) fn of(self, property: Option<u8>) -> u8 {
+        property.unwrap_or(self.default).min(self.max)
+    }
+}
 
 /// The messages of one priority in a batch.
 #[derive(Default)]
@@ -18,11 +41,11 @@ impl Queue {
     pub(super) fn enqueue_by_priority(
         &mut self,
         batch: &Batch,
-        max: u8,
+        priorities: Priorities,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        let parts = summarize_priorities(batch, max);
+        let parts = summarize_priorities(batch, priorities);
         if let [only] = parts.as_slice() {
             let lane = self.publish_lane_of(only.priority);
             let first = self.enqueue(lane, batch, now_ms, effects);
@@ -30,7 +53,7 @@ impl Queue {
             return self.record_due_times(first, batch);
         }
         let mut enqueued = Vec::with_capacity(parts.len());
-        for (priority, part) in split(batch, max, &parts) {
+        for (priority, part) in split(batch, priorities, &parts) {
             let lane = self.publish_lane_of(priority);
             enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
         }
@@ -40,21 +63,21 @@ impl Queue {
 }
 
 /// Splits a batch by priority and keeps the order within each. A batch with a single priority is not copied.
-pub(super) fn split_by_priority(batch: &Batch, max: u8) -> Vec<(u8, Batch)> {
-    let parts = summarize_priorities(batch, max);
+pub(super) fn split_by_priority(batch: &Batch, priorities: Priorities) -> Vec<(u8, Batch)> {
+    let parts = summarize_priorities(batch, priorities);
     match parts.as_slice() {
         [only] => vec![(only.priority, batch.clone())],
-        parts => split(batch, max, parts),
+        parts => split(batch, priorities, parts),
     }
 }
 
 /// Returns a summary for each priority in the batch.
-fn summarize_priorities(batch: &Batch, max: u8) -> Vec<PrioritySummary> {
+fn summarize_priorities(batch: &Batch, priorities: Priorities) -> Vec<PrioritySummary> {
     let mut parts: Vec<PrioritySummary> = Vec::with_capacity(1);
     let mut records: &[u8] = &batch.records;
     let mut last = 0;
     while let Some(record) = batch::summarize(records) {
-        let priority = record.priority.min(max);
+        let priority = priorities.of(record.priority);
         if parts.get(last).is_none_or(|part| part.priority != priority) {
             last = summary_index(&mut parts, priority);
         }
@@ -76,13 +99,13 @@ fn summary_index(parts: &mut Vec<PrioritySummary>, priority: u8) -> usize {
 }
 
 /// Copies the records into one batch per priority.
-fn split(batch: &Batch, max: u8, parts: &[PrioritySummary]) -> Vec<(u8, Batch)> {
+fn split(batch: &Batch, priorities: Priorities, parts: &[PrioritySummary]) -> Vec<(u8, Batch)> {
     let mut batches: Vec<_> = parts.iter().map(|part| Vec::with_capacity(part.bytes)).collect();
     let mut records: &[u8] = &batch.records;
     let mut last = 0;
     while let Some(record) = batch::summarize(records) {
         let (bytes, rest) = records.split_at(record.length);
-        let priority = record.priority.min(max);
+        let priority = priorities.of(record.priority);
         if parts.get(last).is_none_or(|part| part.priority != priority) {
             last = parts.iter().position(|part| part.priority == priority).unwrap_or(0);
         }
@@ -105,7 +128,7 @@ mod tests {
         let mut records = Vec::new();
         for (at, (priority, persistent)) in messages.iter().enumerate() {
             let body = at.to_le_bytes();
-            let (priority, persistent) = (*priority, *persistent);
+            let (priority, persistent) = (Some(*priority), *persistent);
             Message { body: &body, priority, persistent, ..Message::default() }.encode(&mut records);
         }
         Batch::parse(records.into()).unwrap()
@@ -130,7 +153,7 @@ mod tests {
             let messages: Vec<_> =
                 messages.into_iter().map(|(p, d)| (if wide { p } else { p % 4 }, d)).collect();
             let batch = batch_of(&messages);
-            let batches = split(&batch, max, &summarize_priorities(&batch, max));
+            let batches = split_by_priority(&batch, Priorities::up_to(max));
             let mut all = Vec::new();
             for (priority, part) in &batches {
                 let checked = Batch::parse(part.records.clone());

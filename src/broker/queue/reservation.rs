@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::effect::Effect;
-use super::priorities::split_by_priority;
+use super::priorities::{Priorities, split_by_priority};
 use super::{Batch, Queue};
 
 /// Consecutive message numbers.
@@ -29,8 +29,8 @@ impl Queue {
         if self.limits.may_reject() && self.limits.exceeded_by(ready, bytes) {
             return None;
         }
-        let mut numbered = match self.options.max_priority {
-            Some(max) => self.reserve_by_priority(batch, max),
+        let mut numbered = match self.options.priorities {
+            Some(priorities) => self.reserve_by_priority(batch, priorities),
             None => vec![(self.reserve_in(0, batch.count), batch.clone())],
         };
         // The highest priority is delivered first.
@@ -43,8 +43,8 @@ impl Queue {
         Some(numbered)
     }
 
-    fn reserve_by_priority(&mut self, batch: &Batch, max: u8) -> Vec<(u64, Batch)> {
-        let parts = split_by_priority(batch, max).into_iter().map(|(priority, part)| {
+    fn reserve_by_priority(&mut self, batch: &Batch, priorities: Priorities) -> Vec<(u64, Batch)> {
+        let parts = split_by_priority(batch, priorities).into_iter().map(|(priority, part)| {
             let lane = self.messages.lanes.lane_of_priority(priority);
             (self.reserve_in(lane, part.count), part)
         });

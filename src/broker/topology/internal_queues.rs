@@ -13,6 +13,7 @@ use crate::broker::arguments::{QueueSettings, erlang_term, integer};
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
+use crate::broker::versions;
 use crate::protocol::error::AmqpError;
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
@@ -159,6 +160,7 @@ impl Queues {
             paused: false,
             migration: None,
             successor: None,
+            cluster_version: versions::FIRST,
         });
         self.insert(&internal_queue);
         exchange.internal_queue = Some(internal_queue);

@@ -103,6 +103,7 @@ impl Topology {
             home,
             shard: self.queues.shard_of(home, id),
             migration: Some(MigrationState { predecessor: Some((predecessor.id, node)), is_complete: false }),
+            cluster_version: self.versions.of_queue(id),
             ..QueueEntry::clone(&predecessor)
         });
         self.queues.insert(&successor);

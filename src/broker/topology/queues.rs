@@ -9,6 +9,7 @@ use crate::broker::arguments::{Comparison, QueueSettings, QueueType, check_equiv
 use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
+use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
 
 use super::errors::{self, precondition_failed, without_line_breaks};
@@ -58,6 +59,8 @@ pub struct QueueEntry {
     pub migration: Option<MigrationState>,
     /// The replicated successor, which has taken over the name of this queue.
     pub successor: Option<QueueId>,
+    /// The cluster version at the declaration. Internal queues have the first one.
+    pub cluster_version: ClusterVersion,
 }
 
 impl QueueEntry {
@@ -211,6 +214,7 @@ impl Topology {
             arguments: declaration.arguments,
             settings,
             delay_queue_of: None,
+            cluster_version: self.versions.of_queue(id),
             effective_policy,
             paused: false,
             migration: None,
@@ -436,6 +440,7 @@ impl Queues {
             settings: QueueSettings::default(),
             effective_policy: None,
             delay_queue_of: Some(name),
+            cluster_version: versions::FIRST,
             paused: false,
             migration: None,
             successor: None,

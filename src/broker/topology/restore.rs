@@ -194,6 +194,7 @@ impl Topology {
             paused,
             migration,
             successor: None,
+            cluster_version: self.versions.of_queue(id),
         });
         vhost.large_arguments.add(table_bytes(&queue.arguments));
         vhost.queues.insert(Arc::clone(&queue.name), Arc::clone(&queue));

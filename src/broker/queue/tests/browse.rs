@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::broker::batch::{Batch, Message};
+use crate::broker::queue::Priorities;
 use crate::broker::queue::{BrowseRequest, MessageState};
 
 const ALL: BrowseRequest = BrowseRequest { from: 0, skip: 0, messages_max: 100, bytes_max: usize::MAX };
@@ -11,7 +12,7 @@ fn filled(options: Options, priorities: &[u8]) -> Queue {
     for (n, priority) in priorities.iter().enumerate() {
         let body = [u8::try_from(n).unwrap()];
         let mut records = Vec::new();
-        Message { body: &body, priority: *priority, persistent: true, ..Message::default() }
+        Message { body: &body, priority: Some(*priority), persistent: true, ..Message::default() }
             .encode(&mut records);
         apply(&mut queue, QueueCommand::Enqueue(Batch::new(records, 1, 1)));
     }
@@ -61,7 +62,7 @@ fn browsing_returns_unsettled_messages_page_by_page() {
 
 #[test]
 fn browsing_starts_with_the_highest_priority() {
-    let options = Options { max_priority: Some(9), ..Options::default() };
+    let options = Options { priorities: Some(Priorities::up_to(9)), ..Options::default() };
     let mut queue = filled(options, &[1, 9, 1, 5]);
     let order: Vec<_> = queue.browse(ALL).messages.iter().map(body_of).collect();
     assert_eq!(order, [1, 3, 0, 2]);
@@ -70,7 +71,7 @@ fn browsing_starts_with_the_highest_priority() {
     assert!(before.iter().all(|seq| is_before_ends(*seq, &ends)));
     for priority in [9, 7, 1] {
         let mut records = Vec::new();
-        Message { body: &[77], priority, ..Message::default() }.encode(&mut records);
+        Message { body: &[77], priority: Some(priority), ..Message::default() }.encode(&mut records);
         apply(&mut queue, QueueCommand::Enqueue(Batch::new(records, 1, 0)));
     }
     let later: Vec<_> = seqs(&queue, ALL).into_iter().filter(|seq| !before.contains(seq)).collect();

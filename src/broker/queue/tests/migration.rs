@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{Message, read};
+use crate::broker::queue::Priorities;
 
 const NOW_MS: u64 = 1000;
 
@@ -39,7 +40,13 @@ fn with_priorities(bodies: &[u8], first: u8) -> Batch {
     let mut records = Vec::new();
     for (index, body) in (0..).zip(bodies.chunks(1)) {
         let priority = first.saturating_sub(index);
-        let message = Message { body, priority, persistent: true, enqueued_ms: NOW_MS, ..Message::default() };
+        let message = Message {
+            body,
+            priority: Some(priority),
+            persistent: true,
+            enqueued_ms: NOW_MS,
+            ..Message::default()
+        };
         message.encode(&mut records);
     }
     Batch::parse(records.into()).unwrap()
@@ -97,7 +104,8 @@ fn migrated_messages_are_delivered_first_and_marked_as_redelivered() {
 
 #[test]
 fn migrated_messages_precede_others_of_the_same_priority() {
-    let options = || Options { max_priority: Some(MIGRATED_PRIORITY_MAX), ..Options::default() };
+    let options =
+        || Options { priorities: Some(Priorities::up_to(MIGRATED_PRIORITY_MAX)), ..Options::default() };
     let highest = MIGRATED_PRIORITY_MAX;
     let mut queue = migrating_queue(options());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xyz", highest))), "");
@@ -122,7 +130,11 @@ fn migrated_messages_precede_others_of_the_same_priority() {
 #[test]
 fn requeued_migrated_messages_are_delivered_during_the_migration() {
     const TTL_MS: u64 = 60_000;
-    let options = || Options { max_priority: Some(9), message_ttl_ms: Some(TTL_MS), ..Options::default() };
+    let options = || Options {
+        priorities: Some(Priorities::up_to(9)),
+        message_ttl_ms: Some(TTL_MS),
+        ..Options::default()
+    };
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, consumer());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xy", 5))), "");

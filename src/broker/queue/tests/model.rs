@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::test_queue::{ExpectedState, Settlement, TestQueue, message};
 use crate::broker::arguments::{Overflow, RetrySchedule, RetrySettings, RetryType};
 use crate::broker::batch::Message;
+use crate::broker::queue::Priorities;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Options, QueueCommand};
 
 /// Maximum retry delay in these histories.
@@ -116,7 +117,13 @@ pub(super) fn options(durable: bool) -> impl Strategy<Value = Options> {
         prop_oneof![1 => Just(None), 1 => prop_oneof![Just(0u8), 1u8..12, Just(255)].prop_map(Some)];
     (plain, limits(), retry(), max_priority).prop_map(move |(plain, limits, retry, max_priority)| {
         let (message_ttl_ms, dead_letters, single_active_consumer, delivery_limit) = plain;
-        let limits = Options { durable, message_ttl_ms, retry, max_priority, ..limits };
+        let limits = Options {
+            durable,
+            message_ttl_ms,
+            retry,
+            priorities: max_priority.map(Priorities::up_to),
+            ..limits
+        };
         let yields_to_priority = message_ttl_ms.is_none();
         Options { dead_letters, single_active_consumer, yields_to_priority, delivery_limit, ..limits }
     })
@@ -210,7 +217,7 @@ impl TestQueue {
                 single_active_consumer: self.options.single_active_consumer,
                 delivery_limit: self.options.delivery_limit,
                 retry: self.options.retry,
-                max_priority: self.options.max_priority,
+                priorities: self.options.priorities,
                 ..*options
             }),
             Step::Cancel(_) | Step::Credit(..) | Step::BeginCheckpoint | Step::Checkpoint => {}
@@ -305,7 +312,7 @@ pub(super) fn random_messages(
     let priority = |at: u8| [0, 0, 1, 2, 5, 9, 200, 255][(priorities >> (3 * at) & 7) as usize];
     let messages = (0..8u8).zip(bodies).map(|(at, body)| Message {
         persistent: persistent >> at & 1 == 1,
-        priority: priority(at),
+        priority: Some(priority(at)),
         due_at_ms: after_ms.filter(|_| at % 2 == 0).map(|after_ms| now_ms + after_ms),
         ..message(body, now_ms)
     });

@@ -3,6 +3,7 @@
 use super::test_queue::{ExpectedState, Settlement, TestQueue, message};
 use super::{Options, bodies, test_queue};
 use crate::broker::batch::Message;
+use crate::broker::queue::Priorities;
 use crate::broker::queue::lanes::priority_of;
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, Effect, GetReply, Queue};
 
@@ -10,7 +11,7 @@ const ALL: usize = usize::MAX;
 const LARGE: usize = 17 * 1024;
 
 fn by_priority(options: Options) -> TestQueue {
-    test_queue(Options { max_priority: Some(10), ..options })
+    test_queue(Options { priorities: Some(Priorities::up_to(10)), ..options })
 }
 
 /// Publishes one batch of messages whose bodies contain their priorities.
@@ -18,7 +19,7 @@ fn publish(queue: &mut TestQueue, priorities: &[u8]) {
     let bodies: Vec<_> = priorities.iter().map(|priority| [*priority]).collect();
     let now_ms = queue.now_ms;
     let messages: Vec<_> =
-        bodies.iter().map(|body| Message { priority: body[0], ..message(body, now_ms) }).collect();
+        bodies.iter().map(|body| Message { priority: Some(body[0]), ..message(body, now_ms) }).collect();
     queue.publish(&messages);
 }
 
@@ -26,7 +27,7 @@ fn publish(queue: &mut TestQueue, priorities: &[u8]) {
 fn publish_large(queue: &mut TestQueue, priorities: &[u8]) {
     for priority in priorities {
         let (body, now_ms) = (vec![*priority; LARGE], queue.now_ms);
-        queue.publish(&[Message { priority: *priority, ..message(&body, now_ms) }]);
+        queue.publish(&[Message { priority: Some(*priority), ..message(&body, now_ms) }]);
     }
 }
 
@@ -60,7 +61,8 @@ fn messages_are_delivered_by_priority_and_age() {
 #[test]
 fn a_maximum_priority_of_0_keeps_the_order() {
     for max_priority in [None, Some(0)] {
-        let mut queue = test_queue(Options { max_priority, ..Options::default() });
+        let mut queue =
+            test_queue(Options { priorities: max_priority.map(Priorities::up_to), ..Options::default() });
         publish(&mut queue, &[1, 5, 0, 255]);
         assert_eq!(get_all(&mut queue), [1, 5, 0, 255]);
     }
@@ -71,8 +73,11 @@ fn messages_behind_dead_letters_in_flight_are_loaded_once() {
     let mut queue = by_priority(Options { dead_letters: true, ..Options::default() });
     let now_ms = queue.now_ms;
     for priority in [9, 8, 7] {
-        let due =
-            |after_ms| Message { priority, due_at_ms: Some(now_ms + after_ms), ..message(b"due", now_ms) };
+        let due = |after_ms| Message {
+            priority: Some(priority),
+            due_at_ms: Some(now_ms + after_ms),
+            ..message(b"due", now_ms)
+        };
         queue.publish(&[due(20), due(10)]);
     }
     publish_large(&mut queue, &[1, 1, 1, 1]);
@@ -144,7 +149,7 @@ fn message_expiration_applies_to_each_priority() {
     let mut queue = by_priority(Options { dead_letters: true, ..Options::default() });
     let due_at_ms = Some(1010);
     let low = Message { due_at_ms, ..message(&[0], 1000) };
-    let high = Message { priority: 9, ..low };
+    let high = Message { priority: Some(9), ..low };
     queue.publish(&[low, high, Message { due_at_ms: None, ..high }, Message { due_at_ms: None, ..low }]);
     queue.advance(10);
     let priorities: Vec<_> = queue.dead_letters.iter().map(|(seq, _)| priority_of(*seq)).collect();
@@ -220,7 +225,7 @@ fn open_segments_of_many_priorities_can_be_spilled() {
     for _ in 0..5 {
         for priority in 0..=10 {
             let (body, now_ms) = (vec![priority; 4000], queue.now_ms);
-            queue.publish(&[Message { priority, ..message(&body, now_ms) }]);
+            queue.publish(&[Message { priority: Some(priority), ..message(&body, now_ms) }]);
         }
     }
     queue.spill(ALL);
@@ -245,11 +250,11 @@ fn a_purge_drops_all_priorities_but_no_deliveries() {
 
 #[test]
 fn a_batch_is_logged_once_per_priority() {
-    let options = Options { max_priority: Some(255), durable: true, ..Options::default() };
+    let options = Options { priorities: Some(Priorities::up_to(255)), durable: true, ..Options::default() };
     let mut queue = Queue::new(options, 1000);
     let mut records = Vec::new();
     for priority in [4, 4, 200, 4, 200] {
-        Message { priority, ..message(b"m", 1000) }.encode(&mut records);
+        Message { priority: Some(priority), ..message(b"m", 1000) }.encode(&mut records);
     }
     let mut effects = Vec::new();
     let batch = super::Batch::parse(records.into()).unwrap();
@@ -265,7 +270,7 @@ fn a_batch_is_logged_once_per_priority() {
 fn unused_priorities_need_no_memory() {
     let unused = size_of::<Queue>();
     assert!(unused < 1250, "an empty queue has {unused} bytes");
-    let mut queue = test_queue(Options { max_priority: Some(255), ..Options::default() });
+    let mut queue = test_queue(Options { priorities: Some(Priorities::up_to(255)), ..Options::default() });
     assert_eq!((queue.queue.hot_bytes(), queue.queue.messages.lanes.count()), (0, 1));
     publish(&mut queue, &(0..=255).collect::<Vec<_>>());
     assert_eq!(queue.queue.messages.lanes.count(), 256);

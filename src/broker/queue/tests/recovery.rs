@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::model::{Step, options, step};
 use super::test_queue::{ExpectedMessage, ExpectedState, Settlement, StoreEvent, TestQueue};
 use crate::broker::batch::{self, Batch};
+use crate::broker::queue::Priorities;
 use crate::broker::queue::{BASIC_GET_CONSUMER, ChunkWrite, Options, Queue};
 
 /// The data that survives a crash.
@@ -275,10 +276,13 @@ fn after_a_clean_shutdown_only_delivered_messages_are_redelivered() {
 
 #[test]
 fn after_a_clean_shutdown_each_priority_has_its_cursor() {
-    let options = Options { max_priority: Some(9), ..durable() };
+    let options = Options { priorities: Some(Priorities::up_to(9)), ..durable() };
     let mut queue = TestQueue::new(options.clone(), 1000);
     for priority in [0, 5, 9, 5, 9, 0] {
-        queue.publish(&[batch::Message { priority, ..super::test_queue::message(&[priority], 1000) }]);
+        queue.publish(&[batch::Message {
+            priority: Some(priority),
+            ..super::test_queue::message(&[priority], 1000)
+        }]);
     }
     queue.consume(7, |spec| spec.prefetch = 3);
     let below = queue.queue.delivered_below();
@@ -304,7 +308,8 @@ fn messages_from_before_priorities_are_kept() {
     queue.checkpoint(1);
     queue.publish_bodies(&[3]);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, usize::MAX, 0);
-    let mut recovered = disk.recover(Options { max_priority: Some(9), ..durable() }, None, 2000);
+    let mut recovered =
+        disk.recover(Options { priorities: Some(Priorities::up_to(9)), ..durable() }, None, 2000);
     assert_eq!(recovered.queue.counts().ready, 3);
     recovered.publish_bodies(&[4]);
     recovered.consume(7, |_| {});
@@ -398,7 +403,7 @@ fn damaged_rows_and_descriptors_are_rejected() {
     for cut in 0..row.len() {
         assert_eq!(queue.restore_row(&row[..cut]), None);
     }
-    let mut lanes = TestQueue::new(Options { max_priority: Some(3), ..durable() }, 1000);
+    let mut lanes = TestQueue::new(Options { priorities: Some(Priorities::up_to(3)), ..durable() }, 1000);
     lanes.publish_bodies(&[1]);
     let row = lanes.queue.row();
     assert_eq!(Queue::default().restore_row(&row), Some(()));
@@ -422,7 +427,7 @@ proptest! {
         let mut queue = Queue::default();
         let _ = queue.restore_row(&bytes);
         let _ = queue.restore_chunk(first, &bytes);
-        queue.set_options(Options { max_priority: Some(1), ..durable() });
+        queue.set_options(Options { priorities: Some(Priorities::up_to(1)), ..durable() });
         let _ = queue.restore_chunk(first, &bytes);
         queue.finish_recovery(None, 1000);
     }

@@ -11,6 +11,7 @@ use super::test_queue::{
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::{Batch, Message};
+use crate::broker::queue::Priorities;
 use crate::broker::queue::{
     ChunkWrite, DeathReason, Digest, MemoryPressure, Queue, QueueCommand, QueueCounts,
 };
@@ -384,15 +385,15 @@ fn a_new_leader_continues_the_message_numbers() {
     next.publish_bodies(&[3]);
     assert_eq!(next.model.keys().copied().collect::<Vec<_>>(), [0, 1, 2]);
     // The same must be true for priorities that were unused for some time.
-    let mut leader = test_queue(Options { max_priority: Some(255), ..plain() });
+    let mut leader = test_queue(Options { priorities: Some(Priorities::up_to(255)), ..plain() });
     for priority in 0..40 {
-        leader.publish(&[Message { priority, ..message(&[priority], 1000) }]);
+        leader.publish(&[Message { priority: Some(priority), ..message(&[priority], 1000) }]);
     }
     leader.consume(7, |spec| spec.no_ack = true);
     let mut next = new_leader(&leader);
-    next.publish(&[Message { priority: 3, ..message(&[3], 1000) }]);
+    next.publish(&[Message { priority: Some(3), ..message(&[3], 1000) }]);
     leader.cancel(7);
-    leader.publish(&[Message { priority: 3, ..message(&[3], 1000) }]);
+    leader.publish(&[Message { priority: Some(3), ..message(&[3], 1000) }]);
     assert_eq!(next.seqs(ExpectedState::Ready), leader.seqs(ExpectedState::Ready));
 }
 

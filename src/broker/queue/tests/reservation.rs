@@ -9,6 +9,7 @@ use super::test_queue::{ExpectedMessage, ExpectedState, Settlement, StoreEvent, 
 use super::{bodies, default_queue, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
+use crate::broker::queue::Priorities;
 use crate::broker::queue::{Options, QueueCommand};
 
 /// The messages of a transaction in batches with their first numbers.
@@ -225,15 +226,15 @@ fn committed_messages_can_be_purged() {
 
 #[test]
 fn messages_of_a_transaction_are_delivered_by_priority() {
-    let mut queue = test_queue(Options { max_priority: Some(9), ..Options::default() });
+    let mut queue = test_queue(Options { priorities: Some(Priorities::up_to(9)), ..Options::default() });
     let mut records = Vec::new();
     for priority in [1, 9, 5, 9] {
-        batch::Message { priority, ..message(&[priority], 1000) }.encode(&mut records);
+        batch::Message { priority: Some(priority), ..message(&[priority], 1000) }.encode(&mut records);
     }
     assert!(queue.reserve(records.into()));
-    queue.publish(&[batch::Message { priority: 9, ..message(&[90], 1000) }]);
+    queue.publish(&[batch::Message { priority: Some(9), ..message(&[90], 1000) }]);
     queue.get();
-    queue.publish(&[batch::Message { priority: 5, ..message(&[50], 1000) }]);
+    queue.publish(&[batch::Message { priority: Some(5), ..message(&[50], 1000) }]);
     queue.consume(7, |spec| spec.prefetch = 1);
     queue.settle(Settlement::Ack, 7, &queue.seqs(ExpectedState::Unacked(7)));
     queue.take_delivered();

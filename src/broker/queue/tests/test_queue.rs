@@ -203,8 +203,9 @@ impl TestQueue {
         messages.iter().for_each(|message| message.encode(&mut records));
         let batch = Batch::parse(records.into()).unwrap();
         let before = self.usage_with_reserved();
-        let priority_of =
-            |message: &Message<'_>| message.priority.min(self.options.max_priority.unwrap_or(0));
+        let priority_of = |message: &Message<'_>| {
+            self.options.priorities.map_or(0, |priorities| priorities.of(message.priority))
+        };
         let priorities = messages.iter().map(priority_of);
         let mut next: BTreeMap<_, _> =
             priorities.map(|priority| (priority, self.queue.messages.lanes.next_seq(priority))).collect();
@@ -219,7 +220,9 @@ impl TestQueue {
                 self.rejected.push(message.body.to_vec());
                 continue;
             }
-            let next = next.get_mut(&message.priority.min(self.options.max_priority.unwrap_or(0))).unwrap();
+            let next = next
+                .get_mut(&self.options.priorities.map_or(0, |priorities| priorities.of(message.priority)))
+                .unwrap();
             self.model.insert(*next, ExpectedMessage::new(record, message.due_at_ms));
             accepted.push(*next);
             *next += 1;
@@ -228,7 +231,7 @@ impl TestQueue {
         if was_at_rest && !self.queue.has_overdue_messages {
             self.check_rejections(messages, before, &accepted);
         }
-        if self.options.max_priority.is_some() && self.options.overflow != Overflow::DropHead {
+        if self.options.priorities.is_some() && self.options.overflow != Overflow::DropHead {
             // The batch is enqueued in parts, so messages may be delivered before later ones with a higher
             // priority arrive.
             self.last_delivered.clear();

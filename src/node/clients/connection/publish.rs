@@ -123,7 +123,7 @@ impl Session {
             body: publish.body,
             enqueued_ms: self.now_ms,
             due_at_ms,
-            priority: properties.priority.unwrap_or(0),
+            priority: properties.priority,
             persistent: properties.delivery_mode == Some(2),
         };
         if route.is_delayed() {

@@ -9,8 +9,11 @@ use super::{Shard, Slot};
 use crate::broker::arguments::QueueType;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{Home, QueueId};
-use crate::broker::queue::{ConsumerSpec, MigrationState, Options, Queue, QueueCommand, QueueCounts};
+use crate::broker::queue::{
+    ConsumerSpec, MigrationState, Options, Priorities, Queue, QueueCommand, QueueCounts,
+};
 use crate::broker::topology::QueueEntry;
+use crate::broker::versions;
 use crate::node::admin::statistics::ChurnEvent;
 use crate::node::inputs::{
     ClientInput, ClientLink, ConsumeError, DeleteCondition, DeleteError, ReplyTo, ShardInput,
@@ -243,7 +246,13 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         overflow: entry.settings.overflow,
         delivery_limit: entry.settings.delivery_limit,
         retry: entry.settings.retry.schedule(),
-        max_priority: entry.settings.max_priority,
+        priorities: match entry.settings.queue_type {
+            // Message numbers contain the priority, so a queue cannot get priorities later.
+            QueueType::Quorum if entry.cluster_version >= versions::QUORUM_PRIORITIES => {
+                Some(Priorities::QUORUM)
+            }
+            _ => entry.settings.max_priority.map(Priorities::up_to),
+        },
         deduplication: entry.settings.deduplication.clone(),
         id_cache_size: entry.settings.id_cache_size,
         paused: entry.paused,
