@@ -565,7 +565,7 @@ impl<P: NodeProcess> SimulatedCluster<P> {
     }
 
     /// Starts a node's process.
-    fn start_process(&mut self, node: NodeId) {
+    pub(super) fn start_process(&mut self, node: NodeId) {
         let now_us = self.now_us;
         let Some(found) = self.nodes.get_mut(&node) else { return };
         found.host.run += 1;

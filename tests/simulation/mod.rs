@@ -15,6 +15,7 @@
 //! - `raft_node`, `raft_tests`: Raft groups without queues
 //! - `broker_node`, `broker_tests`: whole nodes with clients
 //! - `metadata_node`, `metadata_tests`: declarations, and publishes that depend on them
+//! - `formation_tests`: new nodes that look for each other; `old_disk_tests`: a disk that is reset to a snapshot
 //! - `clients`, `publisher`, `consumer`, `get_client`: the clients
 //! - `membership`: nodes that join, leave and lose their disks
 //! - `run`: runs clients and faults together and returns the outcome
@@ -32,12 +33,14 @@ mod cluster;
 mod consumer;
 mod event_queue;
 mod faults;
+mod formation_tests;
 mod get_client;
 mod history;
 mod membership;
 mod metadata_node;
 mod metadata_tests;
 mod network;
+mod old_disk_tests;
 mod publisher;
 mod raft_node;
 mod raft_tests;

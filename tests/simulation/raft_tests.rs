@@ -40,8 +40,8 @@ struct RaftSimulation {
 
 /// Checks the events of all nodes.
 #[derive(Default)]
-struct GroupChecker {
-    problems: Vec<String>,
+pub(super) struct GroupChecker {
+    pub(super) problems: Vec<String>,
     entries: BTreeMap<(GroupId, u64), (u64, bytes::Bytes)>,
     confirmed: BTreeSet<(GroupId, u64)>,
     leaders: BTreeMap<(GroupId, u64), NodeId>,
@@ -324,7 +324,7 @@ impl RaftSimulation {
 }
 
 impl GroupChecker {
-    fn record(&mut self, node: NodeId, event: GroupEvent) {
+    pub(super) fn record(&mut self, node: NodeId, event: GroupEvent) {
         self.hash = self.hash.rotate_left(5) ^ hash_of(&format!("{node} {event:?}"));
         match event {
             GroupEvent::Committed(group, entry) => {

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::{Environment, KnownNode, Manager};
 use crate::broker::ids::{NodeId, RunNumber};
+use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, LogEnd, MembershipStatus};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,20 +29,11 @@ impl<E: Environment> Manager<E> {
         }
     }
 
-    /// Returns whether a starting node lacks entries that it has acknowledged to this node as the leader of a
-    /// group. In one term, the log of a member only grows.
+    /// Returns whether a starting node lacks entries that it has acknowledged to this node.
     pub(super) async fn has_lost_entries(&self, node: NodeId, log_ends: &[LogEnd]) -> bool {
-        if log_ends.is_empty() {
-            return false;
-        }
-        let groups = self.environment.groups().await;
-        groups.iter().filter(|group| group.leader == self.own.node).any(|group| {
-            let Some(member) = group.members.iter().find(|member| member.node == node) else { return false };
-            let acknowledged = group.last_index.saturating_sub(member.lag_entries);
-            let end = log_ends.iter().find(|end| end.group == group.group);
-            let end = end.map_or((0, 0), |end| (end.term, end.last_index));
-            acknowledged > 0 && end < (group.term, acknowledged)
-        })
+        let shows_loss =
+            |group: &GroupStatus| group.leader == self.own.node && group.has_lost_entries(node, log_ends);
+        !log_ends.is_empty() && self.environment.groups().await.iter().any(shows_loss)
     }
 
     /// Periodically asks members without a link whether this node is still a member. Returns when it is not.
@@ -99,5 +91,16 @@ impl<E: Environment> Manager<E> {
             }
         }
         MembershipStatus::Member
+    }
+}
+
+impl GroupStatus {
+    /// Returns whether a starting node lacks entries that it has acknowledged. This must be the status of the group's
+    /// leader. In one term, the log of a member only grows.
+    pub(crate) fn has_lost_entries(&self, node: NodeId, log_ends: &[LogEnd]) -> bool {
+        let Some(member) = self.members.iter().find(|member| member.node == node) else { return false };
+        let acknowledged = self.last_index.saturating_sub(member.lag_entries);
+        let end = log_ends.iter().find(|end| end.group == self.group);
+        acknowledged > 0 && end.map_or((0, 0), |end| (end.term, end.last_index)) < (self.term, acknowledged)
     }
 }
