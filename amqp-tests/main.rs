@@ -74,6 +74,7 @@ mod dead_letter_kills;
 mod message_jobs_kills;
 mod startup;
 mod transaction_kills;
+mod upgrades;
 
 // Load, faulty clients and scarce resources
 mod alarms;

@@ -12,6 +12,9 @@
 
 pub mod broker;
 pub mod config;
+#[cfg(test)]
+#[path = "../tests/golden.rs"]
+mod golden;
 pub mod management;
 pub mod node;
 pub mod protocol;

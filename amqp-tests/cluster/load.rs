@@ -41,6 +41,8 @@ struct Observations {
     confirmed: BTreeSet<Id>,
     /// Number of deliveries, and number of those without the redelivered flag.
     delivered: BTreeMap<Id, (u64, u64)>,
+    /// Messages whose first delivery came after that of a later message of their publisher and queue.
+    overtaken: BTreeSet<Id>,
     /// Periods without confirms of a publisher: start and duration.
     gaps: Vec<(Instant, Duration)>,
 }
@@ -144,7 +146,7 @@ impl Load {
         self.await_healthy(nodes);
     }
 
-    /// Stops the publishers. Checks that all confirmed messages arrived and that duplicates had the
+    /// Stops the publishers. Checks that all confirmed messages arrived in order and that duplicates had the
     /// redelivered flag. Returns the longest time without a confirm for each fault.
     pub(super) fn finish(mut self) -> Vec<(&'static str, Duration)> {
         self.shared.stop.store(true, Ordering::Relaxed);
@@ -189,6 +191,10 @@ impl Load {
             .take(9)
             .collect();
         assert!(twice.is_empty(), "delivered twice without the redelivered flag: {twice:?}");
+        // An unconfirmed message may arrive after those that its publisher sent through the next node.
+        let overtaken: Vec<_> =
+            observations.overtaken.intersection(&observations.confirmed).take(9).collect();
+        assert!(overtaken.is_empty(), "delivered out of order: {overtaken:?}");
         let gaps = gaps(&self.faults, &observations.gaps);
         for (name, gap) in &gaps {
             eprintln!("{name}: no confirms for up to {} ms", gap.as_millis());
@@ -387,6 +393,7 @@ async fn consume_through(shared: &Shared, channel: &Channel) -> Option<()> {
         Some(futures_util::stream::select_all(consumers))
     };
     let mut deliveries = timeout(CLIENT_TIMEOUT * 2, starting).await.ok()??;
+    let mut latest = BTreeMap::new();
     while !shared.stop_consuming.load(Ordering::Relaxed) {
         let delivery = timeout(CLIENT_TIMEOUT, deliveries.next()).await.ok()??.ok()?;
         let text = String::from_utf8_lossy(&delivery.data);
@@ -396,6 +403,10 @@ async fn consume_through(shared: &Shared, channel: &Channel) -> Option<()> {
             let (times, not_redelivered) = observations.delivered.entry((publisher, number)).or_default();
             *times += 1;
             *not_redelivered += u64::from(!delivery.redelivered);
+            let latest = latest.entry((publisher, delivery.routing_key.to_string())).or_insert(0);
+            if !delivery.redelivered && std::mem::replace(latest, number) > number {
+                observations.overtaken.insert((publisher, number));
+            }
         }
         timeout(CLIENT_TIMEOUT, delivery.ack(BasicAckOptions::default())).await.ok()?.ok()?;
     }

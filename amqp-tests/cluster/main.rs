@@ -7,6 +7,7 @@
 //! - `disks`: lost and full disks; `small_disk`: a disk that can be filled. Skipped if it cannot be mounted
 //! - `members`: nodes that create, join and return to a cluster
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
+//! - `upgrades`: nodes of different releases
 //! - `minority`: nodes without a majority
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates
@@ -27,6 +28,8 @@ mod dead_letters;
 mod declarations;
 mod disks;
 mod events;
+#[path = "../support/fixtures.rs"]
+mod fixtures;
 mod http_api;
 mod kills;
 mod large_messages;
@@ -42,6 +45,7 @@ mod permissions;
 mod queue_migration;
 mod reply_to;
 mod small_disk;
+mod upgrades;
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};

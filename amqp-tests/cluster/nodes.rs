@@ -126,6 +126,11 @@ impl Nodes {
         self.dir.path().join(format!("node{}.{kind}", index + 1))
     }
 
+    /// Returns the folder with the files of all nodes.
+    pub(super) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
     pub(super) fn count(&self) -> usize {
         self.nodes.len()
     }
@@ -156,16 +161,22 @@ impl Nodes {
 
     /// Starts a node's process.
     pub(super) fn start_node(&mut self, index: usize) {
+        self.start_program(index, &program(), &[]);
+    }
+
+    /// Starts a node with this program and these environment variables.
+    pub(super) fn start_program(&mut self, index: usize, program: &Path, variables: &[(&str, &str)]) {
         assert!(self.nodes[index].process.is_none(), "node {} is already running", index + 1);
         let log =
             File::options().create(true).append(true).open(self.file(index, "log")).expect("a log file");
         let mut command = match &self.network {
-            Some(network) => network.command(index, &program()),
-            None => Command::new(program()),
+            Some(network) => network.command(index, program),
+            None => Command::new(program),
         };
         let child = command
             .args(["server", "--log", "info", "--config"])
             .arg(self.file(index, "toml"))
+            .envs(variables.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("one log for both"))
             .stderr(log)

@@ -7,6 +7,7 @@ pub(crate) mod channel;
 pub(crate) mod codec;
 pub(crate) mod conn;
 pub(crate) mod event;
+pub(crate) mod fixtures;
 pub(crate) mod http_api;
 pub(crate) mod program;
 pub(crate) mod props;

@@ -117,3 +117,14 @@ impl VotePromise {
         now_ms >= self.former_until_ms
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_unchanged() {
+        let context = proptest::strategy::Just(HeartbeatContext { term: 1, sent_ms: 2000, promised_ms: 400 });
+        crate::golden::check("raft-heartbeat", context, |context| context.encode(), HeartbeatContext::decode);
+    }
+}

@@ -157,3 +157,36 @@ impl StateRecord {
         codec::decode(VERSION, payload).ok().filter(|state: &Self| state.members.is_valid())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_unchanged() {
+        let state = ConfState {
+            voters: vec![1],
+            learners: vec![2],
+            voters_outgoing: vec![3],
+            learners_next: vec![4],
+            auto_leave: true,
+        };
+        let record = StateRecord {
+            term: 5,
+            vote: 6,
+            commit: 7,
+            base_index: 8,
+            base_term: 9,
+            resets_log: true,
+            rewrites_entries: false,
+            vote_floor: (10, 11),
+            members: Membership { index: 12, state },
+        };
+        crate::golden::check(
+            "raft-state",
+            proptest::strategy::Just(record),
+            |record| record.append(0, 0).head,
+            StateRecord::decode,
+        );
+    }
+}

@@ -15,3 +15,4 @@ mod faults;
 mod limits;
 mod member;
 mod single;
+mod wire;

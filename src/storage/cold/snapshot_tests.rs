@@ -305,3 +305,28 @@ fn interrupted_restore_is_detected_and_can_be_repeated() {
     assert!(restore(&copy, &pieces(store.snapshot(of(&[1])).unwrap())));
     assert_eq!(dump(&copy, 1..2), dump(&store, 1..2));
 }
+
+#[test]
+fn the_format_is_unchanged() {
+    let with_store = |work: &mut dyn FnMut(&ColdStore)| {
+        let dir = tempfile::tempdir().unwrap();
+        work(&ColdStore::in_memory(Arc::default(), dir.path()).unwrap());
+    };
+    let (mut content, mut encoded) = (Vec::new(), Vec::new());
+    with_store(&mut |store| {
+        put_queue(store, 7, &[3, 20], 1);
+        content = dump(store, 7..8);
+        encoded = crate::broker::codec::encode(1, &pieces(store.snapshot(of(&[7])).unwrap()));
+    });
+    crate::golden::check(
+        "snapshot",
+        Just(content),
+        |_| encoded.clone(),
+        |bytes| {
+            let pieces: Vec<Vec<u8>> = crate::broker::codec::decode(1, bytes).ok()?;
+            let mut restored = None;
+            with_store(&mut |store| restored = restore(store, &pieces).then(|| dump(store, 7..8)));
+            restored
+        },
+    );
+}

@@ -164,6 +164,7 @@ fn any_id_command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
         any::<u16>().prop_map(|node| Command::DeleteTransientQueues { node }),
         any::<(u16, u16)>().prop_map(|(node, replacement)| Command::ForgetNode { node, replacement }),
+        any::<u16>().prop_map(|version| Command::RaiseClusterVersion { version }),
         any::<u64>().prop_map(|id| Command::StartMigration { id: QueueId(id) }),
         any::<u64>().prop_map(|id| Command::CompleteMigration { id: QueueId(id) }),
     ]
@@ -201,4 +202,15 @@ fn deeply_nested_arguments_are_rejected() {
         decode::<PolicySpec>(1, &encode(1, &definition)).is_ok()
     };
     assert!(decodes(DEPTH_MAX - 1) && !decodes(DEPTH_MAX));
+}
+
+#[test]
+fn the_format_is_unchanged() {
+    let commands = prop_oneof![any_settings_command(), any_object_command(), any_id_command()];
+    crate::golden::check(
+        "topology-command",
+        commands,
+        |command| encode(1, command),
+        |bytes| decode(1, bytes).ok(),
+    );
 }

@@ -394,3 +394,21 @@ fn search_all_bindings(topology: &Topology, source: &str, key: &str) -> Vec<Stri
     }
     queues.into_iter().collect()
 }
+
+#[test]
+fn the_format_is_unchanged() {
+    let rows = prop_oneof![9 => any_row(), 1 => Just(Row::ClusterVersions(vec![(2, QueueId(300))]))];
+    // The deletion contains the key of the row.
+    let encode = |row: &Row| {
+        let mut bytes = Vec::new();
+        Change::Put(row.clone()).encode(&mut bytes);
+        Change::delete(row).encode(&mut bytes);
+        bytes
+    };
+    crate::golden::check("topology-row", rows, encode, |mut bytes| {
+        match Change::decode(&mut bytes).ok()? {
+            Change::Put(row) => Some(row),
+            Change::Delete(_) => None,
+        }
+    });
+}

@@ -353,4 +353,19 @@ mod tests {
         assert!(words.len() <= FRAME_BYTES_MAX);
         assert!(Challenge::decode(&words).unwrap_err().0.starts_with("rejected by the other node: ä"));
     }
+
+    #[test]
+    fn the_format_is_unchanged() {
+        let purposes = prop::sample::select(vec![Purpose::Link, Purpose::Callback, Purpose::Request]);
+        let hellos = purposes.prop_map(|purpose| Hello { purpose, ..hello("three") });
+        let dialogue = |hello: &Hello| {
+            let (first, second) = (hello.encode(), challenge(1).encode(hello.version));
+            let proofs =
+                [Side::Dialer, Side::Acceptor].map(|side| encode_proof(b"secret", side, &first, &second));
+            codec::encode(1, &vec![first, second, proofs.concat(), encode_refusal(INCOMPATIBLE)])
+        };
+        crate::golden::check("handshake", hellos, dialogue, |bytes| {
+            Hello::decode(&codec::decode::<Vec<Vec<u8>>>(1, bytes).ok()?[0]).ok()
+        });
+    }
 }

@@ -374,3 +374,15 @@ proptest! {
         let _ = MetadataState::restore([row].iter());
     }
 }
+
+#[test]
+fn the_format_is_unchanged() {
+    let encode = |entry: &MetadataEntry| {
+        let mut bytes = Vec::new();
+        entry.encode(&mut bytes);
+        bytes
+    };
+    crate::golden::check("metadata-entry", any_entry(), encode, |bytes| {
+        MetadataEntry::decode_all(bytes).ok()?.pop()
+    });
+}

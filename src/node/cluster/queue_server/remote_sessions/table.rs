@@ -118,4 +118,18 @@ mod tests {
             let _ = SessionTable::default().apply(&bytes);
         }
     }
+
+    #[test]
+    fn the_format_is_unchanged() {
+        crate::golden::check(
+            "remote-session",
+            Just(row(7, 9, 4, &[5, 8])),
+            |row| mark(3, row),
+            |bytes| {
+                let mut table = SessionTable::default();
+                table.apply(bytes)?;
+                table.record(3, 7).cloned()
+            },
+        );
+    }
 }

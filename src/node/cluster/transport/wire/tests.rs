@@ -394,3 +394,14 @@ fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
         assert!(frame.as_ptr_range().contains(&read.records.as_ptr()));
     }
 }
+
+#[test]
+fn the_format_is_unchanged() {
+    let frame = |message: &PeerMessage| {
+        let mut frames = FrameBuffer::default();
+        encode(Some(message), &mut frames);
+        written(&mut frames, 4096)
+    };
+    let short = messages().prop_filter("a short frame", |message| estimated_bytes(message) < 1000);
+    crate::golden::check("peer-frame", short, frame, |bytes| decode(&contents(bytes)[0], 0).ok()?);
+}

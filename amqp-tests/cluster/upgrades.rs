@@ -1,0 +1,161 @@
+//! Rolling upgrades of a cluster that the previous release has created.
+//!
+//! `WARREN_PREVIOUS_BIN` names the program of that release. Without it, the current program takes its part, which
+//! tests everything but the communication between two releases.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use warren::broker::versions::{NEWEST, OLDEST};
+
+use super::http_api::{HttpApi, eventually};
+use super::load::Load;
+use super::nodes::Nodes;
+use super::{alone, fixtures, program};
+
+/// In the order of publishing.
+const PRIORITIES: [u64; 4] = [0, 4, 9, 31];
+
+fn previous_program() -> Option<PathBuf> {
+    std::env::var_os("WARREN_PREVIOUS_BIN").map(PathBuf::from)
+}
+
+/// Declares a quorum queue and publishes a message of each priority.
+fn fill_queue(nodes: &Nodes, queue: &str) {
+    let api = HttpApi::at(&nodes.management()[0]);
+    let quorum = json!({"durable": true, "arguments": {"x-queue-type": "quorum"}});
+    eventually("the declaration", || {
+        (api.request("PUT", &format!("/queues/%2F/{queue}"), &quorum).0 / 100 == 2).then_some(())
+    });
+    for priority in PRIORITIES {
+        let properties = json!({"priority": priority, "delivery_mode": 2});
+        let message = json!({"properties": properties, "routing_key": queue, "payload": "", "payload_encoding": "string"});
+        assert_eq!(api.request("POST", "/exchanges/%2F/amq.default/publish", &message).1["routed"], true);
+    }
+}
+
+/// Returns the priorities in the order of delivery, and requeues the messages.
+fn priorities_in(nodes: &Nodes, index: usize, queue: &str) -> Vec<u64> {
+    let request = json!({"count": 9, "ackmode": "ack_requeue_true", "encoding": "auto"});
+    let api = HttpApi::at(&nodes.management()[index]);
+    eventually("all messages", || {
+        let (_, messages) = api.request("POST", &format!("/queues/%2F/{queue}/get"), &request);
+        let messages = messages.as_array().filter(|messages| messages.len() >= PRIORITIES.len())?;
+        messages.iter().map(|message: &Value| message["properties"]["priority"].as_u64()).collect()
+    })
+}
+
+/// Starts three nodes with data of this cluster version. It has the queues `cold` and `log`.
+fn cluster_of(version: u16, program: &Path) -> Nodes {
+    let archive = fixtures::archive("cluster", version);
+    if fixtures::is_requested(&archive) {
+        let mut nodes = Nodes::on_loopback(3);
+        nodes.await_healthy();
+        fill_queue(&nodes, "cold");
+        // A new member receives a snapshot, which it keeps in the cold store.
+        nodes.stop(2);
+        nodes.wipe(2);
+        nodes.start_node(2);
+        nodes.await_healthy();
+        fill_queue(&nodes, "log");
+        (0..3).for_each(|index| nodes.stop(index));
+        fixtures::pack(nodes.dir(), &archive);
+    }
+    let mut nodes = Nodes::not_started(3);
+    fixtures::unpack(&archive, nodes.dir());
+    (0..3).for_each(|index| nodes.start_program(index, program, &[]));
+    nodes.await_healthy();
+    nodes
+}
+
+fn has_version(nodes: &Nodes, version: u16) -> bool {
+    nodes.command(0, &["status"]).is_ok_and(|text| text.contains(&format!("cluster version {version}")))
+}
+
+#[test]
+fn a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load() {
+    let _alone = alone();
+    let (old, new) = (previous_program().unwrap_or_else(program), program());
+    let mut nodes = cluster_of(OLDEST, &old);
+    let mut load = Load::on(&mut nodes);
+    let mut programs = [&old; 3];
+    let steps =
+        [(0, &new), (1, &new), (2, &new), (2, &old), (1, &old), (0, &old), (0, &new), (1, &new), (2, &new)];
+    for (step, (index, program)) in steps.into_iter().enumerate() {
+        load.fault("replace");
+        nodes.stop(index);
+        programs[index] = program;
+        nodes.start_program(index, program, &[]);
+        load.await_healthy(&mut nodes);
+        fill_queue(&nodes, &format!("step{step}"));
+        let killed = (step + step / 3 + 1) % 3;
+        load.fault("kill");
+        nodes.kill(killed);
+        load.await_progress();
+        if step == 0 {
+            let error = nodes.command(0, &["finalize-upgrade"]).expect_err("a node is down");
+            assert!(
+                error.contains("node2 is down") && (old == new || error.contains("node3 runs")),
+                "{error}"
+            );
+        }
+        nodes.start_program(killed, programs[killed], &[]);
+        load.await_healthy(&mut nodes);
+    }
+    assert!(has_version(&nodes, OLDEST));
+    load.fault("finalize");
+    eventually("the command", || nodes.command(1, &["finalize-upgrade"]).ok());
+    assert!(has_version(&nodes, NEWEST));
+    fill_queue(&nodes, "finalized");
+    load.kill_and_restart(&mut nodes, 0);
+    let gaps = load.finish();
+    // Less than a second on an idle machine.
+    assert!(gaps.iter().all(|(_, gap)| *gap < Duration::from_secs(5)), "{gaps:?}");
+    for queue in ["cold", "log", "step0", "step2", "step8"] {
+        assert_eq!(
+            priorities_in(&nodes, 0, queue),
+            PRIORITIES,
+            "{queue} was declared without the new feature"
+        );
+    }
+    assert_eq!(priorities_in(&nodes, 0, "finalized"), [31, 9, 4, 0]);
+    if old != new {
+        nodes.stop(2);
+        for error in ["FORMAT", "which the node's release does not support"] {
+            nodes.start_program(2, &old, &[]);
+            assert!(!nodes.await_end(2).success());
+            nodes.await_log(2, error);
+            nodes.wipe(2);
+        }
+    }
+}
+
+#[test]
+fn an_upgrade_is_finalized_when_the_last_node_has_waited() {
+    let _alone = alone();
+    let mut nodes = cluster_of(OLDEST, &program());
+    for index in 0..3 {
+        assert!(has_version(&nodes, OLDEST));
+        nodes.stop(index);
+        nodes.start_program(index, &program(), &[("WARREN_CLUSTER__FINALIZE_UPGRADE_AFTER_S", "1")]);
+        nodes.await_healthy();
+        std::thread::sleep(Duration::from_secs(2));
+    }
+    eventually("the new version", || has_version(&nodes, NEWEST).then_some(()));
+    (0..3).for_each(|index| nodes.await_log(index, "cluster version in use"));
+}
+
+#[test]
+fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
+    let _alone = alone();
+    let mut nodes = cluster_of(NEWEST, &program());
+    for index in 0..3 {
+        nodes.kill(index);
+        for queue in ["cold", "log"] {
+            assert_eq!(priorities_in(&nodes, (index + 1) % 3, queue), [31, 9, 4, 0]);
+        }
+        nodes.start_node(index);
+        nodes.await_healthy();
+    }
+}

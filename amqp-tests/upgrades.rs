@@ -1,0 +1,158 @@
+//! A single node with the data directory of an earlier or later release.
+
+use std::process::Command;
+
+use serde_json::json;
+use warren::broker::versions::{NEWEST, OLDEST};
+
+use crate::startup::startup_error;
+use crate::support::fixtures;
+use crate::support::program::warren;
+use crate::support::wire::*;
+
+const FIFTY_YEARS_MS: i64 = 50 * 365 * 24 * 3600 * 1000;
+/// The same objects exist in the cold store and in the log.
+const PLACES: [&str; 2] = ["cold", "log"];
+
+/// Writes each kind of log record and row.
+fn fill(broker: &Broker, place: &str) {
+    let conn = broker.connect();
+    let (ch, tx) = (conn.channel(1), conn.channel(2));
+    let [plain, quorum, unique, retry, later] = names(place);
+    ch.queue_declare(&plain).durable().arg("x-max-priority", 5).ok();
+    ch.queue_declare(&quorum).durable().arg("x-queue-type", "quorum").ok();
+    ch.queue_declare(&unique).durable().arg("x-message-deduplication", true).ok();
+    ch.queue_declare(&retry)
+        .durable()
+        .arg("x-delayed-retry-type", "all")
+        .arg("x-delayed-retry-min", 1000)
+        .ok();
+    ch.exchange_declare(&later, "x-delayed-message").durable().arg("x-delayed-type", "fanout").ok();
+    ch.queue_bind(&plain, &later, "").ok();
+    ch.confirm_select().ok();
+    for queue in [&plain, &quorum] {
+        for (body, priority) in [("settled", 5), ("low", 0), ("high", 5)] {
+            let props = Props { priority: Some(priority), ..Props::default() };
+            ch.publish("", queue, body).props(props).persistent().send();
+        }
+    }
+    ch.publish("", &unique, "first").header("x-deduplication-header", "id").persistent().send();
+    ch.publish("", &retry, "again").persistent().send();
+    let props = Props { message_id: Some(place.into()), ..Props::default() };
+    ch.publish(&later, "", "delayed")
+        .props(props)
+        .header("x-delay", Value::I64(FIFTY_YEARS_MS))
+        .persistent()
+        .send();
+    assert_eq!(ch.confirms(1, 9), [true; 9]);
+    ch.pull_soon(&quorum);
+    for queue in [&quorum, &retry] {
+        ch.reject(ch.get_soon(queue).tag).requeue().send();
+    }
+    tx.tx_select().ok();
+    tx.ack(tx.get_soon(&plain).tag).send();
+    tx.publish("", &plain, "committed").persistent().send();
+    tx.tx_commit().ok();
+}
+
+fn check(broker: &Broker, place: &str, version: u16) {
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let [plain, quorum, unique, retry, later] = names(place);
+    ch.publish(&later, "", "routed").send();
+    assert_eq!(ch.pull_all(&plain), ["high", "low", "committed", "routed"]);
+    let requeued = ch.pull_soon(&quorum);
+    assert_eq!(requeued.props.header("x-delivery-count").int(), 1);
+    assert_eq!(
+        [requeued.text(), ch.pull_soon(&quorum).text()],
+        if version == 1 { ["low", "high"] } else { ["high", "low"] }
+    );
+    ch.publish("", &unique, "second").header("x-deduplication-header", "id").send();
+    assert_eq!(ch.pull_all(&unique), ["first"]);
+    assert_eq!(ch.pull_soon(&retry).text(), "again");
+    let (_, found) =
+        HttpApi::of(broker).post("/messages/search", &json!({"vhost": "/", "message_id": place}));
+    assert_eq!(found["messages"][0]["delayed_exchange"], later.as_str());
+}
+
+fn names(place: &str) -> [String; 5] {
+    ["plain", "quorum", "unique", "retry", "later"].map(|name| format!("{place}.{name}"))
+}
+
+/// Starts a broker with the data directory of this cluster version.
+fn broker_with_data_of(version: u16) -> Option<Broker> {
+    let mut broker = Broker::with_small_log()?;
+    let (archive, dir) = (fixtures::archive("node", version), broker.data_dir().with_file_name(""));
+    if fixtures::is_requested(&archive) {
+        fill(&broker, PLACES[0]);
+        broker.connect().channel(1).fill_log();
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        fill(&broker, PLACES[1]);
+        broker.terminate();
+        assert!(broker.await_end());
+        fixtures::pack(&dir, &archive);
+    }
+    broker.kill();
+    fixtures::unpack(&archive, &dir);
+    broker.restart();
+    Some(broker)
+}
+
+fn format_file(broker: &Broker) -> String {
+    std::fs::read_to_string(broker.data_dir().join("FORMAT")).expect("the file exists")
+}
+
+fn status(broker: &Broker) -> String {
+    warren(broker, &["cluster", "status"]).expect_success().out
+}
+
+#[test]
+fn data_of_each_supported_version_is_read_before_and_after_finalizing() {
+    for (version, finalizes) in [(OLDEST, false), (OLDEST, true), (NEWEST, false)] {
+        let Some(mut broker) = broker_with_data_of(version) else { return };
+        if finalizes {
+            warren(&broker, &["cluster", "finalize-upgrade"]).expect_success();
+            broker.kill();
+            broker.restart();
+            assert!(status(&broker).contains(&format!("cluster version {NEWEST}\n")));
+        }
+        PLACES.iter().for_each(|place| check(&broker, place, version));
+    }
+}
+
+#[test]
+fn an_upgrade_is_finalized_after_the_configured_time() {
+    let Some(mut broker) = broker_with_data_of(OLDEST) else { return };
+    let newest = format!("cluster version {NEWEST}");
+    let pending = format!("cluster version {OLDEST} (all nodes support {NEWEST}");
+    assert!(status(&broker).contains(&format!("{pending}, in use within 60 min)")));
+    for (after_s, expected) in [(0, format!("{pending}: run `warren cluster")), (2, format!("{newest}\n"))] {
+        assert!(!format_file(&broker).contains(&newest));
+        broker.rewrite_config(&format!("[node]\nfinalize_upgrade_after_s = {after_s}\n"));
+        broker.kill();
+        broker.restart();
+        eventually(&expected, || status(&broker).contains(&expected).then_some(()));
+    }
+    assert!(format_file(&broker).contains(&newest));
+}
+
+#[test]
+fn data_of_a_later_release_is_refused_and_unchanged() {
+    let Some(mut broker) = Broker::with_small_log() else { return };
+    broker.kill();
+    let dir = broker.data_dir();
+    let format = format!("warren cluster version {} of release 9.1.0\n", NEWEST + 2);
+    std::fs::write(dir.join("FORMAT"), format).expect("a file");
+    let checksums = || {
+        Command::new("find")
+            .arg(&dir)
+            .args(["-type", "f", "-exec", "cksum", "{}", "+"])
+            .output()
+            .expect("find runs")
+            .stdout
+    };
+    let before = checksums();
+    let error = startup_error(&dir, "127.0.0.1:0", &["--salvage"]);
+    assert!(error.contains("install Warren 9.1.0"), "{error}");
+    assert!(!before.is_empty() && checksums() == before);
+}

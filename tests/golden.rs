@@ -1,0 +1,84 @@
+//! Golden files: encoded values of every cluster version, in `tests/fixtures/wire/VERSION/FORMAT.txt`. This module is
+//! compiled into the unit tests of the library. `docs/internals/formats.md` says what to do if a check fails.
+//!
+//! Each value has two lines: its bytes, and what they mean. The second one reveals fields and variants that have
+//! changed places.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
+
+use crate::broker::versions::{self, ClusterVersion};
+
+/// Number of random values from which those for a new file are chosen.
+const CANDIDATES: usize = 3000;
+
+/// Checks that the values of all versions are decoded as before, and those of the supported ones encoded as before.
+///
+/// With `WARREN_WRITE_FIXTURES`, creates a missing file from `values` and updates the meanings. Bytes never change.
+pub(crate) fn check<T: Debug>(
+    format: &str,
+    values: impl Strategy<Value = T>,
+    encode: impl Fn(&T) -> Vec<u8>,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) {
+    let writes = std::env::var_os("WARREN_WRITE_FIXTURES").is_some();
+    let newest = file(versions::NEWEST, format);
+    if !newest.exists() {
+        assert!(writes, "{} is missing", newest.display());
+        let lines =
+            examples(&values).into_iter().map(|value| BASE64_STANDARD.encode(encode(&value)) + "\n-\n");
+        fs::create_dir_all(newest.parent().unwrap()).unwrap();
+        fs::write(newest, lines.collect::<String>()).unwrap();
+    }
+    for version in versions::FIRST..=versions::NEWEST {
+        let path = file(version, format);
+        let Ok(text) = fs::read_to_string(&path) else { continue };
+        let mut updated = String::new();
+        for [line, meaning] in text.lines().collect::<Vec<_>>().as_chunks().0 {
+            let place = format!("{}: {meaning}", path.display());
+            let bytes = BASE64_STANDARD.decode(line).unwrap();
+            let value = decode(&bytes).unwrap_or_else(|| panic!("cannot decode {place}"));
+            assert!(version < versions::OLDEST || encode(&value) == bytes, "another encoding for {place}");
+            assert!(writes || describe(&value) == *meaning, "{value:?} instead of {place}");
+            updated += &format!("{line}\n{}\n", describe(&value));
+        }
+        if writes {
+            fs::write(path, updated).unwrap();
+        }
+    }
+}
+
+fn file(version: ClusterVersion, format: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/wire/{version}/{format}.txt"))
+}
+
+/// Escapes all characters outside ASCII, because `Debug` escapes other ones in each version of Rust.
+fn describe(value: &impl Debug) -> String {
+    let escape = |c: char| if c.is_ascii() { c.to_string() } else { c.escape_unicode().to_string() };
+    format!("{value:?}").chars().map(escape).collect()
+}
+
+/// Returns short values in which each variant and field occurs, and each flag with both values.
+fn examples<T: Debug>(values: &impl Strategy<Value = T>) -> Vec<T> {
+    let mut runner = TestRunner::deterministic();
+    let mut candidates: Vec<_> =
+        (0..CANDIDATES).map(|_| values.new_tree(&mut runner).unwrap().current()).collect();
+    candidates.sort_by_cached_key(|value| format!("{value:?}").len());
+    let mut seen = BTreeSet::new();
+    candidates.retain(|value| {
+        let text = format!("{value:?}").replace("\\\\", "").replace("\\\"", "");
+        // Texts count as equal unless they are empty.
+        let text: String = text.replace("\"\"", "").split('"').step_by(2).collect::<Vec<_>>().join(" text ");
+        let words: Vec<_> =
+            text.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty()).collect();
+        let is_first = seen.insert(String::new());
+        words.windows(2).filter(|pair| seen.insert(pair.join(" "))).count() > 0 || is_first
+    });
+    candidates
+}
