@@ -2,7 +2,7 @@
 # Requires bash with `set -euo pipefail`, in the root of the repository.
 
 WARREN_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/warren
-# One target directory for all checkouts, so that RocksDB is built only once (15 minutes on two cores).
+# Outside the checkout, so that cleaning it does not discard the long build of RocksDB.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$WARREN_CACHE/target}
 export PYTHONDONTWRITEBYTECODE=1
 
