@@ -105,8 +105,11 @@ fn errors_name_the_file_the_line_and_the_allowed_values() {
             "[node]\n\n[limits]\nchannel_max = 0\n",
             &["warren.toml, line 4: limits.channel_max is 0, allowed is 1 to 65535"],
         ),
-        ("[node]\nnam = \"x\"\n", &["warren.toml", "line 2", "unknown field `nam`", "`data_dir`"]),
-        ("[node]\nname = 5\n", &["warren.toml", "line 2", "name = 5", "expected a string"]),
+        ("[node]\nnam = \"x\"\n", &["warren.toml", "line 2", "unknown key node.nam,", "data_dir"]),
+        (
+            "[node]\nname = 5\n",
+            &["warren.toml", "line 2", "node.name is a whole number", "allowed is a text"],
+        ),
         ("[node\n", &["warren.toml", "line 1"]),
     ];
     for (text, expected) in cases {

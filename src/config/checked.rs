@@ -2,19 +2,31 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use super::cluster::ClusterConfig;
 use super::effective::EffectiveConfig;
 use super::error::ConfigError;
-use super::lines::line_of;
 use super::network::{HttpConfig, ProxyProtocol, TlsConfig};
 use super::oauth2::Oauth2;
-use super::overlay::{Overlay, merge_overlays};
-use super::raw;
+use super::overlay::Overlay;
+use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
+use super::values::Sources;
 use crate::storage::SyncPolicy;
+
+const NODE_NAME: TextForm<String> = TextForm {
+    allowed: "1 to 64 letters, digits or . _ - @",
+    parse: |name| {
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+        (is_plain && (1..=64).contains(&name.len())).then(|| name.to_owned())
+    },
+};
+
+const LOG_FILTER: TextForm<String> = TextForm {
+    allowed: "a level such as \"info\", or \"off\"",
+    parse: |filter| (!filter.trim().is_empty()).then(|| filter.to_owned()),
+};
 
 /// All settings of one node. Values of the command line have already replaced those of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +76,21 @@ pub struct Node {
     pub finalize_upgrade_after_s: u64,
 }
 
+impl Node {
+    fn read(section: &Section<'_>, cluster: Option<&Section<'_>>) -> Result<Self, ConfigError> {
+        let name = section.parse("name", &NODE_NAME)?;
+        let name_in_cluster =
+            cluster.map_or(Ok(None), |cluster| cluster.parse_optional("name", &NODE_NAME))?;
+        let no_directory = || section.invalid("data_dir", "the path of a directory");
+        Ok(Self {
+            data_dir: section.optional_text("data_dir").ok_or_else(no_directory)?,
+            name: name_in_cluster.unwrap_or(name),
+            shards: section.number("shards", 0..=1024)?,
+            finalize_upgrade_after_s: section.number("finalize_upgrade_after_s", 0..=31_536_000)?,
+        })
+    }
+}
+
 /// Listeners for AMQP clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listener {
@@ -75,6 +102,17 @@ pub struct Listener {
     pub connections_max: usize,
     /// Timeout for the connection handshake.
     pub handshake_timeout_ms: u64,
+}
+
+impl Listener {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            bind: section.parse("bind", &BIND_ADDRESS)?,
+            additional_binds: section.parse_list("additional_binds", &BIND_ADDRESS)?,
+            connections_max: section.number("connections_max", 1..=1_000_000)?,
+            handshake_timeout_ms: section.number("handshake_timeout_ms", 100..=600_000)?,
+        })
+    }
 }
 
 /// Limits for clients.
@@ -108,6 +146,30 @@ pub struct Limits {
     pub dead_letter_copies_max: u32,
 }
 
+impl Limits {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            channel_max: section.number("channel_max", 1..=65_535)?,
+            channel_consumers_max: section.number("channel_consumers_max", 0..=1_000_000)?,
+            frame_max_bytes: section.number("frame_max_bytes", 8192..=1 << 30)?,
+            heartbeat_s: section.number("heartbeat_s", 0..=65_535)?,
+            send_timeout_ms: section.number("send_timeout_ms", 0..=86_400_000)?,
+            consumer_timeout_ms: section.number("consumer_timeout_ms", 0..=315_360_000_000)?,
+            message_bytes_max: section.number("message_bytes_max", 1..=512 << 20)?,
+            outbox_bytes: section.number("outbox_bytes", 64 << 10..=1 << 30)?,
+            mailbox_bytes: section.number("mailbox_bytes", 64 << 10..=4 << 30)?,
+            transaction_bytes_max: section.number("transaction_bytes_max", 64 << 10..=512 << 20)?,
+            routing_steps_max: section.number("routing_steps_max", 0..=1_000_000_000)?,
+            policy_match_ms: section.number("policy_match_ms", 1..=60_000)?,
+            dead_letter_copies_max: section.number(
+                "dead_letter_copies_max",
+                // A record can hold higher numbers, so that exceeding the limit is noticed.
+                1..=16_000_000,
+            )?,
+        })
+    }
+}
+
 /// Memory limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Memory {
@@ -119,6 +181,17 @@ pub struct Memory {
     pub message_ids_bytes: usize,
     /// Memory use of the process above which publishers are blocked; 0 means a share of the machine's memory.
     pub limit_bytes: u64,
+}
+
+impl Memory {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            messages_bytes: section.number("messages_bytes", 1 << 20..=1 << 40)?,
+            large_messages_bytes: section.number("large_messages_bytes", 1 << 20..=1 << 40)?,
+            message_ids_bytes: section.number("message_ids_bytes", 1 << 20..=1 << 40)?,
+            limit_bytes: section.number("limit_bytes", 0..=1 << 40)?,
+        })
+    }
 }
 
 /// Disk space limits.
@@ -141,6 +214,27 @@ pub struct Storage {
     pub stall_timeout_ms: u64,
 }
 
+impl Storage {
+    fn read(section: &Section<'_>, is_in_cluster: bool) -> Result<Self, ConfigError> {
+        let segment_bytes: i64 = section.number("segment_bytes", 1 << 20..=4 << 30)?;
+        let interval = SyncPolicy::Interval { ms: section.number("sync_interval_ms", 1..=60_000)? };
+        let policies = [("always", SyncPolicy::Always), ("interval", interval), ("os", SyncPolicy::Os)];
+        let sync = section.choice("sync", &policies)?;
+        if is_in_cluster && sync != SyncPolicy::Always {
+            let allowed = "\"always\" with [cluster]: otherwise a node can lose its Raft log in a power failure, which can \
+                           lose confirmed messages on all nodes and prevent this node from starting";
+            return Err(section.invalid("sync", allowed));
+        }
+        Ok(Self {
+            segment_bytes: segment_bytes.unsigned_abs(),
+            // Two segments are the minimum: one is written while the other is being checkpointed.
+            log_bytes_max: section.number("log_bytes_max", 2 * segment_bytes..=1 << 40)?,
+            sync,
+            stall_timeout_ms: section.number("stall_timeout_ms", 100..=3_600_000)?,
+        })
+    }
+}
+
 /// Users and authentication.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Security {
@@ -156,6 +250,40 @@ pub struct Security {
     pub certificate_user: CertificateUser,
     /// OAuth 2.0 settings; `None` disables tokens.
     pub oauth2: Option<Oauth2>,
+}
+
+impl Security {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let fields = [
+            ("common_name", CertificateUser::CommonName),
+            ("subject", CertificateUser::Subject),
+            ("dns_name", CertificateUser::DnsName),
+            ("email", CertificateUser::Email),
+        ];
+        Ok(Self {
+            default_user: section.parse("default_user", &SHORT_STRING)?,
+            default_password: read_password(section)?,
+            loopback_users: section.parse_list("loopback_users", &SHORT_STRING)?,
+            anonymous_user: section.parse_optional("anonymous_user", &SHORT_STRING)?,
+            certificate_user: section.choice("certificate_user", &fields)?,
+            oauth2: section.optional_table("oauth2").as_ref().map(Oauth2::read).transpose()?,
+        })
+    }
+}
+
+/// Errors must not contain the password.
+fn read_password(section: &Section<'_>) -> Result<String, ConfigError> {
+    let file_key = "default_password_file";
+    let (key, password) = match section.text(file_key) {
+        "" => ("default_password", section.text("default_password").to_owned()),
+        file => {
+            let text = String::from_utf8(section.read_file(file_key, file)?);
+            let text = text.map_err(|_| section.invalid(file_key, "a text file"))?;
+            (file_key, text.trim_end_matches(['\r', '\n']).to_owned())
+        }
+    };
+    let invalid = || section.invalid_as(key, &format!("{} bytes", password.len()), SHORT_STRING.allowed);
+    (SHORT_STRING.parse)(&password).ok_or_else(invalid)
 }
 
 /// The certificate field that contains the user name (SASL EXTERNAL).
@@ -182,6 +310,20 @@ pub struct Logging {
     pub exchange: String,
     /// Maximum number of lines about clients with the same text per minute; 0 means no limit.
     pub client_lines_per_minute: u64,
+}
+
+impl Logging {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            filter: section.parse("filter", &LOG_FILTER)?,
+            format: section
+                .text("format")
+                .parse()
+                .map_err(|allowed: String| section.invalid("format", &allowed))?,
+            exchange: section.parse("exchange", &LOG_FILTER)?,
+            client_lines_per_minute: section.number("client_lines_per_minute", 0..=1_000_000)?,
+        })
+    }
 }
 
 /// Format of a log line.
@@ -230,17 +372,30 @@ impl Config {
         text: &str,
         overlays: &[Overlay],
     ) -> Result<(Self, EffectiveConfig), ConfigError> {
-        let raw: raw::RawConfig = toml::from_str(text).map_err(|problem| ConfigError::Malformed {
-            file: file.map(Path::to_owned).unwrap_or_default(),
-            detail: problem.to_string(),
-        })?;
-        let all = merge_overlays(&raw, overlays)?;
-        let raw = all
-            .clone()
-            .try_into()
-            .map_err(|error: toml::de::Error| ConfigError::Inconsistent(error.to_string()))?;
-        let config = Validator { file, text, overlays }.validate(raw)?;
-        Ok((config, EffectiveConfig(all)))
+        let sources = Sources { file, text, overlays };
+        let values = sources.values()?;
+        Ok((Self::read(&Section::root(&sources, values.clone()))?, EffectiveConfig(values)))
+    }
+
+    fn read(root: &Section<'_>) -> Result<Self, ConfigError> {
+        let (cluster, management) = (root.optional_table("cluster"), root.table("management"));
+        Ok(Self {
+            node: Node::read(&root.table("node"), cluster.as_ref())?,
+            listener: Listener::read(&root.table("listener"))?,
+            tls: TlsConfig::read(root)?,
+            proxy_protocol: ProxyProtocol::read(&root.table("proxy_protocol"))?,
+            management: HttpConfig::read(&management)?,
+            load_definitions: management.optional_text("load_definitions"),
+            management_requests_per_user: management.number("requests_per_user", 1..=10_000)?,
+            metrics: HttpConfig::read(&root.table("metrics"))?,
+            limits: Limits::read(&root.table("limits"))?,
+            memory: Memory::read(&root.table("memory"))?,
+            disk: Disk { free_bytes_min: root.table("disk").number("free_bytes_min", 0..=1 << 50)? },
+            storage: Storage::read(&root.table("storage"), cluster.is_some())?,
+            security: Security::read(&root.table("security"))?,
+            logging: Logging::read(&root.table("logging"))?,
+            cluster: cluster.as_ref().map(ClusterConfig::read).transpose()?,
+        })
     }
 }
 
@@ -272,283 +427,6 @@ impl FromStr for LogFormat {
             "text" => Ok(Self::Text),
             "json" => Ok(Self::Json),
             _ => Err("\"text\" or \"json\"".to_owned()),
-        }
-    }
-}
-
-/// Validates one file, with one method per table.
-pub(super) struct Validator<'a> {
-    file: Option<&'a Path>,
-    text: &'a str,
-    overlays: &'a [Overlay],
-}
-
-impl Validator<'_> {
-    fn validate(&self, raw: raw::RawConfig) -> Result<Config, ConfigError> {
-        let tls = self.tls(&raw)?;
-        let mut node = self.node(raw.node)?;
-        if let Some(cluster) = raw.cluster.as_ref().filter(|cluster| !cluster.name.is_empty()) {
-            self.check_name("cluster.name", &cluster.name)?;
-            node.name.clone_from(&cluster.name);
-        }
-        Ok(Config {
-            node,
-            listener: self.listener(&raw.listener)?,
-            tls,
-            proxy_protocol: self.proxy_protocol(&raw.proxy_protocol)?,
-            management: self.management(&raw.management)?,
-            load_definitions: Some(raw.management.load_definitions.as_str())
-                .filter(|path| !path.is_empty())
-                .map(PathBuf::from),
-            management_requests_per_user: self.number(
-                "management.requests_per_user",
-                raw.management.requests_per_user,
-                1..=10_000,
-            )?,
-            metrics: self.metrics(&raw.metrics)?,
-            limits: self.limits(&raw.limits)?,
-            memory: self.memory(&raw.memory)?,
-            disk: self.disk(&raw.disk)?,
-            storage: self.storage(&raw.storage, raw.cluster.is_some())?,
-            security: self.security(raw.security)?,
-            logging: self.logging(raw.logging)?,
-            cluster: raw.cluster.map(|cluster| self.cluster(cluster)).transpose()?,
-        })
-    }
-
-    fn node(&self, raw: raw::Node) -> Result<Node, ConfigError> {
-        if raw.data_dir.is_empty() {
-            return Err(self.invalid_text("node.data_dir", &raw.data_dir, "the path of a directory"));
-        }
-        self.check_name("node.name", &raw.name)?;
-        Ok(Node {
-            data_dir: PathBuf::from(raw.data_dir),
-            name: raw.name,
-            shards: self.number("node.shards", raw.shards, 0..=1024)?,
-            finalize_upgrade_after_s: self.number(
-                "node.finalize_upgrade_after_s",
-                raw.finalize_upgrade_after_s,
-                0..=31_536_000,
-            )?,
-        })
-    }
-
-    fn listener(&self, raw: &raw::Listener) -> Result<Listener, ConfigError> {
-        let additional = raw.additional_binds.iter();
-        Ok(Listener {
-            bind: self.bind("listener.bind", &raw.bind, 5672)?,
-            additional_binds: additional
-                .map(|bind| self.bind("listener.additional_binds", bind, 5672))
-                .collect::<Result<_, _>>()?,
-            connections_max: self.number("listener.connections_max", raw.connections_max, 1..=1_000_000)?,
-            handshake_timeout_ms: self.number(
-                "listener.handshake_timeout_ms",
-                raw.handshake_timeout_ms,
-                100..=600_000,
-            )?,
-        })
-    }
-
-    fn limits(&self, raw: &raw::Limits) -> Result<Limits, ConfigError> {
-        let in_memory = 64 << 10..=1 << 30;
-        Ok(Limits {
-            channel_max: self.number("limits.channel_max", raw.channel_max, 1..=65_535)?,
-            channel_consumers_max: self.number(
-                "limits.channel_consumers_max",
-                raw.channel_consumers_max,
-                0..=1_000_000,
-            )?,
-            frame_max_bytes: self.number("limits.frame_max_bytes", raw.frame_max_bytes, 8192..=1 << 30)?,
-            heartbeat_s: self.number("limits.heartbeat_s", raw.heartbeat_s, 0..=65_535)?,
-            send_timeout_ms: self.number("limits.send_timeout_ms", raw.send_timeout_ms, 0..=86_400_000)?,
-            consumer_timeout_ms: self.number(
-                "limits.consumer_timeout_ms",
-                raw.consumer_timeout_ms,
-                0..=315_360_000_000,
-            )?,
-            message_bytes_max: self.number(
-                "limits.message_bytes_max",
-                raw.message_bytes_max,
-                1..=512 << 20,
-            )?,
-            outbox_bytes: self.number("limits.outbox_bytes", raw.outbox_bytes, in_memory)?,
-            mailbox_bytes: self.number("limits.mailbox_bytes", raw.mailbox_bytes, 64 << 10..=4 << 30)?,
-            transaction_bytes_max: self.number(
-                "limits.transaction_bytes_max",
-                raw.transaction_bytes_max,
-                64 << 10..=512 << 20,
-            )?,
-            routing_steps_max: self.number(
-                "limits.routing_steps_max",
-                raw.routing_steps_max,
-                0..=1_000_000_000,
-            )?,
-            policy_match_ms: self.number("limits.policy_match_ms", raw.policy_match_ms, 1..=60_000)?,
-            dead_letter_copies_max: self.number(
-                "limits.dead_letter_copies_max",
-                raw.dead_letter_copies_max,
-                // A record can hold higher numbers, so that exceeding the limit is noticed.
-                1..=16_000_000,
-            )?,
-        })
-    }
-
-    fn memory(&self, raw: &raw::Memory) -> Result<Memory, ConfigError> {
-        let messages_bytes = self.number("memory.messages_bytes", raw.messages_bytes, 1 << 20..=1 << 40)?;
-        let large_messages_bytes =
-            self.number("memory.large_messages_bytes", raw.large_messages_bytes, 1 << 20..=1 << 40)?;
-        let message_ids_bytes =
-            self.number("memory.message_ids_bytes", raw.message_ids_bytes, 1 << 20..=1 << 40)?;
-        let limit_bytes = self.number("memory.limit_bytes", raw.limit_bytes, 0..=1 << 40)?;
-        Ok(Memory { messages_bytes, large_messages_bytes, message_ids_bytes, limit_bytes })
-    }
-
-    fn disk(&self, raw: &raw::Disk) -> Result<Disk, ConfigError> {
-        let free_bytes_min = self.number("disk.free_bytes_min", raw.free_bytes_min, 0..=1 << 50)?;
-        Ok(Disk { free_bytes_min })
-    }
-
-    fn storage(&self, raw: &raw::Storage, is_in_cluster: bool) -> Result<Storage, ConfigError> {
-        let segment_bytes = self.number("storage.segment_bytes", raw.segment_bytes, 1 << 20..=4 << 30)?;
-        // Two segments are the minimum: one is written while the other is being checkpointed.
-        let log_bytes = raw.segment_bytes * 2..=1 << 40;
-        Ok(Storage {
-            segment_bytes,
-            log_bytes_max: self.number("storage.log_bytes_max", raw.log_bytes_max, log_bytes)?,
-            sync: self.sync(raw, is_in_cluster)?,
-            stall_timeout_ms: self.number(
-                "storage.stall_timeout_ms",
-                raw.stall_timeout_ms,
-                100..=3_600_000,
-            )?,
-        })
-    }
-
-    fn sync(&self, raw: &raw::Storage, is_in_cluster: bool) -> Result<SyncPolicy, ConfigError> {
-        let ms = self.number("storage.sync_interval_ms", raw.sync_interval_ms, 1..=60_000)?;
-        match raw.sync.as_str() {
-            "always" => Ok(SyncPolicy::Always),
-            "interval" | "os" if is_in_cluster => {
-                let allowed = "\"always\" with [cluster]: otherwise a node can lose its Raft log in a power failure, which can \
-                               lose confirmed messages on all nodes and prevent this node from starting";
-                Err(self.invalid_text("storage.sync", &raw.sync, allowed))
-            }
-            "interval" => Ok(SyncPolicy::Interval { ms }),
-            "os" => Ok(SyncPolicy::Os),
-            other => Err(self.invalid_text("storage.sync", other, "\"always\", \"interval\" or \"os\"")),
-        }
-    }
-
-    fn security(&self, raw: raw::Security) -> Result<Security, ConfigError> {
-        self.check_short_string("security.default_user", &raw.default_user)?;
-        let (key, default_password) = match raw.default_password_file.as_str() {
-            "" => ("security.default_password", raw.default_password),
-            file => ("security.default_password_file", self.read_password(file)?),
-        };
-        // Errors must not contain the password.
-        if !(1..=255).contains(&default_password.len()) {
-            return Err(self.invalid_value(
-                key,
-                format!("{} bytes", default_password.len()),
-                "1 to 255 bytes",
-            ));
-        }
-        for user in &raw.loopback_users {
-            self.check_short_string("security.loopback_users", user)?;
-        }
-        if !raw.anonymous_user.is_empty() {
-            self.check_short_string("security.anonymous_user", &raw.anonymous_user)?;
-        }
-        let certificate_user = match raw.certificate_user.as_str() {
-            "common_name" => CertificateUser::CommonName,
-            "subject" => CertificateUser::Subject,
-            "dns_name" => CertificateUser::DnsName,
-            "email" => CertificateUser::Email,
-            other => {
-                let allowed = "\"common_name\", \"subject\", \"dns_name\" or \"email\"";
-                return Err(self.invalid_text("security.certificate_user", other, allowed));
-            }
-        };
-        Ok(Security {
-            anonymous_user: (!raw.anonymous_user.is_empty()).then_some(raw.anonymous_user),
-            certificate_user,
-            oauth2: raw.oauth2.map(|oauth2| self.oauth2(oauth2)).transpose()?,
-            default_user: raw.default_user,
-            default_password,
-            loopback_users: raw.loopback_users,
-        })
-    }
-
-    /// Reads a password file without trailing line breaks.
-    fn read_password(&self, file: &str) -> Result<String, ConfigError> {
-        let text = std::fs::read_to_string(file).map_err(|problem| {
-            let found = format!("{file:?} ({problem})");
-            self.invalid_value("security.default_password_file", found, "a readable text file")
-        })?;
-        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-    }
-
-    fn logging(&self, raw: raw::Logging) -> Result<Logging, ConfigError> {
-        for (key, filter) in [("logging.filter", &raw.filter), ("logging.exchange", &raw.exchange)] {
-            if filter.trim().is_empty() {
-                return Err(self.invalid_text(key, filter, "a level such as \"info\", or \"off\""));
-            }
-        }
-        let format = raw
-            .format
-            .parse()
-            .map_err(|allowed: String| self.invalid_text("logging.format", &raw.format, &allowed))?;
-        let client_lines_per_minute =
-            self.number("logging.client_lines_per_minute", raw.client_lines_per_minute, 0..=1_000_000)?;
-        Ok(Logging { filter: raw.filter, format, exchange: raw.exchange, client_lines_per_minute })
-    }
-
-    /// Checks the range of a number. Each range fits into its type, so the conversion cannot fail within it.
-    pub(super) fn number<T: TryFrom<i64>>(
-        &self,
-        key: &'static str,
-        found: i64,
-        allowed: RangeInclusive<i64>,
-    ) -> Result<T, ConfigError> {
-        T::try_from(found).ok().filter(|_| allowed.contains(&found)).ok_or_else(|| {
-            self.invalid_value(key, found.to_string(), &format!("{} to {}", allowed.start(), allowed.end()))
-        })
-    }
-
-    /// Checks the name of a node.
-    pub(super) fn check_name(&self, key: &'static str, found: &str) -> Result<(), ConfigError> {
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte);
-        if (1..=64).contains(&found.len()) && found.bytes().all(plain) {
-            return Ok(());
-        }
-        Err(self.invalid_text(key, found, "1 to 64 letters, digits or . _ - @"))
-    }
-
-    /// Checks that a name fits into an AMQP short string.
-    pub(super) fn check_short_string(&self, key: &'static str, found: &str) -> Result<(), ConfigError> {
-        if (1..=255).contains(&found.len()) {
-            return Ok(());
-        }
-        Err(self.invalid_text(key, found, "1 to 255 bytes"))
-    }
-
-    pub(super) fn invalid_text(&self, key: &'static str, found: &str, allowed: &str) -> ConfigError {
-        self.invalid_value(key, format!("{found:?}"), allowed)
-    }
-
-    pub(super) fn invalid_value(&self, key: &'static str, found: String, allowed: &str) -> ConfigError {
-        let overlay = self.overlays.iter().rfind(|overlay| overlay.key == key);
-        ConfigError::InvalidValue {
-            file: self.file.map(Path::to_owned),
-            line: if overlay.is_none() {
-                line_of(self.text, key).and_then(|line| line.try_into().ok())
-            } else {
-                None
-            },
-            setting: overlay.map(|overlay| overlay.setting.clone()),
-            key: key.into(),
-            found: found.into(),
-            allowed: allowed.to_owned(),
         }
     }
 }

@@ -1,16 +1,25 @@
 //! Validates `[cluster]`.
 
 use std::fmt;
-use std::fs;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::checked::Validator;
 use super::error::ConfigError;
-use super::raw;
+use super::section::{BIND_ADDRESS, Section, TextForm};
 
 /// Shorter secrets are too easy to guess.
 const SECRET_BYTES: std::ops::RangeInclusive<usize> = 8..=1024;
+
+const HOST_AND_PORT: TextForm<String> = TextForm {
+    allowed: "a host and a port such as \"10.0.0.1:25682\"",
+    parse: |text| {
+        let (host, port) = text.rsplit_once(':').filter(|_| text.len() <= 255)?;
+        let is_host = !host.is_empty()
+            && !host.contains(char::is_whitespace)
+            && (!host.contains(':') || host.starts_with('['));
+        (is_host && port.parse::<u16>().ok()? > 0).then(|| text.to_owned())
+    },
+};
 
 /// Settings of a node in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +97,37 @@ pub enum Minority {
 }
 
 impl ClusterConfig {
+    pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let bind = section.parse("bind", &BIND_ADDRESS)?;
+        let advertise = section.parse_optional("advertise", &HOST_AND_PORT)?;
+        if bind.ip().is_unspecified() && advertise.is_none() {
+            let allowed = format!(
+                "the host and port where other nodes reach this node, because cluster.bind is {bind}"
+            );
+            return Err(section.invalid("advertise", &allowed));
+        }
+        let tick_ms: u32 = section.number("tick_ms", 10..=1000)?;
+        // With fewer than four ticks per election timeout, one late heartbeat would start an election.
+        let election_ms: u32 = section.number("election_timeout_ms", 4 * i64::from(tick_ms)..=60_000)?;
+        Ok(Self {
+            bind,
+            advertise,
+            client_address: section.parse_optional("client_address", &HOST_AND_PORT)?,
+            seeds: section.parse_list("seeds", &HOST_AND_PORT)?,
+            groups: section.number("groups", 1..=256)?,
+            replicas: section.number("replicas", 1..=9)?,
+            tick_ms: tick_ms.into(),
+            election_timeout_ms: election_ms.next_multiple_of(tick_ms).into(),
+            minority: section.choice("minority", &[("block", Minority::Block), ("nack", Minority::Nack)])?,
+            leader_timeout_ms: section.number("leader_timeout_ms", 100..=3_600_000)?,
+            leader_moves_per_second: section.number("leader_moves_per_second", 1..=1000)?,
+            member_changes_max: section.number("member_changes_max", 1..=256)?,
+            drain_timeout_ms: section.number("drain_timeout_ms", 0..=600_000)?,
+            finalize_upgrade_after_s: section.number("finalize_upgrade_after_s", 0..=31_536_000)?,
+            security: read_security(section, bind)?,
+        })
+    }
+
     /// Returns the address where other nodes reach this node, whose cluster listener is bound to `bound`.
     #[must_use]
     pub fn advertise(&self, bound: SocketAddr) -> String {
@@ -109,155 +149,45 @@ impl ClusterConfig {
     }
 }
 
-impl Validator<'_> {
-    pub(super) fn cluster(&self, raw: raw::Cluster) -> Result<ClusterConfig, ConfigError> {
-        // The default port is below the range for outgoing connections (Linux: from 32768), which could
-        // occupy it.
-        let bind = self.bind("cluster.bind", &raw.bind, 25682)?;
-        let advertise = self.optional_address("cluster.advertise", &raw.advertise)?;
-        if bind.ip().is_unspecified() && advertise.is_none() {
-            let allowed = format!(
-                "the host and port where other nodes reach this node, because cluster.bind is {bind}"
-            );
-            return Err(self.invalid_text("cluster.advertise", "", &allowed));
+fn read_security(section: &Section<'_>, bind: SocketAddr) -> Result<PeerSecurity, ConfigError> {
+    let security = PeerSecurity { tls: read_tls(section)?, secret: read_secret(section)? };
+    let reason = match &security {
+        PeerSecurity { secret: Some(_), .. } => return Ok(security),
+        PeerSecurity { tls: Some(_), .. } => {
+            "the CA of cluster.tls_ca may also sign certificates that do not belong to nodes".to_owned()
         }
-        for seed in &raw.seeds {
-            self.check_address("cluster.seeds", seed)?;
+        PeerSecurity { tls: None, .. } if bind.ip().is_loopback() => return Ok(security),
+        PeerSecurity { tls: None, .. } => {
+            format!("cluster.bind {bind} is reachable from other machines")
         }
-        let tick_ms: u64 = self.number("cluster.tick_ms", raw.tick_ms, 10..=1000)?;
-        // With fewer than four ticks per election timeout, one late heartbeat would start an election.
-        let election_range = raw.tick_ms * 4..=60_000;
-        let election_timeout_ms: u64 =
-            self.number("cluster.election_timeout_ms", raw.election_timeout_ms, election_range)?;
-        Ok(ClusterConfig {
-            bind,
-            advertise,
-            client_address: self.optional_address("cluster.client_address", &raw.client_address)?,
-            groups: self.number("cluster.groups", raw.groups, 1..=256)?,
-            replicas: self.number("cluster.replicas", raw.replicas, 1..=9)?,
-            tick_ms,
-            election_timeout_ms: election_timeout_ms.next_multiple_of(tick_ms),
-            minority: self.minority(&raw.minority)?,
-            leader_timeout_ms: self.number(
-                "cluster.leader_timeout_ms",
-                raw.leader_timeout_ms,
-                100..=3_600_000,
-            )?,
-            leader_moves_per_second: self.number(
-                "cluster.leader_moves_per_second",
-                raw.leader_moves_per_second,
-                1..=1000,
-            )?,
-            member_changes_max: self.number("cluster.member_changes_max", raw.member_changes_max, 1..=256)?,
-            drain_timeout_ms: self.number("cluster.drain_timeout_ms", raw.drain_timeout_ms, 0..=600_000)?,
-            finalize_upgrade_after_s: self.number(
-                "cluster.finalize_upgrade_after_s",
-                raw.finalize_upgrade_after_s,
-                0..=31_536_000,
-            )?,
-            security: self.peer_security(&raw, bind)?,
-            seeds: raw.seeds,
-        })
-    }
+    };
+    let allowed = format!("a file with a secret that all nodes share, because {reason}");
+    Err(section.invalid("secret_file", &allowed))
+}
 
-    fn minority(&self, found: &str) -> Result<Minority, ConfigError> {
-        match found {
-            "block" => Ok(Minority::Block),
-            "nack" => Ok(Minority::Nack),
-            other => Err(self.invalid_text("cluster.minority", other, "\"block\" or \"nack\"")),
-        }
-    }
-
-    fn peer_security(&self, raw: &raw::Cluster, bind: SocketAddr) -> Result<PeerSecurity, ConfigError> {
-        let security = PeerSecurity { tls: self.peer_tls(raw)?, secret: self.secret(raw)? };
-        let reason = match &security {
-            PeerSecurity { secret: Some(_), .. } => return Ok(security),
-            PeerSecurity { tls: Some(_), .. } => {
-                "the CA of cluster.tls_ca may also sign certificates that do not belong to nodes".to_owned()
-            }
-            PeerSecurity { tls: None, .. } if bind.ip().is_loopback() => return Ok(security),
-            PeerSecurity { tls: None, .. } => {
-                format!("cluster.bind {bind} is reachable from other machines")
-            }
-        };
-        let allowed = format!("a file with a secret that all nodes share, because {reason}");
-        Err(self.invalid_text("cluster.secret_file", "", &allowed))
-    }
-
-    fn peer_tls(&self, raw: &raw::Cluster) -> Result<Option<TlsFiles>, ConfigError> {
-        let files = [
-            ("cluster.tls_ca", &raw.tls_ca),
-            ("cluster.tls_certificate", &raw.tls_certificate),
-            ("cluster.tls_key", &raw.tls_key),
-        ];
-        if files.iter().all(|(_, file)| file.is_empty()) {
-            return Ok(None);
-        }
-        if let Some((key, _)) = files.iter().find(|(_, file)| file.is_empty()) {
-            return Err(self.invalid_text(
-                key,
-                "",
-                "a PEM file: tls_ca, tls_certificate and tls_key are required together",
-            ));
-        }
-        let [ca, certificate, key] = files.map(|(_, file)| PathBuf::from(file));
-        Ok(Some(TlsFiles { ca, certificate, key }))
-    }
-
-    /// Errors must not contain the secret.
-    fn secret(&self, raw: &raw::Cluster) -> Result<Option<Secret>, ConfigError> {
-        let (key, secret) = match (raw.secret.as_str(), raw.secret_file.as_str()) {
-            ("", "") => return Ok(None),
-            (secret, "") => ("cluster.secret", secret.as_bytes().to_vec()),
-            ("", file) => ("cluster.secret_file", self.read_secret(file)?),
-            (_, file) => {
-                return Err(self.invalid_text(
-                    "cluster.secret_file",
-                    file,
-                    "empty, because cluster.secret is set",
-                ));
-            }
-        };
-        if !SECRET_BYTES.contains(&secret.len()) {
-            let found = format!("a secret of {} bytes", secret.len());
-            return Err(self.invalid_value(key, found, "8 to 1024 bytes"));
-        }
-        Ok(Some(Secret(secret)))
-    }
-
-    /// Reads a secret file without trailing whitespace.
-    fn read_secret(&self, file: &str) -> Result<Vec<u8>, ConfigError> {
-        let mut secret = fs::read(Path::new(file)).map_err(|problem| {
-            self.invalid_value("cluster.secret_file", format!("{file:?} ({problem})"), "a readable file")
-        })?;
-        secret.truncate(secret.trim_ascii_end().len());
-        Ok(secret)
-    }
-
-    fn optional_address(&self, key: &'static str, found: &str) -> Result<Option<String>, ConfigError> {
-        let address = non_empty(found);
-        if let Some(address) = &address {
-            self.check_address(key, address)?;
-        }
-        Ok(address)
-    }
-
-    /// Checks that the text is a host name or address and a port.
-    fn check_address(&self, key: &'static str, found: &str) -> Result<(), ConfigError> {
-        let parts = found.rsplit_once(':');
-        let is_address = parts.is_some_and(|(host, port)| {
-            let is_host = !host.is_empty() && !host.contains(char::is_whitespace);
-            is_host
-                && (!host.contains(':') || host.starts_with('['))
-                && port.parse::<u16>().is_ok_and(|port| port > 0)
-        });
-        if is_address && found.len() <= 255 {
-            return Ok(());
-        }
-        Err(self.invalid_text(key, found, "a host and a port such as \"10.0.0.1:25682\""))
+fn read_tls(section: &Section<'_>) -> Result<Option<TlsFiles>, ConfigError> {
+    let allowed = "a PEM file: tls_ca, tls_certificate and tls_key are required together";
+    let file = |key| section.optional_text(key).ok_or_else(|| section.invalid(key, allowed));
+    match ["tls_ca", "tls_certificate", "tls_key"].map(file) {
+        [Err(_), Err(_), Err(_)] => Ok(None),
+        [ca, certificate, key] => Ok(Some(TlsFiles { ca: ca?, certificate: certificate?, key: key? })),
     }
 }
 
-fn non_empty(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.to_owned())
+/// Errors must not contain the secret.
+fn read_secret(section: &Section<'_>) -> Result<Option<Secret>, ConfigError> {
+    let (key, secret) = match (section.text("secret"), section.text("secret_file")) {
+        ("", "") => return Ok(None),
+        (secret, "") => ("secret", secret.as_bytes().to_vec()),
+        ("", file) => ("secret_file", section.read_file("secret_file", file)?.trim_ascii_end().to_vec()),
+        _ => return Err(section.invalid("secret_file", "empty, because cluster.secret is set")),
+    };
+    if !SECRET_BYTES.contains(&secret.len()) {
+        return Err(section.invalid_as(
+            key,
+            &format!("a secret of {} bytes", secret.len()),
+            "8 to 1024 bytes",
+        ));
+    }
+    Ok(Some(Secret(secret)))
 }

@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use toml::Table;
-
-use super::raw;
+use super::values::DEFAULTS;
 use super::{ClusterConfig, Config, Minority, Secret};
 
 const EXAMPLE: &str = include_str!("../../config/warren.toml");
@@ -14,13 +12,6 @@ const NODES: [&str; 3] = [
     include_str!("../../config/cluster/node2.toml"),
     include_str!("../../config/cluster/node3.toml"),
 ];
-
-#[test]
-fn the_example_lists_every_key_of_a_cluster_with_its_default() {
-    let example: Table = with_cluster().parse().unwrap();
-    let defaults = Table::try_from(raw::Cluster::default()).unwrap();
-    assert_eq!(example["cluster"].as_table().unwrap(), &defaults);
-}
 
 #[test]
 fn every_key_of_a_cluster_has_one_line_of_comment() {
@@ -34,7 +25,7 @@ fn every_key_of_a_cluster_has_one_line_of_comment() {
 
 #[test]
 fn the_example_documents_the_ranges_of_a_cluster() {
-    let defaults = Table::try_from(raw::Cluster::default()).unwrap();
+    let defaults = DEFAULTS["cluster"].as_table().unwrap();
     for (key, _) in defaults.iter().filter(|(_, value)| value.is_integer()) {
         let at = EXAMPLE.lines().position(|line| line.starts_with(&format!("#{key} = "))).unwrap();
         let comment = EXAMPLE.lines().nth(at - 1).unwrap();
@@ -147,7 +138,7 @@ fn errors_explain_what_a_cluster_needs() {
         ),
         ("tick_ms = 200", "cluster.election_timeout_ms is 400, allowed is 800 to 60000"),
         ("minority = \"lose\"", "cluster.minority is \"lose\", allowed is \"block\" or \"nack\""),
-        ("seed = []", "unknown field `seed`"),
+        ("seed = []", "unknown key cluster.seed,"),
         (
             "[storage]\nsync = \"interval\"",
             "storage.sync is \"interval\", allowed is \"always\" with [cluster]: otherwise",
@@ -168,15 +159,6 @@ fn parse(text: &str) -> Result<ClusterConfig, String> {
     let text = format!("[cluster]\n{text}");
     let config = Config::parse(Path::new("example.toml"), &text).map_err(|problem| problem.to_string())?;
     Ok(config.cluster.unwrap())
-}
-
-/// Returns the example with the commented section `[cluster]` enabled.
-fn with_cluster() -> String {
-    let lines = EXAMPLE.lines().map(|line| {
-        let is_hidden = line == "#[cluster]" || is_key(line);
-        if is_hidden { &line[1..] } else { line }
-    });
-    lines.collect::<Vec<_>>().join("\n")
 }
 
 fn is_key(line: &str) -> bool {

@@ -39,7 +39,7 @@ pub struct ConfigChange {
 }
 
 /// Returns whether the value of a key must not be shown.
-pub(super) fn is_secret(key: &str) -> bool {
+fn is_secret(key: &str) -> bool {
     key.ends_with("password") || key.ends_with(".secret") || key.ends_with("_secret")
 }
 

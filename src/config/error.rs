@@ -14,39 +14,38 @@ pub enum ConfigError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// The file is not valid TOML, contains an unknown key or a value of the wrong type.
+    /// The file is not valid TOML.
     Malformed {
         /// The configuration file.
         file: PathBuf,
-        /// Line, key and expected value.
+        /// Line and reason.
         detail: String,
     },
-    /// A value is not allowed.
-    InvalidValue {
-        /// The configuration file; `None` if there is none.
-        file: Option<PathBuf>,
-        /// The line of the value, if it comes from the file.
-        line: Option<u32>,
-        /// The environment variable or option that set the value; `None` if it comes from the file.
-        setting: Option<String>,
-        /// Table and key, separated by a dot.
-        key: Box<str>,
-        /// The value.
-        found: Box<str>,
-        /// Description of the allowed values.
-        allowed: String,
-    },
-    /// An environment variable or option sets a key that does not exist.
-    UnknownKey {
-        /// The environment variable or option.
-        setting: String,
-        /// Table and key, separated by a dot.
-        key: String,
-        /// Description of the existing keys.
-        allowed: String,
-    },
-    /// The values cannot be combined into one configuration.
-    Inconsistent(String),
+    /// A value is not allowed. The key consists of table and name, separated by a dot.
+    InvalidValue { origin: ValueOrigin, key: String, found: String, allowed: String },
+    /// A key does not exist. `known` are the names that exist at its place.
+    UnknownKey { origin: ValueOrigin, key: String, known: Vec<String> },
+}
+
+/// The place where a value was set.
+#[derive(Debug)]
+pub enum ValueOrigin {
+    Default,
+    /// The configuration file, and the line of the key or its table.
+    File(PathBuf, Option<usize>),
+    /// This environment variable or option.
+    Overlay(String),
+}
+
+impl fmt::Display for ValueOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("configuration"),
+            Self::File(file, None) => write!(f, "configuration {}", file.display()),
+            Self::File(file, Some(line)) => write!(f, "configuration {}, line {line}", file.display()),
+            Self::Overlay(setting) => write!(f, "configuration by {setting}"),
+        }
+    }
 }
 
 impl fmt::Display for ConfigError {
@@ -58,22 +57,12 @@ impl fmt::Display for ConfigError {
             Self::Malformed { file, detail } => {
                 write!(f, "configuration {}: {}", file.display(), detail.trim_end())
             }
-            Self::InvalidValue { file, line, setting, key, found, allowed } => {
-                f.write_str("configuration")?;
-                match (setting, file) {
-                    (Some(setting), _) => write!(f, " by {setting}")?,
-                    (None, Some(file)) => write!(f, " {}", file.display())?,
-                    (None, None) => {}
-                }
-                if let Some(line) = line {
-                    write!(f, ", line {line}")?;
-                }
-                write!(f, ": {key} is {found}, allowed is {allowed}")
+            Self::InvalidValue { origin, key, found, allowed } => {
+                write!(f, "{origin}: {key} is {found}, allowed is {allowed}")
             }
-            Self::UnknownKey { setting, key, allowed } => {
-                write!(f, "configuration by {setting}: unknown key {key}, allowed is {allowed}")
+            Self::UnknownKey { origin, key, known } => {
+                write!(f, "{origin}: unknown key {key}, allowed is one of {}", known.join(", "))
             }
-            Self::Inconsistent(reason) => write!(f, "configuration: {reason}"),
         }
     }
 }
@@ -82,10 +71,7 @@ impl std::error::Error for ConfigError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Unreadable { source, .. } => Some(source),
-            Self::Malformed { .. }
-            | Self::InvalidValue { .. }
-            | Self::UnknownKey { .. }
-            | Self::Inconsistent(_) => None,
+            Self::Malformed { .. } | Self::InvalidValue { .. } | Self::UnknownKey { .. } => None,
         }
     }
 }

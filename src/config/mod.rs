@@ -1,11 +1,9 @@
-//! The configuration: parsed from TOML (`raw`) and validated once at startup (`checked`).
+//! The configuration. `config/warren.toml` is compiled into the program and defines all keys, their types and their
+//! defaults.
 //!
 //! ```text
-//! file --parse--> RawConfig (all keys, unchecked numbers) --merge--> environment and options applied
-//!      --validate--> Config (typed values within their ranges) --> the node
+//! defaults, file, environment, options --(values)--> TOML tables --(section)--> Config: typed and checked
 //! ```
-//!
-//! `config/warren.toml` lists all keys with their defaults; a test compares it with the code.
 
 mod checked;
 mod cluster;
@@ -15,14 +13,15 @@ mod lines;
 mod network;
 mod oauth2;
 mod overlay;
-mod raw;
+mod section;
+mod values;
 
 pub use checked::{
     CertificateUser, Config, Disk, Limits, Listener, LogFormat, Logging, Memory, Node, Security, Storage,
 };
 pub use cluster::{ClusterConfig, Minority, PeerSecurity, Secret, TlsFiles};
 pub use effective::{ConfigChange, EffectiveConfig};
-pub use error::ConfigError;
+pub use error::{ConfigError, ValueOrigin};
 pub use network::{
     CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, ProxyProtocol, TlsConfig, TlsVersion, Verify,
 };

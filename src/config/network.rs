@@ -3,9 +3,17 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use super::checked::Validator;
 use super::error::ConfigError;
-use super::raw;
+use super::section::{BIND_ADDRESS, Section, TextForm};
+
+const HOST_NAME: TextForm<String> = TextForm {
+    allowed: "host names such as \"mq.example.com\" or \"*.example.com\"",
+    parse: |name| {
+        let rest = name.strip_prefix("*.").unwrap_or(name);
+        let is_plain = rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        (is_plain && (1..=253).contains(&rest.len())).then(|| name.to_ascii_lowercase())
+    },
+};
 
 /// TLS for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +32,35 @@ pub struct TlsConfig {
     pub min_version: TlsVersion,
 }
 
+impl TlsConfig {
+    /// Returns `None` without a certificate. No other setting may need TLS then.
+    pub(super) fn read(root: &Section<'_>) -> Result<Option<Self>, ConfigError> {
+        let tls = root.table("tls");
+        let modes = [("none", Verify::None), ("optional", Verify::Optional), ("required", Verify::Required)];
+        let verify = tls.choice("verify", &modes)?;
+        let min_version =
+            tls.choice("min_version", &[("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)])?;
+        let (bind, ca) = (tls.parse_optional("bind", &BIND_ADDRESS)?, tls.optional_text("ca"));
+        let named = tls.tables("certificates", &toml::toml! { names = [] certificate = "" key = "" })?;
+        if tls.text("certificate").is_empty() && tls.text("key").is_empty() {
+            let has_https =
+                ["management", "metrics"].iter().any(|name| !root.table(name).text("tls_bind").is_empty());
+            if has_https || bind.is_some() || ca.is_some() || !named.is_empty() {
+                return Err(tls.invalid("certificate", "a PEM file, because other settings need TLS"));
+            }
+            return Ok(None);
+        }
+        let certificate = CertificateFiles::read(&tls)?;
+        if verify != Verify::None && ca.is_none() {
+            return Err(
+                tls.invalid("ca", &format!("a PEM file, because tls.verify is {:?}", tls.text("verify")))
+            );
+        }
+        let certificates = named.iter().map(NamedCertificate::read).collect::<Result<_, _>>()?;
+        Ok(Some(Self { bind, certificate, certificates, ca, verify, min_version }))
+    }
+}
+
 /// PEM files of one certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFiles {
@@ -33,6 +70,14 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
+impl CertificateFiles {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let allowed = "a PEM file: a certificate and its key are required together";
+        let file = |key| section.optional_text(key).ok_or_else(|| section.invalid(key, allowed));
+        Ok(Self { certificate: file("certificate")?, key: file("key")? })
+    }
+}
+
 /// A certificate for clients that request certain host names (SNI).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedCertificate {
@@ -40,6 +85,15 @@ pub struct NamedCertificate {
     pub names: Vec<String>,
     /// The files of the certificate.
     pub files: CertificateFiles,
+}
+
+impl NamedCertificate {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            names: section.parse_filled_list("names", &HOST_NAME)?,
+            files: CertificateFiles::read(section)?,
+        })
+    }
 }
 
 /// Whether clients must present a certificate.
@@ -85,7 +139,20 @@ pub struct HttpConfig {
     pub tls_bind: Option<SocketAddr>,
 }
 
+impl HttpConfig {
+    pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let bind = section.parse_optional("bind", &BIND_ADDRESS)?;
+        let tls_bind = section.parse_optional("tls_bind", &BIND_ADDRESS)?;
+        Ok(if section.flag("enabled") { Self { bind, tls_bind } } else { Self::default() })
+    }
+}
+
 impl ProxyProtocol {
+    pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let allowed = "IP addresses and networks such as \"10.0.0.1\" or \"10.0.0.0/8\"";
+        Ok(Self { trusted: section.parse_list("trusted", &TextForm { allowed, parse: IpNetwork::parse })? })
+    }
+
     /// Returns whether a PROXY header from this address is trusted.
     #[must_use]
     pub fn is_trusted(&self, address: IpAddr) -> bool {
@@ -119,154 +186,6 @@ impl IpNetwork {
         let bits_max = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.unwrap_or(bits_max);
         (bits <= bits_max).then_some(Self { address, bits })
-    }
-}
-
-impl Validator<'_> {
-    pub(super) fn tls(&self, raw: &raw::RawConfig) -> Result<Option<TlsConfig>, ConfigError> {
-        let tls = &raw.tls;
-        if tls.certificate.is_empty() && tls.key.is_empty() {
-            return self.check_tls_unused(raw).map(|()| None);
-        }
-        let certificate =
-            self.certificate_files(("tls.certificate", &tls.certificate), ("tls.key", &tls.key))?;
-        let verify = self.verify(&tls.verify)?;
-        if verify != Verify::None && tls.ca.is_empty() {
-            let allowed = format!("a PEM file, because tls.verify is {:?}", tls.verify);
-            return Err(self.invalid_text("tls.ca", "", &allowed));
-        }
-        Ok(Some(TlsConfig {
-            bind: self.optional_bind("tls.bind", &tls.bind, 5671)?,
-            certificate,
-            certificates: tls
-                .certificates
-                .iter()
-                .map(|named| self.named_certificate(named))
-                .collect::<Result<_, _>>()?,
-            ca: (!tls.ca.is_empty()).then(|| PathBuf::from(&tls.ca)),
-            verify,
-            min_version: self.tls_version(&tls.min_version)?,
-        }))
-    }
-
-    /// Without a certificate, no other TLS setting may be used.
-    fn check_tls_unused(&self, raw: &raw::RawConfig) -> Result<(), ConfigError> {
-        let needs_tls = !raw.tls.certificates.is_empty()
-            || [&raw.tls.bind, &raw.tls.ca, &raw.management.tls_bind, &raw.metrics.tls_bind]
-                .iter()
-                .any(|text| !text.is_empty());
-        self.verify(&raw.tls.verify)?;
-        self.tls_version(&raw.tls.min_version)?;
-        if needs_tls {
-            return Err(self.invalid_text(
-                "tls.certificate",
-                "",
-                "a PEM file, because other settings need TLS",
-            ));
-        }
-        Ok(())
-    }
-
-    fn certificate_files(
-        &self,
-        (certificate_key, certificate): (&'static str, &str),
-        (key_key, key): (&'static str, &str),
-    ) -> Result<CertificateFiles, ConfigError> {
-        for (name, file) in [(certificate_key, certificate), (key_key, key)] {
-            if file.is_empty() {
-                return Err(self.invalid_text(
-                    name,
-                    "",
-                    "a PEM file: a certificate and its key are required together",
-                ));
-            }
-        }
-        Ok(CertificateFiles { certificate: PathBuf::from(certificate), key: PathBuf::from(key) })
-    }
-
-    fn named_certificate(&self, raw: &raw::Certificate) -> Result<NamedCertificate, ConfigError> {
-        for name in &raw.names {
-            let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-            let rest = name.strip_prefix("*.").unwrap_or(name);
-            if rest.is_empty() || rest.len() > 253 || !rest.bytes().all(plain) {
-                let allowed = "host names such as \"mq.example.com\" or \"*.example.com\"";
-                return Err(self.invalid_text("tls.certificates.names", name, allowed));
-            }
-        }
-        if raw.names.is_empty() {
-            return Err(self.invalid_value(
-                "tls.certificates.names",
-                "[]".to_owned(),
-                "at least one host name",
-            ));
-        }
-        let files = self.certificate_files(
-            ("tls.certificates.certificate", &raw.certificate),
-            ("tls.certificates.key", &raw.key),
-        )?;
-        Ok(NamedCertificate {
-            names: raw.names.iter().map(|name| name.to_ascii_lowercase()).collect(),
-            files,
-        })
-    }
-
-    fn verify(&self, found: &str) -> Result<Verify, ConfigError> {
-        match found {
-            "none" => Ok(Verify::None),
-            "optional" => Ok(Verify::Optional),
-            "required" => Ok(Verify::Required),
-            other => Err(self.invalid_text("tls.verify", other, "\"none\", \"optional\" or \"required\"")),
-        }
-    }
-
-    fn tls_version(&self, found: &str) -> Result<TlsVersion, ConfigError> {
-        match found {
-            "1.2" => Ok(TlsVersion::Tls12),
-            "1.3" => Ok(TlsVersion::Tls13),
-            other => Err(self.invalid_text("tls.min_version", other, "\"1.2\" or \"1.3\"")),
-        }
-    }
-
-    pub(super) fn proxy_protocol(&self, raw: &raw::ProxyProtocol) -> Result<ProxyProtocol, ConfigError> {
-        let network = |text: &String| {
-            let allowed = "IP addresses and networks such as \"10.0.0.1\" or \"10.0.0.0/8\"";
-            IpNetwork::parse(text).ok_or_else(|| self.invalid_text("proxy_protocol.trusted", text, allowed))
-        };
-        Ok(ProxyProtocol { trusted: raw.trusted.iter().map(network).collect::<Result<_, _>>()? })
-    }
-
-    pub(super) fn management(&self, raw: &raw::Management) -> Result<HttpConfig, ConfigError> {
-        let http = HttpConfig {
-            bind: self.optional_bind("management.bind", &raw.bind, 15672)?,
-            tls_bind: self.optional_bind("management.tls_bind", &raw.tls_bind, 15671)?,
-        };
-        Ok(if raw.enabled { http } else { HttpConfig::default() })
-    }
-
-    pub(super) fn metrics(&self, raw: &raw::Metrics) -> Result<HttpConfig, ConfigError> {
-        let http = HttpConfig {
-            bind: self.optional_bind("metrics.bind", &raw.bind, 15692)?,
-            tls_bind: self.optional_bind("metrics.tls_bind", &raw.tls_bind, 15691)?,
-        };
-        Ok(if raw.enabled { http } else { HttpConfig::default() })
-    }
-
-    /// Parses a listen address; an empty one disables the listener.
-    fn optional_bind(
-        &self,
-        key: &'static str,
-        found: &str,
-        port: u16,
-    ) -> Result<Option<SocketAddr>, ConfigError> {
-        if found.is_empty() { Ok(None) } else { self.bind(key, found, port).map(Some) }
-    }
-
-    /// Parses a listen address. `port` is used in the example of the error text.
-    pub(super) fn bind(&self, key: &'static str, found: &str, port: u16) -> Result<SocketAddr, ConfigError> {
-        found.parse().map_err(|_| {
-            let allowed = format!("an IP address and a port such as \"0.0.0.0:{port}\"");
-            self.invalid_text(key, found, &allowed)
-        })
     }
 }
 

@@ -1,20 +1,27 @@
 //! Validates `[security.oauth2]`.
 
 use std::fmt;
-use std::fs;
-use std::path::PathBuf;
 
 use jsonwebtoken::DecodingKey;
 
-use super::checked::Validator;
 use super::error::ConfigError;
-use super::raw;
+use super::section::{SHORT_STRING, Section, TextForm};
 
 /// Supported signature algorithms.
-const ALGORITHMS: [&str; 12] = [
-    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "HS256", "HS384",
-    "HS512",
-];
+const ALGORITHMS: &str = "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA, HS256, HS384, HS512";
+const ALGORITHM: TextForm<String> = TextForm {
+    allowed: ALGORITHMS,
+    parse: |name| ALGORITHMS.split(", ").find(|known| *known == name).map(str::to_owned),
+};
+/// A URL whose response cannot be modified in transit.
+const SAFE_URL: TextForm<String> = TextForm {
+    allowed: "an https:// URL, or an http:// URL on this machine",
+    parse: |url| {
+        let has_host = |host| url.strip_prefix(host).is_some_and(|rest: &str| rest.starts_with([':', '/']));
+        let is_local = ["http://127.0.0.1", "http://localhost", "http://[::1]"].into_iter().any(has_host);
+        (is_local || url.starts_with("https://")).then(|| url.to_owned())
+    },
+};
 /// Name prefix of the algorithms that use a shared secret.
 const HMAC_PREFIX: &str = "HS";
 /// Shorter secrets can be guessed.
@@ -98,110 +105,49 @@ impl fmt::Debug for TokenKey {
     }
 }
 
-impl Validator<'_> {
-    pub(super) fn oauth2(&self, raw: raw::Oauth2) -> Result<Oauth2, ConfigError> {
-        self.check_short_string("security.oauth2.resource_server_id", &raw.resource_server_id)?;
-        let keys = raw.keys.iter().map(|key| self.token_key(key)).collect::<Result<Vec<_>, _>>()?;
-        let jwks_url = self.jwks_url(&raw.jwks_url)?;
-        if keys.is_empty() && jwks_url.is_none() {
-            return Err(self.invalid_text(
-                "security.oauth2.keys",
-                "",
-                "key files, unless security.oauth2.jwks_url is set",
-            ));
+impl Oauth2 {
+    pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        let texts = |allowed| TextForm { allowed, parse: |text| Some(text.to_owned()) };
+        let resource_server_id = section.parse("resource_server_id", &SHORT_STRING)?;
+        let algorithms = section.parse_filled_list("algorithms", &ALGORITHM)?;
+        let jwks_url = section.parse_optional("jwks_url", &SAFE_URL)?;
+        let files = section.parse_list("keys", &texts("names of files"))?;
+        if files.is_empty() && jwks_url.is_none() {
+            return Err(section.invalid("keys", "key files, unless security.oauth2.jwks_url is set"));
         }
-        for name in &raw.algorithms {
-            if !ALGORITHMS.contains(&name.as_str()) {
-                return Err(self.invalid_text("security.oauth2.algorithms", name, &ALGORITHMS.join(", ")));
-            }
-        }
-        if raw.algorithms.is_empty() {
-            return Err(self.invalid_text("security.oauth2.algorithms", "", &ALGORITHMS.join(", ")));
-        }
-        self.check_secrets(&raw.keys, &keys, &raw.algorithms)?;
-        if raw.user_claims.is_empty() {
-            return Err(self.invalid_text("security.oauth2.user_claims", "", "claim names such as \"sub\""));
-        }
-        let prefix = match raw.scope_prefix.as_str() {
-            "" => format!("{}.", raw.resource_server_id),
-            prefix => prefix.to_owned(),
-        };
-        let jwks_ca = match raw.jwks_ca.as_str() {
-            "" => Vec::new(),
-            file => self.read_file("security.oauth2.jwks_ca", file)?,
-        };
-        Ok(Oauth2 {
-            resource_server_id: raw.resource_server_id,
-            verify_audience: raw.verify_audience,
-            issuer: non_empty(raw.issuer),
-            scope_prefix: prefix,
-            scopes_claim: non_empty(raw.scopes_claim),
-            user_claims: raw.user_claims,
-            algorithms: raw.algorithms,
-            keys,
+        Ok(Self {
+            verify_audience: section.flag("verify_audience"),
+            issuer: section.optional_text("issuer"),
+            scope_prefix: section
+                .optional_text("scope_prefix")
+                .unwrap_or_else(|| format!("{resource_server_id}.")),
+            scopes_claim: section.optional_text("scopes_claim"),
+            user_claims: section.parse_filled_list("user_claims", &texts("claim names such as \"sub\""))?,
+            keys: files.iter().map(|file| read_key(section, file, &algorithms)).collect::<Result<_, _>>()?,
+            jwks_ca: match section.text("jwks_ca") {
+                "" => Vec::new(),
+                file => section.read_file("jwks_ca", file)?,
+            },
+            fetch_interval_s: section.number("fetch_interval_s", 1..=86_400)?,
+            leeway_s: section.number("leeway_s", 0..=600)?,
+            resource_server_id,
+            algorithms,
             jwks_url,
-            jwks_ca,
-            fetch_interval_s: self.number(
-                "security.oauth2.fetch_interval_s",
-                raw.fetch_interval_s,
-                1..=86_400,
-            )?,
-            leeway_s: self.number("security.oauth2.leeway_s", raw.leeway_s, 0..=600)?,
         })
-    }
-
-    /// Parses `FILE` or `ID=FILE`.
-    fn token_key(&self, found: &str) -> Result<TokenKey, ConfigError> {
-        let (id, file) = found.split_once('=').map_or((None, found), |(id, file)| (Some(id), file));
-        let bytes = self.read_file("security.oauth2.keys", file)?;
-        let key = TokenKey { id: id.map(str::to_owned), bytes };
-        if key.decoding_key().is_none() {
-            let allowed = "files with a public key in PEM format (not DER or a key set), or a secret of at least 16 bytes";
-            return Err(self.invalid_text("security.oauth2.keys", found, allowed));
-        }
-        Ok(key)
-    }
-
-    /// Rejects a secret if no algorithm uses one, because the file was probably meant to be a public key.
-    fn check_secrets(
-        &self,
-        found: &[String],
-        keys: &[TokenKey],
-        algorithms: &[String],
-    ) -> Result<(), ConfigError> {
-        let secret = found.iter().zip(keys).find(|(_, key)| key.pem().is_none());
-        match secret {
-            Some((found, _)) if !algorithms.iter().any(|name| name.starts_with(HMAC_PREFIX)) => {
-                let allowed = "files with a public key in PEM format; this file seems to contain a secret, which needs HS256, \
-                               HS384 or HS512 in security.oauth2.algorithms";
-                Err(self.invalid_text("security.oauth2.keys", found, allowed))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Accepts only URLs whose response cannot be modified in transit.
-    fn jwks_url(&self, found: &str) -> Result<Option<String>, ConfigError> {
-        let local = ["http://127.0.0.1", "http://localhost", "http://[::1]"];
-        let is_local = local
-            .iter()
-            .any(|local| found.strip_prefix(local).is_some_and(|rest| rest.starts_with([':', '/'])));
-        if found.is_empty() || found.starts_with("https://") || is_local {
-            return Ok(non_empty(found.to_owned()));
-        }
-        Err(self.invalid_text(
-            "security.oauth2.jwks_url",
-            found,
-            "an https:// URL, or an http:// URL on this machine",
-        ))
-    }
-
-    fn read_file(&self, key: &'static str, file: &str) -> Result<Vec<u8>, ConfigError> {
-        fs::read(PathBuf::from(file))
-            .map_err(|problem| self.invalid_value(key, format!("{file:?} ({problem})"), "a readable file"))
     }
 }
 
-fn non_empty(text: String) -> Option<String> {
-    (!text.is_empty()).then_some(text)
+/// Reads a key that is given as `FILE` or `ID=FILE`.
+fn read_key(section: &Section<'_>, given: &str, algorithms: &[String]) -> Result<TokenKey, ConfigError> {
+    let (id, file) = given.split_once('=').map_or((None, given), |(id, file)| (Some(id), file));
+    let key = TokenKey { id: id.map(str::to_owned), bytes: section.read_file("keys", file)? };
+    let allowed = if key.decoding_key().is_none() {
+        "files with a public key in PEM format (not DER or a key set), or a secret of at least 16 bytes"
+    } else if key.pem().is_none() && !algorithms.iter().any(|name| name.starts_with(HMAC_PREFIX)) {
+        "files with a public key in PEM format; this file seems to contain a secret, which needs HS256, \
+         HS384 or HS512 in security.oauth2.algorithms"
+    } else {
+        return Ok(key);
+    };
+    Err(section.invalid_as("keys", &format!("{given:?}"), allowed))
 }

@@ -4,21 +4,10 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::raw::RawConfig;
 use super::{Config, LogFormat};
 use crate::storage::SyncPolicy;
 
 const EXAMPLE: &str = include_str!("../../config/warren.toml");
-
-#[test]
-fn the_example_lists_every_key_with_its_default() {
-    let example: Table = EXAMPLE.parse().unwrap();
-    let defaults = Table::try_from(RawConfig::default()).unwrap();
-    assert_eq!(keys(&example), keys(&defaults));
-    for (table, key) in keys(&defaults) {
-        assert_eq!(example[&table][&key], defaults[&table][&key], "{table}.{key}");
-    }
-}
 
 #[test]
 fn every_key_of_the_example_has_one_line_of_comment() {
@@ -40,7 +29,7 @@ fn the_example_is_the_same_as_no_file() {
 
 #[test]
 fn the_example_documents_the_checked_ranges() {
-    let defaults = Table::try_from(RawConfig::default()).unwrap();
+    let defaults = EXAMPLE.parse::<Table>().unwrap();
     for (table, key) in keys(&defaults).into_iter().filter(|(t, k)| defaults[t][k].is_integer()) {
         let comment = comment_above(&key);
         for out_of_range in [i64::MIN, i64::MAX] {
@@ -126,9 +115,13 @@ fn an_error_contains_file_key_value_and_allowed_values() {
         ("[node]\ndata_dir = \"\"", "node.data_dir is \"\", allowed is the path of a directory"),
         ("[security]\ndefault_password = \"\"", "security.default_password is 0 bytes, allowed is 1 to 255"),
         ("[security]\nloopback_users = [\"\"]", "security.loopback_users is \"\", allowed is 1 to 255 bytes"),
-        ("[node]\nshard = 1", "unknown field `shard`, expected one of `data_dir`, `name`, `shards`"),
-        ("[nodes]\nshards = 1", "unknown field `nodes`"),
-        ("[node]\nshards = \"two\"", "shards = \"two\""),
+        ("[node]\nshard = 1", "line 2: unknown key node.shard, allowed is one of data_dir, "),
+        ("[nodes]\nshards = 1", "line 1: unknown key nodes"),
+        ("[node]\nshards = \"two\"", "line 2: node.shards is a text in quotes, allowed is a whole number"),
+        ("node = 1", "node is a whole number, allowed is a table"),
+        ("[security]\nloopback_users = [1]", "security.loopback_users is 1, allowed is"),
+        ("[tls]\ncertificates = [1]", "tls.certificates is [1], allowed is a list of tables"),
+        ("[[tls.certificates]]\nname = []", "line 2: unknown key tls.certificates.name,"),
         ("[node\nshards = 1", "line 1"),
     ];
     for (text, expected) in cases {
