@@ -83,7 +83,7 @@ struct WildcardPattern(Vec<Vec<u8>>);
 
 impl WildcardPattern {
     fn new(pattern: &str) -> Self {
-        Self(pattern.split('*').map(percent_decode).collect())
+        Self(pattern.split('*').map(|part| percent_encoding::percent_decode_str(part).collect()).collect())
     }
 
     fn matches(&self, name: &str) -> bool {
@@ -99,24 +99,6 @@ impl WildcardPattern {
         }
         left.ends_with(last)
     }
-}
-
-fn percent_decode(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        let digits = tail.first_chunk::<2>().filter(|_| *first == b'%');
-        let digits = digits.filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        let code = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-        if let Some(byte) = code.and_then(|code| u8::from_str_radix(code, 16).ok()) {
-            bytes.push(byte);
-            rest = tail.get(2..).unwrap_or_default();
-        } else {
-            bytes.push(*first);
-            rest = tail;
-        }
-    }
-    bytes
 }
 
 #[cfg(test)]

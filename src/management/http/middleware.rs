@@ -80,22 +80,11 @@ fn normalize(mut request: Request<Body>) -> Result<Request<Body>, StatusCode> {
 
 /// Returns whether the decoded path is valid UTF-8.
 fn is_utf8_path(path: &str) -> Result<bool, StatusCode> {
-    let mut bytes = Vec::with_capacity(path.len());
-    let mut rest = path.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let (digits, tail) = rest.split_at_checked(2).ok_or(StatusCode::BAD_REQUEST)?;
-        let digits =
-            str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.ok_or(StatusCode::BAD_REQUEST)?);
-        rest = tail;
+    let begins_with_byte = |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !path.split('%').skip(1).all(begins_with_byte) {
+        return Err(StatusCode::BAD_REQUEST);
     }
-    Ok(str::from_utf8(&bytes).is_ok())
+    Ok(percent_encoding::percent_decode_str(path).decode_utf8().is_ok())
 }
 
 fn add_headers(response: &mut Response, is_api: bool) {

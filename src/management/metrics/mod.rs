@@ -17,6 +17,7 @@ use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
+use percent_encoding::percent_decode_str;
 use tokio::runtime::Handle;
 
 use super::{HttpServer, health};
@@ -89,7 +90,7 @@ impl ObjectQuery {
     fn parse(query: &str) -> Self {
         let (mut families, mut vhosts) = (BTreeSet::new(), BTreeSet::new());
         for (name, value) in query.split('&').filter_map(|part| part.split_once('=')) {
-            let value = percent_decoded(value);
+            let value = percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned();
             match name {
                 "family" => drop(families.insert(value)),
                 "vhost" => drop(vhosts.insert(value)),
@@ -166,24 +167,6 @@ async fn fetch_queues(control: &Control, query: &ObjectQuery) -> Vec<(Arc<QueueE
         queues.extend(stats.into_iter().filter_map(with_entry));
     }
     queues
-}
-
-fn percent_decoded(text: &str) -> String {
-    let (mut out, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    while let Some((first, tail)) = rest.split_first() {
-        let code = tail.get(..2).and_then(|code| std::str::from_utf8(code).ok());
-        match code.and_then(|code| u8::from_str_radix(code, 16).ok()).filter(|_| *first == b'%') {
-            Some(byte) => {
-                out.push(byte);
-                rest = tail.get(2..).unwrap_or_default();
-            }
-            None => {
-                out.push(if *first == b'+' { b' ' } else { *first });
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 #[cfg(test)]
