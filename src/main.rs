@@ -5,8 +5,6 @@
     reason = "the commands are clients of a node: they read the clock and environment"
 )]
 mod cli;
-mod cluster_command;
-mod cluster_table;
 mod load_definitions;
 mod logging;
 mod reload;
@@ -77,7 +75,7 @@ enum Command {
     ///
     /// Connects to the HTTP API of --node, like other commands. With --config or --data-dir it connects to the node on this
     /// machine that uses them, without a login.
-    Cluster(cluster_command::ClusterArgs),
+    Cluster(cli::cluster::ClusterArgs),
     #[command(flatten)]
     Client(cli::ClientCommand),
     /// Generates load on a broker, verifies every message and reports throughput, latency and cost
@@ -182,12 +180,12 @@ fn run_server(server: ServerArgs) -> Result<(), String> {
     result
 }
 
-fn run_cluster_command(cluster: cluster_command::ClusterArgs) -> Result<(), CliError> {
+fn run_cluster_command(cluster: cli::cluster::ClusterArgs) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| CliError::usage(format!("cannot start: {error}")))?;
-    runtime.block_on(cluster_command::run(cluster, |line| print_line(&mut std::io::stderr(), line)))
+    runtime.block_on(cli::cluster::run(cluster, |line| print_line(&mut std::io::stderr(), line)))
 }
 
 async fn serve(

@@ -3,8 +3,11 @@
 //! - `access`: options that all of them share; `http`: the API client; `error`: errors and exit codes
 //! - `output`: tables, JSON and tab-separated lines
 //! - `list`, `declare`, `delete`, `messages`, `definitions`, `status`, `log_level`: the subcommands
+//! - `cluster`, `cluster_table`: `warren cluster`, which can also reach a node without HTTP
 
 mod access;
+pub(crate) mod cluster;
+mod cluster_table;
 mod declare;
 mod definitions;
 mod delete;

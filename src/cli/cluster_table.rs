@@ -2,7 +2,7 @@
 
 use warren::node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
 
-use crate::cli::{Output, text_table};
+use super::{Output, text_table};
 
 const NODE_COLUMNS: [&str; 8] =
     ["node", "name", "state", "leaders", "replicas", "address", "client address", "version"];

@@ -10,8 +10,8 @@ use warren::node::{
     ClusterReply, ClusterRequest, ClusterStatus, RequestTarget, join_cluster, send_cluster_request,
 };
 
-use crate::cli::{Access, ApiClient, CliError, Output, confirm, print_line, print_result, terminal_width};
-use crate::cluster_table::status_text;
+use super::cluster_table::status_text;
+use super::{Access, ApiClient, CliError, Output, confirm, print_line, print_result, terminal_width};
 use crate::settings;
 
 /// Interval for checking whether a leaving node has left.
