@@ -81,6 +81,15 @@ fn disk_bytes(dir: &Path, counted: &mut BTreeSet<u64>) -> u64 {
 // A fanout must not multiply the bytes on disk: neither in the log nor in checkpoints nor after a restart.
 #[test]
 fn a_large_message_for_many_queues_is_stored_once() {
+    check_stored_once("amq.fanout", "");
+}
+
+#[test]
+fn a_large_dead_letter_for_many_queues_is_stored_once() {
+    check_stored_once("", "expiring");
+}
+
+fn check_stored_once(exchange: &str, routing_key: &str) {
     const QUEUES: u8 = 40;
     const MESSAGES: u8 = 3;
     let _alone = alone();
@@ -93,15 +102,30 @@ fn a_large_message_for_many_queues_is_stored_once() {
         ch.queue_bind(&queue(n), "amq.fanout", "").ok();
     }
     ch.confirm_select().ok();
+    ch.queue_declare("expiring")
+        .durable()
+        .arg("x-message-ttl", 0)
+        .arg("x-dead-letter-exchange", "amq.fanout")
+        .ok();
     let check_disk = |broker: &Broker, when: &str| {
         let bytes = disk_bytes(&broker.data_dir(), &mut BTreeSet::new());
         assert!(bytes < 40 * MIB as u64, "{} MiB on disk {when}", bytes >> 20);
     };
     for n in 0..MESSAGES {
-        ch.publish("amq.fanout", "", vec![n; MIB]).persistent().send();
+        ch.publish(exchange, routing_key, vec![n; MIB]).persistent().send();
         assert_eq!(ch.confirms(u64::from(n) + 1, u64::from(n) + 1), [true]);
+        ch.await_ready(&queue(0), u32::from(n) + 1);
         check_disk(&broker, "after a publish");
     }
+    // A dead letter that its queue has not settled on disk would be sent again after the kill.
+    let api = HttpApi::of(&broker);
+    eventually("the settlements", || {
+        (api.get("/queues/%2F/expiring/messages").1["scanned"] == 0).then_some(())
+    });
+    // This confirm follows them in the log. Its message goes nowhere.
+    (0..QUEUES).for_each(|n| drop(ch.queue_unbind(&queue(n), "amq.fanout", "").ok()));
+    ch.publish("", "expiring", "last").persistent().send();
+    assert_eq!(ch.confirms(u64::from(MESSAGES) + 1, u64::from(MESSAGES) + 1), [true]);
     for when in ["after a kill", "after a second kill"] {
         broker.kill();
         broker.restart();

@@ -22,6 +22,7 @@ use crate::node::inputs::{DeadLetterTicket, ReplyTo, ShardInput};
 use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
+use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 /// A batch is closed at this size. Also the number of bytes a source may send to a full shard, so that queues
 /// with few dead letters do not wait behind those with many.
@@ -76,6 +77,8 @@ struct SentWhileFull {
 struct TransferBatch {
     target: TargetQueue,
     records: Vec<u8>,
+    /// Replaces `records` for one large message whose bytes all its targets share.
+    shared_record: Option<Bytes>,
     persistent: u32,
     tickets: Vec<Option<Arc<DeadLetterTicket>>>,
 }
@@ -99,7 +102,37 @@ impl Transfers {
         self.blocked.contains_key(&id)
     }
 
+    /// Adds a message to a batch for each target. A large message is encoded and stored once for all of them.
     pub(super) fn add(
+        &mut self,
+        targets: &[TargetQueue],
+        message: &Message<'_>,
+        copies: u32,
+        ticket: Option<&Arc<DeadLetterTicket>>,
+    ) {
+        if targets.len() < 2 || message.length() < SHARED_BYTES_MIN {
+            return targets
+                .iter()
+                .for_each(|target| self.add_copy(*target, message, copies, ticket.cloned()));
+        }
+        let mut record = Vec::new();
+        message.encode(&mut record);
+        batch::set_copies(&mut record, copies);
+        let record = share(record.into(), targets.len());
+        for target in targets {
+            // Later messages need a new batch, to keep the order.
+            self.last_batches.remove(&target.id);
+            self.open_batches.push(TransferBatch {
+                target: *target,
+                records: Vec::new(),
+                shared_record: Some(record.clone()),
+                persistent: message.persistent.into(),
+                tickets: vec![ticket.cloned()],
+            });
+        }
+    }
+
+    fn add_copy(
         &mut self,
         target: TargetQueue,
         message: &Message<'_>,
@@ -111,6 +144,7 @@ impl Transfers {
             self.open_batches.push(TransferBatch {
                 target,
                 records: Vec::new(),
+                shared_record: None,
                 persistent: 0,
                 tickets: Vec::new(),
             });
@@ -251,12 +285,10 @@ impl Shard {
             (Some(transfer), Ok(copies)) if !all.is_empty() => {
                 ticket.iter().for_each(|ticket| ticket.split_target(all.len()));
                 let message = transfer.message(now_ms);
-                for target in &targets {
-                    self.transfers.add(*target, &message, copies, ticket.clone());
-                }
-                for target in &transfer.delay_queues {
+                self.transfers.add(&targets, &message, copies, ticket.as_ref());
+                if !transfer.delay_queues.is_empty() {
                     let delayed = transfer.delayed_message(&message);
-                    self.transfers.add(*target, &delayed, copies, ticket.clone());
+                    self.transfers.add(&transfer.delay_queues, &delayed, copies, ticket.as_ref());
                 }
             }
             (_, copies) => {
@@ -460,7 +492,7 @@ impl Shard {
 impl TransferBatch {
     fn bytes_by_source(&self) -> BTreeMap<QueueId, usize> {
         let mut sources = BTreeMap::new();
-        let mut records = self.records.as_slice();
+        let mut records = self.shared_record.as_deref().unwrap_or(&self.records);
         for ticket in &self.tickets {
             let length = batch::summarize(records).map_or(0, |record| record.length);
             records = records.get(length..).unwrap_or_default();
@@ -473,7 +505,8 @@ impl TransferBatch {
 
     fn send(self, shared: &Shared) {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
-        let batch = Batch::new(self.records, count, self.persistent);
+        let mut batch = Batch::new(self.records, count, self.persistent);
+        batch.records = self.shared_record.unwrap_or(batch.records);
         let bytes = batch.records.len();
         let input = ShardInput::Publish(self.target.id, batch, ReplyTo::DeadLetters(self.tickets));
         shared.shard(self.target).push_counted(input, bytes);

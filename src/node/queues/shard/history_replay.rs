@@ -66,7 +66,7 @@ impl Shard {
                 let _ = self.shared.topology().route(&query, &mut targets);
             }
         }
-        targets.iter().for_each(|target| self.transfers.add(*target, &message, batch::copies(record), None));
+        self.transfers.add(&targets, &message, batch::copies(record), None);
     }
 
     /// Completes a replay. Messages published from now on follow the history.
