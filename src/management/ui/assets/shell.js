@@ -62,7 +62,8 @@ async function openPage(segments, query, address) {
             shell.problem = new Error('a script is missing, reload the page');
             return draw();
         }
-        open.page = { ...found.parameters, query, redraw: () => shell?.open === open && draw(), reload: () => open.refresher?.now() };
+        const isOpen = () => shell?.open === open;
+        open.page = { ...found.parameters, query, isOpen, redraw: () => isOpen() && draw(), reload: () => open.refresher?.now() };
         try {
             open.view = module.open(open.page);
         } catch (error) {

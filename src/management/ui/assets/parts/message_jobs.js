@@ -1,9 +1,12 @@
-// Starts message jobs: delete, move, copy, or redrive dead-lettered messages.
+// Starts message jobs and reports their results: delete, move, copy, or redrive dead-lettered messages.
 
-import { path, post } from '../core/api.js';
-import { plural } from '../core/format.js';
+import { get, path, post } from '../core/api.js';
+import { count, plural } from '../core/format.js';
 import { openDialog } from './dialog.js';
-import { done } from './toast.js';
+import { done, failed } from './toast.js';
+
+const FIRST_POLL_MS = 50;
+const POLL_MS_MAX = 1000;
 
 const TEXTS = {
     delete: { title: 'Delete messages', submit: 'Delete', text: 'Unacknowledged messages stay.' },
@@ -39,12 +42,38 @@ export function startJob({ vhost, name, action, ids, filter }) {
         fields: [...destinationFields, ...COMMON],
         submit: texts.submit,
         isDanger: action === 'delete',
-        async onSubmit(values) {
-            const job = await post(`${path('queues', vhost, name)}/messages/${action}`, requestBody({ action, ids, filter, values }));
-            done(values.dryRun ? 'Dry run started' : `Job ${job.id} started`);
-            return job;
-        },
+        onSubmit: (values) => post(`${path('queues', vhost, name)}/messages/${action}`, requestBody({ action, ids, filter, values })),
     });
+}
+
+/** Waits until a job has ended, even if another page is opened, and shows its result. */
+export async function reportJob(started) {
+    let job = started;
+    const notice = setTimeout(() => done('The job continues in the background'), POLL_MS_MAX);
+    for (let delayMs = FIRST_POLL_MS; job?.state === 'running'; delayMs = Math.min(2 * delayMs, POLL_MS_MAX)) {
+        await new Promise((resolve) => setTimeout(resolve, delayMs));
+        // After a logout or a network error, the result is only in the list of jobs.
+        job = await get(path('jobs', job.id)).catch(() => null);
+    }
+    clearTimeout(notice);
+    if (!job || job.state === 'cancelled') return;
+    if (job.state === 'failed' || job.failed > 0) failed(`Job ${job.id}`, [jobResult(job), job.reason].filter(Boolean).join(': '));
+    else done(jobResult(job));
+}
+
+const ORIGINS = { 'first-death-queue': 'the original queue', 'first-death-exchange': 'the original exchange' };
+
+function destinationText(destination) {
+    if (typeof destination === 'string') return ORIGINS[destination];
+    const { queue, exchange, routing_key: key } = destination;
+    return queue ?? `${exchange ? `exchange ${exchange}` : 'the default exchange'}${key ? ` with routing key ${key}` : ''}`;
+}
+
+/** Describes the work of a job so far, such as "50 messages moved to mail". */
+export function jobResult(job) {
+    const subject = job.dry_run ? `${plural(job.matched, 'message')} would be` : plural(job.done, 'message');
+    const action = job.destination ? `${job.action === 'copy' ? 'copied' : 'moved'} to ${destinationText(job.destination)}` : 'deleted';
+    return `${subject} ${action}${job.failed > 0 ? `, ${count(job.failed)} failed` : ''}`;
 }
 
 function requestBody({ action, ids, filter, values }) {

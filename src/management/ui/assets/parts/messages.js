@@ -8,7 +8,7 @@ import { makeForm, toTexts } from './form.js';
 import { jobTable } from './job_table.js';
 import { messageView } from './message_view.js';
 import { publish } from './publish.js';
-import { startJob } from './message_jobs.js';
+import { reportJob, startJob } from './message_jobs.js';
 import { getMessages } from './get_messages.js';
 import { failed, announce } from './toast.js';
 
@@ -71,11 +71,15 @@ export function messages(page, { vhost, name }) {
 
     async function runJob(action) {
         const ids = [...state.picked];
-        const job = await startJob({ vhost, name, action, ids, filter: filter(), matched: state.found?.messages.length });
+        const job = await startJob({ vhost, name, action, ids, filter: filter() });
         if (!job) return;
         state.picked.clear();
         page.reload();
-        if (state.found) await browse(state.from);
+        await reportJob(job);
+        if (!page.isOpen()) return;
+        page.reload();
+        // Browsing would discard a selection made during the job.
+        if (state.picked.size === 0) await browse(state.from);
     }
 
     async function send() {

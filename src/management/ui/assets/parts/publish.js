@@ -39,7 +39,7 @@ export const publish = ({ vhost, exchange, key = '', title }) =>
             if (Object.keys(headers).length) properties.headers = headers;
             const body = { properties, routing_key: values.key, payload: values.payload, payload_encoding: values.encoding };
             const { routed } = await post(path('exchanges', vhost, exchange || 'amq.default', 'publish'), body);
-            if (routed) done('Published');
+            if (routed) done(`Published to ${exchange || values.key}`);
             else failed('Publishing', new Error('the message was not routed to any queue'));
         },
     });
