@@ -41,7 +41,7 @@ export function bindingTable({ title, bindings, end, vhost, name, kind, changed 
 async function bind({ end, vhost, name, kind, changed }) {
     const fields = [
         end === 'destination' && { name: 'type', label: 'To a', type: 'select', options: [['queue', 'Queue'], ['exchange', 'Exchange']], value: 'queue' },
-        { name: 'other', label: end === 'source' ? 'From exchange' : 'Name', type: 'text', required: true },
+        { name: 'other', label: end === 'source' ? 'From exchange' : 'Name', type: 'text', required: true, vhost, suggest: ({ type }) => (type === 'queue' ? 'queues' : 'exchanges') },
         { name: 'key', label: 'Routing key', type: 'text', help: 'For topic exchanges: words separated by dots; * matches one word, # any number of words' },
         { name: 'arguments', label: 'Arguments', type: 'pairs', known: BINDING_ARGUMENTS },
     ];

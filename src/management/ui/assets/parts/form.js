@@ -1,7 +1,9 @@
 // Forms and their values. A field is `{ name, label, type, help?, value?, options?, required?, placeholder?, when? }`;
-// `when(values)` returns whether it is shown.
+// `when(values)` returns whether it is shown. `suggest(values)` returns `queues` or `exchanges` to suggest their names,
+// from the `vhost` of the field or else of the form.
 
 import { h } from '../core/view.js';
+import { nameSuggestions } from './suggestions.js';
 
 let forms = 0;
 
@@ -32,7 +34,8 @@ export function makeForm(fields, redraw) {
         return !first;
     }
 
-    const view = () => shown().map((field) => fieldView(field, `${prefix}-${field.name}`, values[field.name], wrong[field.name], (given) => change(field, given)));
+    const resolve = (field) => ({ vhost: values.vhost, ...field, kind: field.suggest?.(values) });
+    const view = () => shown().map((field) => fieldView(resolve(field), `${prefix}-${field.name}`, values[field.name], wrong[field.name], (given) => change(field, given)));
     return { values, view, check };
 }
 
@@ -83,13 +86,14 @@ function fieldView(field, id, value, wrong, change) {
 }
 
 const plain = { autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false' };
-const input = (type) => (field, common, value, change) => h('input', { ...common, ...plain, type, value, placeholder: field.placeholder, list: field.suggestions && `${common.id}-list`, on: { input: (event) => change(event.target.value) } });
+const input = (type) => (field, common, value, change) => h('input', { ...common, ...plain, type, value, placeholder: field.placeholder, list: (field.suggestions || field.kind) && `${common.id}-list`, on: { input: (event) => change(event.target.value) } });
 const area = (field, common, value, change) => h('textarea', { ...common, ...plain, value, rows: field.rows ?? 6, class: 'mono', placeholder: field.placeholder, on: { input: (event) => change(event.target.value) } });
 
 const CONTROLS = {
     text: (field, common, value, change) => [
         input('text')(field, common, value, change),
         field.suggestions && h('datalist', { id: `${common.id}-list` }, field.suggestions.map((text) => h('option', { value: text }))),
+        field.kind && nameSuggestions({ id: `${common.id}-list`, kind: field.kind, vhost: field.vhost, text: value }),
     ],
     number: (field, common, value, change) => h('input', { ...common, ...plain, type: 'text', inputmode: 'numeric', value, placeholder: field.placeholder, on: { input: (event) => change(event.target.value) } }),
     password: (field, common, value, change) => h('input', { ...common, type: 'password', autocomplete: 'new-password', value, on: { input: (event) => change(event.target.value) } }),
@@ -130,13 +134,14 @@ function pairs(field, common, value, change) {
         'div',
         { class: 'pairs', id: common.id, tabindex: -1 },
         field.known && h('datalist', { id: `${common.id}-names` }, field.known.map((one) => h('option', { value: one.name }, one.help))),
-        value.map((pair, at) => pairView({ pair, at, id: `${common.id}-${at}`, names: field.known && `${common.id}-names`, found: known(pair.name), edit, rename, drop })),
+        value.map((pair, at) => pairView({ pair, at, id: `${common.id}-${at}`, names: field.known && `${common.id}-names`, found: known(pair.name), vhost: field.vhost, edit, rename, drop })),
         h('div', {}, h('button', { class: 'button small', type: 'button', id: `${common.id}-add`, on: { click: add } }, field.add ?? 'Add an argument')),
     );
 }
 
-function pairView({ pair, at, id, names, found, edit, rename, drop }) {
+function pairView({ pair, at, id, names, found, vhost, edit, rename, drop }) {
     const choices = pair.type === 'boolean' ? ['true', 'false'] : found?.options;
+    const list = vhost && found?.kind && `${id}-list`;
     const label = pair.name || `argument ${at + 1}`;
     return h(
         'div',
@@ -145,8 +150,9 @@ function pairView({ pair, at, id, names, found, edit, rename, drop }) {
         h('select', { value: pair.type, 'aria-label': `Type of ${label}`, on: { change: (event) => edit(at, { type: event.target.value, text: event.target.value === 'boolean' ? 'true' : pair.text }) } }, TYPES.map(([type, text]) => h('option', { value: type }, text))),
         choices
             ? h('select', { key: 'choice', value: pair.text, 'aria-label': `Value of ${label}`, on: { change: (event) => edit(at, { text: event.target.value }) } }, choices.map((one) => h('option', { value: one }, one)))
-            : h('input', { ...plain, key: 'free', type: 'text', value: pair.text, placeholder: found?.example ?? 'Value', 'aria-label': `Value of ${label}`, on: { input: (event) => edit(at, { text: event.target.value }) } }),
+            : h('input', { ...plain, key: 'free', type: 'text', list, value: pair.text, placeholder: found?.example ?? 'Value', 'aria-label': `Value of ${label}`, on: { input: (event) => edit(at, { text: event.target.value }) } }),
         h('button', { class: 'button small plain', type: 'button', 'aria-label': `Remove ${label}`, on: { click: () => drop(at) } }, 'Remove'),
+        list && nameSuggestions({ id: list, kind: found.kind, vhost, text: pair.text }),
         found?.help && h('span', { class: 'help' }, found.help),
     );
 }

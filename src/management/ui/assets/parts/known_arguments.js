@@ -2,6 +2,7 @@
 
 const number = (name, help, example) => ({ name, type: 'number', help, example });
 const text = (name, help, example) => ({ name, type: 'text', help, example });
+const nameOf = (kind, name, help, example) => ({ ...text(name, help, example), kind });
 const flag = (name, help) => ({ name, type: 'boolean', help });
 const choice = (name, options, help) => ({ name, type: 'text', options, help });
 
@@ -13,8 +14,8 @@ const QUEUE = [
     number('max-length', 'Maximum number of messages', '100000'),
     number('max-length-bytes', 'Maximum total size of message bodies in bytes', '1073741824'),
     choice('overflow', ['drop-head', 'reject-publish', 'reject-publish-dlx'], 'Behaviour when the maximum length is reached'),
-    text('dead-letter-exchange', 'Exchange for messages that are rejected, expired or beyond the maximum length', 'dead-letters'),
-    text('dead-letter-routing-key', 'Routing key for dead-lettered messages; default: their original key'),
+    nameOf('exchanges', 'dead-letter-exchange', 'Exchange for messages that are rejected, expired or beyond the maximum length', 'dead-letters'),
+    nameOf('queues', 'dead-letter-routing-key', 'Routing key for dead-lettered messages; default: their original key'),
     number('delivery-limit', 'Number of redeliveries before a message is dropped or dead-lettered', '20'),
     number('consumer-timeout', 'Time limit for acknowledgements, in milliseconds', '1800000'),
     choice('delayed-retry-type', RETRY, 'Messages that are delayed before a redelivery'),
@@ -40,7 +41,7 @@ const prefixed = (list) => list.map((one) => ({ ...one, name: `x-${one.name}` })
 export const QUEUE_ARGUMENTS = prefixed([...QUEUE, ...ONLY_DECLARED]);
 
 export const EXCHANGE_ARGUMENTS = [
-    text('alternate-exchange', 'Exchange for messages that match no binding'),
+    nameOf('exchanges', 'alternate-exchange', 'Exchange for messages that match no binding'),
     choice('x-delayed-type', ['direct', 'topic', 'fanout', 'headers'], 'Exchange type used after the delay (for x-delayed-message)'),
     text('hash-header', 'Header that is hashed instead of the routing key (for hash exchanges)'),
     text('hash-property', 'Property that is hashed instead of the routing key (for hash exchanges)', 'message_id'),
@@ -55,7 +56,7 @@ export const BINDING_ARGUMENTS = [choice('x-match', ['all', 'any', 'all-with-x',
 
 export const POLICY_KEYS = [
     ...QUEUE,
-    text('alternate-exchange', 'Exchange for messages that match no binding'),
+    nameOf('exchanges', 'alternate-exchange', 'Exchange for messages that match no binding'),
     choice('ha-mode', ['all', 'exactly', 'nodes'], 'Replicates durable queues to several nodes'),
     { name: 'ha-params', type: 'number', help: 'Number of replicas (for ha-mode exactly)', example: '3' },
     number('target-group-size', 'Number of replicas of a quorum queue', '3'),

@@ -19,8 +19,8 @@ const hasDestination = (kind) => (values) => values.to === kind;
 
 const DESTINATION_FIELDS = [
     { name: 'to', label: 'To', type: 'select', options: [['queue', 'A queue'], ['exchange', 'An exchange']] },
-    { name: 'queue', label: 'Queue', type: 'text', required: true, when: hasDestination('queue') },
-    { name: 'exchange', label: 'Exchange', type: 'text', required: true, when: hasDestination('exchange') },
+    { name: 'queue', label: 'Queue', type: 'text', required: true, suggest: () => 'queues', when: hasDestination('queue') },
+    { name: 'exchange', label: 'Exchange', type: 'text', required: true, suggest: () => 'exchanges', when: hasDestination('exchange') },
     { name: 'key', label: 'Routing key', type: 'text', help: 'Default: the original routing key of each message', when: hasDestination('exchange') },
 ];
 const REDRIVE_FIELDS = [{ name: 'to', label: 'To', type: 'select', options: [['queue', 'Original queue'], ['exchange', 'Original exchange']] }];
@@ -39,7 +39,7 @@ export function startJob({ vhost, name, action, ids, filter }) {
     return openDialog({
         title: texts.title,
         text: `${selection} ${texts.text}`,
-        fields: [...destinationFields, ...COMMON],
+        fields: [...destinationFields.map((field) => ({ ...field, vhost })), ...COMMON],
         submit: texts.submit,
         isDanger: action === 'delete',
         onSubmit: (values) => post(`${path('queues', vhost, name)}/messages/${action}`, requestBody({ action, ids, filter, values })),

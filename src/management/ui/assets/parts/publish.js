@@ -26,7 +26,7 @@ export const publish = ({ vhost, exchange, key = '', title }) =>
         submit: 'Publish',
         isWide: true,
         fields: [
-            { name: 'key', label: 'Routing key', type: 'text', value: key },
+            { name: 'key', label: 'Routing key', type: 'text', value: key, vhost, suggest: () => exchange === '' && 'queues' },
             { name: 'payload', label: 'Body', type: 'area', rows: 6 },
             { name: 'encoding', label: 'Body encoding', type: 'select', options: [['string', 'Text'], ['base64', 'Base64']] },
             { name: 'persistent', label: 'Persistent', type: 'checkbox', value: true, help: 'Survives a restart in a durable queue' },
