@@ -33,6 +33,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "pages/cluster.js",
     "pages/connection.js",
     "pages/connections.js",
+    "pages/consumers.js",
     "pages/definitions.js",
     "pages/exchange.js",
     "pages/exchanges.js",

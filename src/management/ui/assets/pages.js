@@ -7,6 +7,7 @@ export const PAGES = [
     { at: ['connections', ':name'], under: 'connections', load: () => import('./pages/connection.js') },
     { at: ['channels'], name: 'channels', title: 'Channels', menu: 'Broker', load: () => import('./pages/channels.js') },
     { at: ['channels', ':name'], under: 'channels', load: () => import('./pages/channel.js') },
+    { at: ['consumers'], name: 'consumers', title: 'Consumers', menu: 'Broker', load: () => import('./pages/consumers.js') },
     { at: ['exchanges'], name: 'exchanges', title: 'Exchanges', menu: 'Broker', load: () => import('./pages/exchanges.js') },
     { at: ['exchanges', ':vhost', ':name'], under: 'exchanges', load: () => import('./pages/exchange.js') },
     { at: ['queues'], name: 'queues', title: 'Queues', menu: 'Broker', load: () => import('./pages/queues.js') },
