@@ -38,6 +38,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "pages/exchange.js",
     "pages/exchanges.js",
     "pages/jobs.js",
+    "pages/logs.js",
     "pages/node.js",
     "pages/overview.js",
     "pages/policies.js",

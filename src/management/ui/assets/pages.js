@@ -21,6 +21,7 @@ export const PAGES = [
     { at: ['users'], name: 'users', title: 'Users', menu: 'Administration', needs: 'administrator', load: () => import('./pages/users.js') },
     { at: ['users', ':name'], under: 'users', needs: 'administrator', load: () => import('./pages/user.js') },
     { at: ['definitions'], name: 'definitions', title: 'Definitions', menu: 'Administration', needs: 'administrator', load: () => import('./pages/definitions.js') },
+    { at: ['logs'], name: 'logs', title: 'Logs', menu: 'Administration', needs: 'administrator', load: () => import('./pages/logs.js') },
     { at: ['admin'], name: 'admin', title: 'Settings', menu: 'Administration', needs: 'monitoring', load: () => import('./pages/admin.js') },
 ];
 

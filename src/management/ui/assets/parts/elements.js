@@ -1,7 +1,7 @@
 // Small elements that many pages use.
 
 import { h } from '../core/view.js';
-import { link } from '../core/router.js';
+import { link, updateQuery } from '../core/router.js';
 import { remember, settings } from '../core/settings.js';
 import { RANGES } from '../core/samples.js';
 import { value } from '../core/format.js';
@@ -55,3 +55,11 @@ export function meter(part, whole, isBad) {
     const share = whole > 0 ? Math.min(1, Math.max(0, part / whole)) : 0;
     return h('svg', { class: ['meter', isBad && 'bad'], viewBox: '0 0 100 4', preserveAspectRatio: 'none', 'aria-hidden': 'true' }, h('rect', { width: 100 * share, height: 4 }));
 }
+
+/** A search field for the query parameter `name`. */
+export const filterField = (page, label, placeholder = 'Filter by name') =>
+    h('input', { type: 'search', value: page.query.name ?? '', placeholder, 'aria-label': label, 'aria-keyshortcuts': '/', autocomplete: 'off', spellcheck: 'false', on: { input: (event) => updateQuery({ name: event.target.value, page: '' }) } });
+
+/** Selects the value of a query parameter. `options` are `[value, text]`. */
+export const queryPicker = (label, parameter, current, options) =>
+    h('label', { class: 'check muted nowrap' }, label, h('select', { on: { change: (event) => updateQuery({ [parameter]: event.target.value }) } }, options.map(([option, text]) => h('option', { value: option, key: option, selected: option === current }, text))));

@@ -3,7 +3,7 @@
 import { h } from '../core/view.js';
 import { updateQuery } from '../core/router.js';
 import { plural } from '../core/format.js';
-import { loading } from './elements.js';
+import { filterField, loading } from './elements.js';
 import { pager } from './pager.js';
 import { sortRows, table } from './table.js';
 
@@ -42,7 +42,7 @@ export function wholeList({ page, caption, unit, columns, keyOf, sort, nameOf = 
             h(
                 'div',
                 { class: 'bar', role: 'search', 'aria-label': `Filter ${unit[1]}` },
-                h('input', { type: 'search', value: page.query.name ?? '', placeholder: 'Filter by name', 'aria-label': `Filter ${unit[1]} by name`, 'aria-keyshortcuts': '/', autocomplete: 'off', spellcheck: 'false', on: { input: (event) => updateQuery({ name: event.target.value, page: '' }) } }),
+                filterField(page, `Filter ${unit[1]} by name`),
                 beside,
                 h('span', { class: 'end muted', role: 'status' }, matches.length === rows.length ? plural(rows.length, ...unit) : `${matches.length} of ${plural(rows.length, ...unit)}`),
             ),
