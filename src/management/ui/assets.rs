@@ -37,6 +37,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "pages/definitions.js",
     "pages/exchange.js",
     "pages/exchanges.js",
+    "pages/find.js",
     "pages/jobs.js",
     "pages/logs.js",
     "pages/node.js",

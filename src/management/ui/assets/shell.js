@@ -1,7 +1,7 @@
 // The frame around every page: header, menu, content and automatic refresh.
 
 import { h, render } from './core/view.js';
-import { here, link } from './core/router.js';
+import { here, link, updateQuery } from './core/router.js';
 import { forgetAll, shared, loadShared, loadVhosts } from './core/shared.js';
 import { may, userName } from './core/session.js';
 import { refreshing } from './core/refresh.js';
@@ -186,6 +186,7 @@ function theme(value) {
 
 function vhost(value) {
     remember({ vhost: value });
+    if (here().query.vhost) updateQuery({ vhost: '' });
     shell.open.view?.onQuery?.();
     draw();
     refresh();

@@ -1,6 +1,7 @@
 // Data that all pages share: the overview of the broker and its virtual hosts. The shell loads it.
 
 import { get } from './api.js';
+import { settings } from './settings.js';
 
 const VHOSTS_INTERVAL_MS = 30000;
 
@@ -31,3 +32,6 @@ export function forgetAll() {
     shared.vhosts = [];
     forgetVhosts();
 }
+
+/** Returns the virtual host for pages and forms that need exactly one. */
+export const defaultVhost = () => settings.vhost || (shared.vhosts.includes('/') ? '/' : shared.vhosts[0]);

@@ -3,6 +3,7 @@
 import { h } from '../core/view.js';
 import { link, updateQuery } from '../core/router.js';
 import { remember, settings } from '../core/settings.js';
+import { defaultVhost, shared } from '../core/shared.js';
 import { RANGES } from '../core/samples.js';
 import { value } from '../core/format.js';
 
@@ -63,3 +64,8 @@ export const filterField = (page, label, placeholder = 'Filter by name') =>
 /** Selects the value of a query parameter. `options` are `[value, text]`. */
 export const queryPicker = (label, parameter, current, options) =>
     h('label', { class: 'check muted nowrap' }, label, h('select', { on: { change: (event) => updateQuery({ [parameter]: event.target.value }) } }, options.map(([option, text]) => h('option', { value: option, key: option, selected: option === current }, text))));
+
+/** Returns the virtual host of a page that shows only one; undefined if the user has none. */
+export const vhostOf = (page) => page.query.vhost ?? defaultVhost();
+
+export const vhostPicker = (page) => shared.vhosts.length > 1 && queryPicker('In virtual host', 'vhost', vhostOf(page), shared.vhosts.map((name) => [name, name]));

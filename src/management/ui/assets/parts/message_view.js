@@ -11,7 +11,7 @@ export function messageView(message, at, extra) {
     const { headers = {}, ...properties } = Array.isArray(message.properties) ? {} : (message.properties ?? {});
     return h(
         'article',
-        { class: 'message', 'aria-label': `Message ${at + 1}`, key: message.id ?? at },
+        { class: 'message', 'aria-label': `Message ${at + 1}`, key: `${at} ${message.id}` },
         h(
             'header',
             {},
@@ -24,7 +24,7 @@ export function messageView(message, at, extra) {
             message.delivery_count > 0 && tag(`requeued ${plural(message.delivery_count, 'time')}`, 'warn'),
             h('span', { class: 'muted' }, bytes(message.payload_bytes)),
             message.arrived_ms && h('span', { class: 'muted' }, `arrived ${date(message.arrived_ms)}`),
-            message.expires_ms && h('span', { class: 'muted' }, `expires ${date(message.expires_ms)}`),
+            message.expires_ms && h('span', { class: 'muted' }, `${message.delayed_exchange ? 'due' : 'expires'} ${date(message.expires_ms)}`),
         ),
         pairs('Properties', properties),
         pairs('Headers', headers),

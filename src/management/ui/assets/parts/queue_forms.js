@@ -2,15 +2,14 @@
 
 import { h } from '../core/view.js';
 import { path, put, remove } from '../core/api.js';
-import { shared } from '../core/shared.js';
-import { settings } from '../core/settings.js';
+import { defaultVhost, shared } from '../core/shared.js';
 import { count, plural } from '../core/format.js';
 import { openDialog, confirm } from './dialog.js';
 import { toObject } from './form.js';
 import { QUEUE_ARGUMENTS } from './known_arguments.js';
 import { done, failed } from './toast.js';
 
-export const vhostField = () => ({ name: 'vhost', label: 'Virtual host', type: 'select', options: shared.vhosts, value: settings.vhost || (shared.vhosts.includes('/') ? '/' : shared.vhosts[0]) });
+export const vhostField = () => ({ name: 'vhost', label: 'Virtual host', type: 'select', options: shared.vhosts, value: defaultVhost() });
 
 const TYPE_HELP = { classic: 'Messages are stored on one node', quorum: 'Messages are replicated to several nodes', default: 'Default queue type of the virtual host' };
 
