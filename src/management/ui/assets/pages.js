@@ -12,6 +12,7 @@ export const PAGES = [
     { at: ['exchanges', ':vhost', ':name'], under: 'exchanges', load: () => import('./pages/exchange.js') },
     { at: ['queues'], name: 'queues', title: 'Queues', menu: 'Broker', load: () => import('./pages/queues.js') },
     { at: ['queues', ':vhost', ':name'], under: 'queues', load: () => import('./pages/queue.js') },
+    { at: ['map'], name: 'map', title: 'Map', menu: 'Broker', load: () => import('./pages/map.js') },
     { at: ['find'], name: 'find', title: 'Find a message', menu: 'Broker', load: () => import('./pages/find.js') },
     { at: ['jobs'], name: 'jobs', title: 'Jobs', menu: 'Broker', load: () => import('./pages/jobs.js') },
     { at: ['cluster'], name: 'cluster', title: 'Cluster', menu: 'Broker', needs: 'monitoring', load: () => import('./pages/cluster.js') },

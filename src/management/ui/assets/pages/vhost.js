@@ -2,7 +2,7 @@
 
 import { h } from '../core/view.js';
 import { get, path, post, put, remove } from '../core/api.js';
-import { go } from '../core/router.js';
+import { go, link } from '../core/router.js';
 import { may } from '../core/session.js';
 import { historyOf } from '../core/samples.js';
 import { button, card, definitionList, heading, loading, rangePicker, tag } from '../parts/elements.js';
@@ -37,7 +37,7 @@ export function open(page) {
     const unprotect = () => attempt('Remove deletion protection', () => remove(`${endpoint}/deletion/protection`), 'Deletion protection removed').then(page.reload);
     const deletion = () => (vhost.protected_from_deletion ? [button('Unprotect', unprotect, { title: 'Allow deletion' })] : [button('Protect', protect, { title: 'Prevent deletion until the protection is removed' }), button('Delete', drop, { kind: 'danger' })]);
 
-    const actions = () => [rangePicker(page), isAdministrator && button(vhost.tracing ? 'Stop tracing' : 'Trace', trace, { title: 'Copy all published and delivered messages to amq.rabbitmq.trace' }), isAdministrator && deletion()];
+    const actions = () => [rangePicker(page), h('a', { class: 'button', href: link(['map'], { vhost: name }) }, 'Map'), isAdministrator && button(vhost.tracing ? 'Stop tracing' : 'Trace', trace, { title: 'Copy all published and delivered messages to amq.rabbitmq.trace' }), isAdministrator && deletion()];
 
     const view = () => [
         heading(name, { crumbs: [['Virtual hosts', ['vhosts']]], beside: [vhost?.tracing && tag('tracing', 'warn'), vhost?.protected_from_deletion && tag('protected', 'accent', 'Protected from deletion')], actions: vhost && actions() }),

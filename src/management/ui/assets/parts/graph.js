@@ -60,12 +60,12 @@ function edgesOf(columnOf, bindings) {
     return [...edges.values()];
 }
 
-function labelOf({ routing_key: key, arguments: given = {} }) {
+export function labelOf({ routing_key: key, arguments: given = {} }) {
     const texts = Object.entries(given).map(([name, value]) => `${name}=${value}`);
     return texts.length > 0 ? texts.join(' ') : key;
 }
 
-const shortened = (text, max) => (text.length <= max ? text : `${text.slice(0, Math.ceil(max / 2) - 1)}…${text.slice(-Math.floor(max / 2))}`);
+export const shortened = (text, max) => (text.length <= max ? text : `${text.slice(0, Math.ceil(max / 2) - 1)}…${text.slice(-Math.floor(max / 2))}`);
 
 export function graph({ vhost, name, title, bindings }) {
     const { columns, edges } = layOut(name, bindings);

@@ -1,0 +1,60 @@
+// The map of a virtual host: exchanges, queues, bindings, dead-letter paths and alternate exchanges.
+
+import { h } from '../core/view.js';
+import { get, path } from '../core/api.js';
+import { loadVhosts } from '../core/shared.js';
+import { components, reachable, topology } from '../core/topology.js';
+import { count } from '../core/format.js';
+import { filterField, heading, loading, vhostOf, vhostPicker } from '../parts/elements.js';
+import { labelOf } from '../parts/graph.js';
+import { EDGE_NAMES, mapDiagram } from '../parts/map_diagram.js';
+
+const NODES_MAX = 200;
+/** Large virtual hosts are reloaded less often, because all their objects are needed. */
+const RELOAD_MS_PER_OBJECT = 5;
+const COLUMNS = {
+    exchanges: 'name,type,arguments,policy',
+    queues: 'name,messages,arguments,effective_policy_definition',
+    bindings: 'source,destination,destination_type,routing_key,arguments',
+    policies: 'name,definition',
+};
+
+export function open(page) {
+    let map = null;
+
+    async function load(signal) {
+        await loadVhosts(signal);
+        const vhost = vhostOf(page);
+        if (map && map.vhost === vhost && Date.now() < map.reloadAt) return;
+        const list = ([kind, columns]) => (vhost ? get(path(kind, vhost), { columns }, { signal }) : []);
+        const [exchanges, queues, bindings, policies] = await Promise.all(Object.entries(COLUMNS).map(list));
+        const nodes = topology({ exchanges, queues, bindings, policies }, labelOf);
+        map = { vhost, nodes, reloadAt: Date.now() + (nodes.length + bindings.length) * RELOAD_MS_PER_OBJECT };
+    }
+
+    function content() {
+        const text = (page.query.name ?? '').toLowerCase();
+        const matches = map.nodes.filter(({ name }) => name.toLowerCase().includes(text));
+        if (matches.length === 0) return h('div', { class: 'empty' }, text ? 'No exchanges or queues match the filter' : 'No queues or bindings yet');
+        const related = text ? [...new Set([...reachable(matches, 'from'), ...reachable(matches, 'to')])] : components(matches).flat();
+        const shown = related.slice(0, NODES_MAX);
+        const marked = new Set(text ? matches : []);
+        const diagram = (nodes) => mapDiagram(nodes, map.vhost, marked);
+        const connected = components(shown.filter(({ edges }) => edges.length > 0));
+        const single = shown.filter(({ edges }) => edges.length === 0);
+        return [
+            shown.length < related.length && h('div', { class: 'bar warn', key: 'limit' }, `${NODES_MAX} of ${count(related.length)} exchanges and queues are shown. Use the filter to see others.`),
+            connected.length > 0 && h('div', { class: 'graph map', role: 'region', 'aria-label': 'Paths of messages', tabindex: 0, key: 'paths' }, connected.map(diagram)),
+            single.length > 0 && h('div', { class: 'graph map single' }, h('h2', { class: 'hint' }, 'Without bindings'), single.map((node) => diagram([node]))),
+        ];
+    }
+
+    const view = () => [
+        heading('Map', { actions: legend() }),
+        h('section', { class: 'card', 'aria-label': 'Map' }, h('div', { class: 'bar', role: 'search' }, filterField(page, 'Filter the map by name'), vhostPicker(page)), map && map.vhost === vhostOf(page) ? content() : loading(page)),
+    ];
+
+    return { title: 'Map', load, view };
+}
+
+const legend = () => h('ul', { class: 'map-legend hint', 'aria-label': 'Legend' }, Object.entries({ exchange: 'Exchange', queue: 'Queue', ...EDGE_NAMES }).map(([kind, text]) => h('li', { class: ['check', kind] }, text)));
