@@ -80,6 +80,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "parts/publish.js",
     "parts/queue_forms.js",
     "parts/queue_tags.js",
+    "parts/search.js",
     "parts/suggestions.js",
     "parts/table.js",
     "parts/tabs.js",

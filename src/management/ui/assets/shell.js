@@ -9,6 +9,7 @@ import { remember, settings } from './core/settings.js';
 import { PAGES, pageAt } from './pages.js';
 import { header } from './parts/header.js';
 import { icon } from './parts/icons.js';
+import { openSearch } from './parts/search.js';
 import { announce } from './parts/toast.js';
 import { count } from './core/format.js';
 
@@ -192,8 +193,12 @@ function vhost(value) {
     refresh();
 }
 
-/** `/` focuses the filter of a list, as in many other tools. */
+/** Ctrl-K opens the search and `/` focuses the filter of a list, as in many other tools. */
 function onKey(event) {
+    if (/^k$/i.test(event.key) && (event.ctrlKey || event.metaKey) && !event.shiftKey && !event.altKey) {
+        event.preventDefault();
+        return openSearch();
+    }
     if (event.key !== '/' || event.ctrlKey || event.metaKey || event.altKey || /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName) || document.querySelector('dialog[open]')) return;
     const filter = document.querySelector('main input[type="search"]');
     if (!filter) return;

@@ -1,10 +1,11 @@
-// The header: cluster name, virtual host, refresh interval, colours and current user.
+// The header: cluster name, search, virtual host, refresh interval, colours and current user.
 
 import { h } from '../core/view.js';
 import { link } from '../core/router.js';
 import { shared } from '../core/shared.js';
 import { settings } from '../core/settings.js';
 import { icon, logo } from './icons.js';
+import { openSearch } from './search.js';
 
 const INTERVALS = [
     [1000, '1 s'],
@@ -25,6 +26,7 @@ export function header({ shell, act, user }) {
         h('a', { class: 'brand', href: link([]), 'aria-label': 'Warren, overview' }, logo(), h('span', {}, 'Warren')),
         h('span', { class: 'cluster-name', title: 'Cluster name' }, shared.overview?.cluster_name ?? ''),
         h('span', { class: 'space' }),
+        h('button', { class: 'button search-button', type: 'button', 'aria-label': 'Search everything', 'aria-keyshortcuts': 'Control+K Meta+K', on: { click: openSearch } }, icon('search'), h('span', { class: 'less' }, 'Search'), h('kbd', { class: 'less' }, 'Ctrl K')),
         vhosts(act),
         refreshControl(shell, act),
         themeSwitch(act),

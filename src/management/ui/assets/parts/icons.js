@@ -19,6 +19,7 @@ const PATHS = {
     logs: 'M4 6h2M10 6h10M4 12h2M10 12h10M4 18h2M10 18h6',
     find: 'M3 6h18v13H3zM3 7l9 7 9-7',
     map: 'M3 6l6-2 6 2 6-2v14l-6 2-6-2-6 2zM9 4v14M15 6v14',
+    search: 'M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14zM16 16l5 5',
     pause: 'M8 5v14M16 5v14',
     play: 'M7 5l12 7-12 7z',
     sun: 'M12 8a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM12 2v3M12 19v3M2 12h3M19 12h3M5 5l2 2M17 17l2 2M5 19l2-2M17 7l2-2',
