@@ -87,7 +87,7 @@ async function edit(page, kind, policy) {
         { name: 'pattern', label: 'Pattern', type: 'text', required: true, value: policy?.pattern ?? '', placeholder: '^orders\\.', help: 'Regular expression for names; ^ matches the beginning, $ the end' },
         { name: 'target', label: 'Applies to', type: 'select', options: texts.targets, value: policy?.['apply-to'] },
         { name: 'priority', label: 'Priority', type: 'number', value: String(policy?.priority ?? 0), help: 'If several policies match, only the one with the highest priority applies' },
-        { name: 'definition', label: 'Definition', type: 'pairs', known: texts.keys, add: 'Add a key', value: policy ? fromObject(policy.definition) : [{ name: '', type: 'text', text: '' }] },
+        { name: 'definition', label: 'Definition', type: 'pairs', known: texts.keys, vhost: policy?.vhost, add: 'Add a key', value: policy ? fromObject(policy.definition) : [{ name: '', type: 'text', text: '' }] },
     ];
     const ok = await openDialog({
         title: policy ? `Change ${texts.singular} ${policy.name}` : `Add ${kind === 'policies' ? 'a policy' : 'an operator policy'}`,

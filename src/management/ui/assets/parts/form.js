@@ -34,7 +34,7 @@ export function makeForm(fields, redraw) {
         return !first;
     }
 
-    const resolve = (field) => ({ vhost: values.vhost, ...field, kind: field.suggest?.(values) });
+    const resolve = (field) => ({ ...field, vhost: field.vhost ?? values.vhost, kind: field.suggest?.(values) });
     const view = () => shown().map((field) => fieldView(resolve(field), `${prefix}-${field.name}`, values[field.name], wrong[field.name], (given) => change(field, given)));
     return { values, view, check };
 }
@@ -86,13 +86,12 @@ function fieldView(field, id, value, wrong, change) {
 }
 
 const plain = { autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false' };
-const input = (type) => (field, common, value, change) => h('input', { ...common, ...plain, type, value, placeholder: field.placeholder, list: (field.suggestions || field.kind) && `${common.id}-list`, on: { input: (event) => change(event.target.value) } });
+const input = (type) => (field, common, value, change) => h('input', { ...common, ...plain, type, value, placeholder: field.placeholder, list: field.kind && `${common.id}-list`, on: { input: (event) => change(event.target.value) } });
 const area = (field, common, value, change) => h('textarea', { ...common, ...plain, value, rows: field.rows ?? 6, class: 'mono', placeholder: field.placeholder, on: { input: (event) => change(event.target.value) } });
 
 const CONTROLS = {
     text: (field, common, value, change) => [
         input('text')(field, common, value, change),
-        field.suggestions && h('datalist', { id: `${common.id}-list` }, field.suggestions.map((text) => h('option', { value: text }))),
         field.kind && nameSuggestions({ id: `${common.id}-list`, kind: field.kind, vhost: field.vhost, text: value }),
     ],
     number: (field, common, value, change) => h('input', { ...common, ...plain, type: 'text', inputmode: 'numeric', value, placeholder: field.placeholder, on: { input: (event) => change(event.target.value) } }),
