@@ -44,7 +44,7 @@ export function openSearch() {
     if (document.querySelector('dialog[open]')) return;
     const pages = PAGES.filter((page) => page.menu && may(page.needs)).map(({ name, title, at }) => ({ page: name, label: 'Page', name: title, at }));
     const kinds = KINDS.filter(({ page }) => may(pageAt([page]).page.needs));
-    const state = { text: '', lists: [], pending: kinds.length, failures: [], results: [], total: 0, selected: 0 };
+    const state = { text: '', lists: kinds.map(() => []), pending: kinds.length, failures: [], results: [], total: 0, selected: 0 };
     const stop = new AbortController();
     const node = build(h('dialog', { class: 'search', 'aria-label': 'Search', on: { click: ({ target }) => target === node && node.close(), close: () => (stop.abort(), node.remove()) } }));
 
