@@ -17,7 +17,7 @@ export function jobTable(jobs, { isOfQueue = false, changed }) {
     const cancel = (job) => attempt(`Cancel job ${job.id}`, () => remove(path('jobs', job.id)), `Job ${job.id} cancelled`).then(changed);
     const cancelButton = (job) => button('Cancel', () => cancel(job), { kind: 'small danger', 'aria-label': `Cancel job ${job.id}` });
     const columns = [
-        { label: 'Result', isHead: true, class: 'clip', cell: (job) => [jobResult(job), ' ', job.dry_run && tag('dry run'), hint(`Job ${job.id}${job.reason ? `: ${job.reason}` : ''}`)] },
+        { label: 'Result', isHead: true, class: 'clip', cell: (job) => [jobResult(job), ' ', job.dry_run && tag('dry run'), job.reason && hint(job.reason), h('div', { class: 'hint least' }, `Job ${job.id}`)] },
         !isOfQueue && { label: 'Queue', class: 'clip narrow', cell: (job) => [h('a', { href: link(['queues', job.vhost, job.queue], { tab: 'messages' }) }, job.queue), job.vhost !== '/' && hint(job.vhost)] },
         { label: 'Scanned', rank: 'least', class: 'nowrap', cell: (job) => [`${count(job.scanned)} of ${count(job.total)}`, hint(`${count(job.matched)} matched`), job.state === 'running' && meter(job.scanned, job.total)] },
         { label: 'Started', rank: 'less', class: 'clip', cell: (job) => [h('span', { class: 'nowrap' }, date(job.started_ms)), hint(`by ${job.user}`)] },

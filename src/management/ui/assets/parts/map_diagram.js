@@ -69,7 +69,8 @@ function keyView(route) {
     const keys = route.edge.keys.filter(Boolean);
     if (keys.length === 0) return null;
     const [before, last] = route.cells.slice(-2);
-    const x = xOf(before) + WIDTH + GAP_X / 2;
-    const y = (last.left.length > 1 ? (yOf(before) + yOf(last)) / 2 : yOf(last)) + (offsetOf(route) ? BACKWARD_OFFSET + 13 : -6);
-    return h('text', { class: 'key', x, y }, keys.length > 1 ? `${shortened(keys[0], 13)} +${keys.length - 1}` : shortened(keys[0], 17), h('title', {}, keys.join('\n')));
+    const isShared = last.left.length > 1 || before === last;
+    const x = xOf(before) + WIDTH + (isShared ? GAP_X / 2 : GAP_X - 8);
+    const y = (isShared ? (yOf(before) + yOf(last)) / 2 : yOf(last)) + (offsetOf(route) ? BACKWARD_OFFSET + 13 : -6);
+    return h('text', { class: 'key', x, y, 'text-anchor': !isShared && 'end' }, keys.length > 1 ? `${shortened(keys[0], 13)} +${keys.length - 1}` : shortened(keys[0], 17), h('title', {}, keys.join('\n')));
 }
