@@ -10,8 +10,8 @@ import { done } from '../parts/toast.js';
 /** Levels by falling severity, each with the name of the selection that ends with it. */
 const LEVELS = [['error', 'Errors'], ['warning', 'Warnings and errors'], ['info', 'All except debug'], ['debug', 'All lines']];
 const KINDS = { error: 'bad', warning: 'warn', info: 'accent' };
-/** Time, level and message of a line in the text format. */
-const TEXT_LINE = /^(\d{4}-\S+Z) +[A-Z]+ (.*)$/s;
+/** Time, level, module and message of a line in the text format. */
+const TEXT_LINE = /^(\d{4}-\S+Z) +[A-Z]+ ([\w:]+: )?(.*)$/s;
 
 const rankOf = (level) => LEVELS.findIndex(([name]) => name === level);
 
@@ -50,6 +50,6 @@ export function open(page) {
 }
 
 function lineView({ id, level, text }) {
-    const [, time, message = text] = TEXT_LINE.exec(text) ?? [];
-    return h('li', { key: id }, time && h('time', { class: 'mono muted', title: time }, date(Date.parse(time))), tag(level, KINDS[level]), h('pre', {}, message.trimEnd()));
+    const [, time, module, message = text] = TEXT_LINE.exec(text) ?? [];
+    return h('li', { key: id }, time && h('time', { class: 'mono muted', title: time }, date(Date.parse(time))), tag(level, KINDS[level]), h('pre', {}, h('span', { class: 'muted' }, module), message.trimEnd()));
 }
