@@ -131,6 +131,22 @@ def shared_queue(api, unique):
 
 
 @pytest.fixture
+def user(api, unique):
+    name = unique("user")
+    api("PUT", "users", name, body={"password": "secret", "tags": "management"})
+    yield name
+    api("DELETE", "users", name)
+
+
+@pytest.fixture
+def vhost(api, unique):
+    name = unique("vhost")
+    api("PUT", "vhosts", name, body={})
+    yield name
+    api("DELETE", "vhosts", name)
+
+
+@pytest.fixture
 def traffic():
     """Publishes about two hundred messages per second to a queue until the test ends."""
     ended = threading.Event()

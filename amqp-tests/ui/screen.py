@@ -86,6 +86,12 @@ class Screen:
     def all(self, css):
         return self.driver.find_elements(By.CSS_SELECTOR, css)
 
+    def texts(self, css):
+        return self.run("return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent.trim())", css)
+
+    def suggestions(self, label):
+        return self.run("return [...arguments[0].list.options].map((one) => one.value)", self.field(label))
+
     def one(self, css):
         return self.until(lambda: next(iter(self.all(css)), None), css)
 

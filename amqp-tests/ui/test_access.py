@@ -1,9 +1,10 @@
 """Accessibility: keyboard, screen reader and phone."""
 
+import pika
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-PAGES = [[], ["connections"], ["channels"], ["exchanges"], ["exchanges", "/", "amq.topic"], ["queues"], ["cluster"], ["policies"], ["vhosts"], ["vhosts", "/"], ["users"], ["users", "guest"], ["definitions"], ["admin"]]
+from test_modules import call
 
 # Accessibility problems that a script can detect.
 FAULTS = r"""
@@ -38,12 +39,43 @@ return faults;
 """
 
 
-@pytest.mark.parametrize("colours", ["light", "dark"])
-def test_every_page_has_names_landmarks_and_contrast(screen, colours):
+@pytest.fixture
+def pages(screen, api, channel, queue):
+    """The segments and query of every page in `pages.js`, with objects that give them content."""
+    channel.confirm_delivery()
+    channel.queue_bind(queue, "amq.topic", "orders.#")
+    channel.basic_publish("", queue, b"x", pika.BasicProperties(message_id=queue))
+    api("POST", "queues", "/", queue, "messages", "delete", body={"filter": {}, "dry_run": True})
+    channel.basic_consume(queue, lambda *_: None)
+    details = screen.until(lambda: api("GET", "queues", "/", queue).get("consumer_details"), "the consumer")[0]["channel_details"]
+    names = {"connections": details["connection_name"], "channels": details["name"], "exchanges": "amq.topic", "queues": queue, "cluster": details["node"], "vhosts": "/", "users": "guest"}
+    screen.until(lambda: all(api("GET", kind, names[kind]) for kind in ("connections", "channels")), "the channel")
+    fill = lambda at: [names[at[0]] if part == ":name" else part.replace(":vhost", "/") for part in at]
+    return [(fill(at), f"?id={queue}" if at == ["find"] else "") for at in call(screen, "pages.js", "m.PAGES.map((page) => page.at)")]
+
+
+@pytest.mark.parametrize(("width", "colours"), [(1280, "light"), (1280, "dark"), (390, "light")])
+def test_every_page_fits_is_accessible_and_logs_no_errors(screen, pages, width, colours):
+    def check(place):
+        screen.wait_without("Loading…")
+        assert screen.texts("main [role=alert]") == [], place
+        assert screen.run(FAULTS) == [], place
+        assert screen.run("return document.documentElement.scrollWidth") <= width, place
+        # The browser requests favicon.ico for the image that `forget` opens, not for a page.
+        assert [entry for entry in screen.driver.get_log("browser") if entry["level"] == "SEVERE" and "/favicon.ico" not in entry["message"]] == [], place
+
+    screen.size(width, 800)
     screen.colours(colours)
-    for segments in PAGES:
-        screen.open(*segments)
-        assert screen.run(FAULTS) == [], segments
+    for segments, query in pages:
+        screen.open(*segments, query=query)
+        check(segments)
+        for tab in screen.all("[role=tab]")[1:]:
+            tab.click()
+            check([*segments, tab.text])
+    screen.click("Search everything")
+    check("search")
+    screen.forget()
+    assert screen.run("return document.documentElement.scrollWidth") <= width, "login"
 
 
 def test_dialogs_have_names_and_contrast_too(screen):
@@ -53,14 +85,6 @@ def test_dialogs_have_names_and_contrast_too(screen):
     assert screen.run(FAULTS) == []
     screen.press(Keys.ESCAPE)
     screen.closed()
-
-
-@pytest.mark.parametrize("width", [390, 1280])
-def test_no_page_scrolls_sideways(screen, width):
-    screen.size(width, 844)
-    for segments in PAGES:
-        screen.open(*segments)
-        assert screen.run("return document.documentElement.scrollWidth") <= width, segments
 
 
 def test_on_a_phone_the_menu_opens_and_closes(screen):

@@ -2,24 +2,6 @@
 
 import json
 
-import pytest
-
-
-@pytest.fixture
-def user(api, unique):
-    name = unique("user")
-    api("PUT", "users", name, body={"password": "secret", "tags": "management"})
-    yield name
-    api("DELETE", "users", name)
-
-
-@pytest.fixture
-def vhost(api, unique):
-    name = unique("vhost")
-    api("PUT", "vhosts", name, body={})
-    yield name
-    api("DELETE", "vhosts", name)
-
 
 def test_a_user_is_added_gets_permissions_and_is_deleted(screen, api, unique):
     name = unique("user")
@@ -185,3 +167,24 @@ def test_the_selected_virtual_host_filters_the_lists(screen, api, unique, vhost,
     screen.choose("Virtual host", vhost)
     screen.row(name)
     screen.until(lambda: screen.rows() == 1)
+
+
+def test_the_logs_page_follows_the_log_and_changes_its_level(screen, api, unique):
+    before = api("GET", "log-level")["filter"]
+    name = unique("vhost")
+    try:
+        screen.open("logs")
+        screen.click("Change the log level")
+        screen.fill("Log level", "info")
+        screen.click("Change")
+        screen.closed()
+        screen.wait_for("log filters changed over HTTP")
+        screen.fill("Filter lines by text", name)
+        screen.wait_for("No lines match the filter")
+        api("PUT", "vhosts", name, body={})
+        assert name in screen.one(".log li").text
+        screen.choose("Show", "Errors")
+        screen.wait_for("No lines match the filter")
+    finally:
+        api("PUT", "log-level", body={"filter": before})
+        api("DELETE", "vhosts", name)

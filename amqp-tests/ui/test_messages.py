@@ -106,7 +106,7 @@ def test_a_dry_run_counts_and_changes_nothing(screen, api, channel, queue):
     screen.click("Delete", "//dialog")
     screen.closed()
     row = screen.until(lambda: next((one.text for one in screen.all("#jobs tbody tr") if "finished" in one.text), None))
-    assert "dry run" in row and "7" in row
+    assert "dry run" in row and "7 messages would be deleted" in row
     assert depth(api, queue) == 7
     screen.click("Delete", "//*[@id='browse']")
     screen.click("Delete", "//dialog")
@@ -125,6 +125,38 @@ def test_dead_letters_return_to_their_original_queue(screen, api, channel, queue
     screen.click("Show messages")
     screen.until(lambda: "x-first-death-queue" in screen.text())
     start_job(screen, "Redrive")
+    screen.wait_for("1 message moved to the original queue")
     screen.until(lambda: depth(api, source) == 1, "the message to be back")
     assert depth(api, queue) == 0
     channel.queue_delete(source)
+
+
+def test_a_move_suggests_queues_and_shows_its_result(screen, channel, queue, shared_queue):
+    channel.confirm_delivery()
+    publish(channel, queue, ["x"] * 50)
+    screen.open("queues", "/", queue, query="?tab=messages")
+    screen.click("Show messages")
+    screen.click("Move")
+    screen.fill("Queue", shared_queue[3:])
+    screen.until(lambda: screen.suggestions("Queue") == [shared_queue], "the suggestion")
+    screen.fill("Queue", shared_queue)
+    screen.fill("Maximum messages per second", "40")
+    screen.click("Move", "//dialog")
+    screen.until(lambda: f"50 messages moved to {shared_queue}" in screen.texts(".toast"), "the result")
+    screen.wait_for("0 messages shown")
+
+
+def test_the_jobs_page_shows_everything_at_1280_pixels(screen, api, channel, unique):
+    source, target = (channel.queue_declare(unique("long" * 30), arguments={"x-expires": 60000}).method.queue for _ in range(2))
+    channel.confirm_delivery()
+    publish(channel, source, ["x"] * 100)
+    job = api("POST", "queues", "/", source, "messages", "move", body={"filter": {}, "destination_queue": target, "rate": 1})
+    screen.size(1280, 800)
+    screen.open("jobs")
+    assert f"moved to {target}" in screen.row(source).text
+    assert all(head.is_displayed() for head in screen.all("main thead th"))
+    assert screen.run("return arguments[0].scrollWidth <= arguments[0].clientWidth", screen.one("main .table"))
+    screen.click(f"Cancel job {job['id']}")
+    screen.until(lambda: "cancelled" in screen.row(source).text, "the end of the job")
+    for name in (source, target):
+        channel.queue_delete(name)

@@ -188,3 +188,28 @@ def test_a_queue_is_paused_and_resumed(screen, api, queue):
     screen.until(lambda: api("GET", "queues", "/", queue)["state"] == "paused")
     screen.click("Resume")
     screen.until(lambda: api("GET", "queues", "/", queue)["state"] == "running")
+
+
+def test_forms_suggest_queues_and_exchanges_of_their_virtual_host(screen, api, vhost, shared_queue):
+    api("PUT", "queues", vhost, "mail", body={"durable": True})
+    for exchange, action, label in (("amq.direct", "Add a binding", "Name"), ("amq.default", "Publish a message", "Routing key")):
+        screen.open("exchanges", vhost, exchange)
+        screen.click(action, "(//main//section[@aria-label='From this exchange'] | //main/div[h1])")
+        screen.until(lambda: screen.suggestions(label) == ["mail"], action)
+        screen.click("Cancel")
+    screen.open("queues")
+    screen.click("Declare a queue")
+    screen.pair("Add an argument", "x-dead-letter-exchange", "amq.fan")
+    screen.until(lambda: screen.suggestions("Value of x-dead-letter-exchange") == ["amq.fanout"], "the exchange")
+
+
+def test_the_consumers_page_is_filtered_and_paged(screen, channel, queue):
+    for number in range(201):
+        channel.basic_consume(queue, lambda *_: None, consumer_tag=f"worker-{number:03}")
+    screen.open("consumers", query=f"?name={queue}&sort=consumer_tag")
+    screen.click("Next")
+    screen.until(lambda: screen.rows() == 1 and screen.has("worker-200"), "the second page")
+    screen.fill("Filter consumers by name", "worker-007")
+    screen.until(lambda: screen.rows() == 1 and screen.has("worker-007"), "one consumer")
+    screen.one("main tbody th a").click()
+    screen.until(lambda: screen.texts("h1") == [queue], "the queue")

@@ -41,6 +41,8 @@ def test_markup_in_names_is_shown_and_never_run(screen, hostile):
         (["users", hostile], ""),
         (["policies"], ""),
         (["definitions"], ""),
+        (["map"], ""),
+        (["logs"], ""),
     ]
     for segments, query in pages:
         screen.open(*segments, query=query)

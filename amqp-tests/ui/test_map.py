@@ -1,0 +1,35 @@
+"""The map of a virtual host."""
+
+NODE_POSITIONS = "return [...document.querySelectorAll('.map rect')].map((one) => JSON.stringify(one.getBoundingClientRect()))"
+
+
+def test_the_map_shows_bindings_and_dead_letter_paths(screen, api, vhost):
+    for name in ("orders", "failed"):
+        api("PUT", "exchanges", vhost, name, body={"type": "topic"})
+    api("PUT", "policies", vhost, "dead", body={"pattern": "^(mail|retry)$", "definition": {"dead-letter-exchange": "failed"}})
+    api("PUT", "policies", vhost, "other", body={"pattern": "^orders$", "definition": {"alternate-exchange": "absent"}})
+    back_to = lambda queue: {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
+    for name, arguments in {"mail": {}, "retry": back_to("mail"), "loop": back_to("loop"), "alone": {}}.items():
+        api("PUT", "queues", vhost, name, body={"durable": True, "arguments": arguments})
+    for exchange, queue in (("orders", "mail"), ("failed", "retry")):
+        api("POST", "bindings", vhost, "e", exchange, "q", queue, body={"routing_key": "order.*"})
+    screen.open("vhosts", vhost)
+    screen.shown("//main//a[.='Map']", "the link").click()
+    expected = ["Alternate exchange: orders to absent", "Binding: failed to retry", "Binding: orders to mail", "Dead letters: loop to loop", "Dead letters: mail to failed", "Dead letters: retry to mail"]
+    screen.until(lambda: sorted(screen.texts(".route title")) == expected, "all paths")
+    assert screen.has("order.*")
+    assert screen.texts(".missing title") == ["exchange absent: does not exist"]
+    assert screen.texts(".single text:not(.sub)") == ["alone"]
+    assert len(set(screen.run(NODE_POSITIONS))) == 7, "no node covers another"
+    screen.fill("Filter the map by name", "mail")
+    screen.until(lambda: sorted(screen.texts(".node text:not(.sub)")) == ["failed", "mail", "orders", "retry"], "the paths through mail")
+    screen.one(".node.here").click()
+    screen.one(f"main[data-page='queues/{vhost}/mail']")
+
+
+def test_a_large_map_is_limited_and_the_filter_finds_the_rest(screen, api, vhost):
+    api("POST", "definitions", vhost, body={"exchanges": [{"name": f"e{number:03}", "type": "direct", "durable": True} for number in range(210)]})
+    screen.open("map", query=f"?vhost={vhost}")
+    screen.wait_for("200 of 210 exchanges and queues")
+    screen.fill("Filter the map by name", "e209")
+    screen.until(lambda: screen.texts(".node text:not(.sub)") == ["e209"], "the last exchange")
