@@ -1,0 +1,32 @@
+{{- define "warren.labels" -}}
+{app.kubernetes.io/name: warren, app.kubernetes.io/instance: {{ quote .Release.Name }}}
+{{- end }}
+
+{{/* The keys of warren.toml that the chart sets. */}}
+{{- define "warren.settings" -}}
+{{- $domain := printf "%s-nodes.%s.svc" .Release.Name .Release.Namespace -}}
+management.load_definitions: /run/warren/secret/definitions.json
+cluster.name: $(POD_NAME)
+cluster.bind: 0.0.0.0:25682
+cluster.advertise: $(POD_NAME).{{ $domain }}:25682
+cluster.secret_file: /run/warren/secret/cluster-secret
+# At most three, so that adding further nodes does not restart the others.
+cluster.seeds:
+  {{- range until (int (min 3 .Values.replicas)) }}
+  - {{ $.Release.Name }}-{{ . }}.{{ $domain }}:25682
+  {{- end }}
+{{- if .Values.tls.secretName }}
+tls.bind: 0.0.0.0:5671
+tls.certificate: /run/warren/tls/tls.crt
+tls.key: /run/warren/tls/tls.key
+management.tls_bind: 0.0.0.0:15671
+# Unencrypted logins only from within the pod.
+listener.bind: 127.0.0.1:5672
+management.bind: 127.0.0.1:15672
+{{- end }}
+{{- if .Values.tls.nodesSecretName }}
+cluster.tls_ca: /run/warren/nodes-tls/ca.crt
+cluster.tls_certificate: /run/warren/nodes-tls/tls.crt
+cluster.tls_key: /run/warren/nodes-tls/tls.key
+{{- end }}
+{{- end }}
