@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::support::broker::Broker;
 use crate::support::wire::*;
 
 /// Tolerance, because both clocks are read in milliseconds.
@@ -490,4 +491,37 @@ fn waiting_messages_are_read_from_disk_in_the_order_of_their_due_times() {
     assert!(seen.iter().all(|seen| *seen), "every message must arrive");
     let megabytes = (broker.read_bytes() - before) >> 20;
     assert!(megabytes < 300, "read {megabytes} MB for 10 MB of messages");
+}
+
+#[test]
+fn messages_that_may_have_left_before_a_crash_are_marked_as_redelivered() {
+    for is_crash in [true, false] {
+        let Some(mut broker) = Broker::own() else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.exchange_declare("later", "x-delayed-message").durable().arg("x-delayed-type", "fanout").ok();
+        for queue in ["consumed", "fetched"] {
+            ch.queue_declare(queue).durable().ok();
+            ch.queue_bind(queue, "later", "").ok();
+        }
+        ch.confirm_select().ok();
+        for delay_ms in [2000, 2000, 6000] {
+            ch.publish("later", "", "m").header("x-delay", delay_ms).persistent().send();
+        }
+        assert_eq!(ch.confirms(1, 3), [true; 3]);
+        if is_crash {
+            broker.kill();
+        } else {
+            broker.terminate();
+            drop(conn);
+            assert!(broker.await_end());
+        }
+        std::thread::sleep(Duration::from_secs(2));
+        broker.restart();
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.consume("consumed", "c").no_ack().ok();
+        assert_eq!([(); 3].map(|()| ch.delivery().redelivered), [is_crash, is_crash, false]);
+        assert_eq!(ch.pull_soon("fetched").redelivered, is_crash);
+    }
 }

@@ -7,7 +7,8 @@
 //! 0   u32  length of the record
 //! 4   u32  length of the content header payload
 //! 8   u64  arrival time, Unix milliseconds
-//! 16  u16  flags: 1 persistent, 2 has a due time, 4 has a priority (may be missing if the priority is above 0)
+//! 16  u16  flags: 1 persistent, 2 has a due time, 4 has a priority (may be missing if the priority is above 0),
+//!          8 may be a duplicate
 //! 18  u8   priority
 //! 19  u8   length of the exchange name
 //! 20  u8   length of the routing key
@@ -26,6 +27,7 @@ const COPIES: std::ops::Range<usize> = 21..24;
 const PERSISTENT: u16 = 1;
 const HAS_DUE_TIME: u16 = 2;
 const HAS_PRIORITY: u16 = 4;
+const MAY_BE_DUPLICATE: u16 = 8;
 
 /// Position of the body size in the content header payload (AMQP 0-9-1, section 2.3.5.2).
 pub(super) const BODY_SIZE_OFFSET: usize = 4;
@@ -46,6 +48,8 @@ pub struct Message<'a> {
     pub priority: Option<u8>,
     /// Whether the delivery mode is 2, or [`make_persistent`] has set it.
     pub persistent: bool,
+    /// A queue has sent this dead letter or delayed message again after a failure. Consumers get it as redelivered.
+    pub may_be_duplicate: bool,
 }
 
 impl Message<'_> {
@@ -75,7 +79,8 @@ impl Message<'_> {
         let length = self.length();
         let flags = u16::from(self.persistent) * PERSISTENT
             + u16::from(self.due_at_ms.is_some()) * HAS_DUE_TIME
-            + u16::from(self.priority.is_some()) * HAS_PRIORITY;
+            + u16::from(self.priority.is_some()) * HAS_PRIORITY
+            + u16::from(self.may_be_duplicate) * MAY_BE_DUPLICATE;
         out.extend_from_slice(&to_u32(length).to_le_bytes());
         out.extend_from_slice(&to_u32(self.header.len()).to_le_bytes());
         out.extend_from_slice(&self.enqueued_ms.to_le_bytes());
@@ -116,12 +121,24 @@ pub fn set_arrival_time(records: &mut [u8], now_ms: u64) {
 
 /// Sets the persistent flag of all messages. The delivery mode in their content headers stays unchanged.
 pub fn make_persistent(records: &mut [u8]) {
+    set_flag(records, PERSISTENT);
+}
+
+/// Returns a copy of the records in which [`Message::may_be_duplicate`] is set.
+#[must_use]
+pub fn mark_as_duplicates(records: &[u8]) -> Bytes {
+    let mut records = records.to_vec();
+    set_flag(&mut records, MAY_BE_DUPLICATE);
+    records.into()
+}
+
+fn set_flag(records: &mut [u8], flag: u16) {
     let mut at = 0;
     while let Some(record) = records.get_mut(at..)
         && let Some(summary) = summarize(record)
     {
         if let Some(flags) = record.get_mut(16) {
-            *flags |= PERSISTENT.to_le_bytes()[0];
+            *flags |= flag.to_le_bytes()[0];
         }
         at += summary.length;
     }
@@ -222,6 +239,7 @@ pub fn read(bytes: &[u8]) -> Option<(Message<'_>, usize)> {
         due_at_ms,
         priority: priority(head, flags),
         persistent: flags & PERSISTENT != 0,
+        may_be_duplicate: flags & MAY_BE_DUPLICATE != 0,
     };
     Some((message, length))
 }
@@ -345,6 +363,7 @@ mod tests {
             enqueued_ms in any::<u64>(),
             priority in any::<Option<u8>>(),
             persistent in any::<bool>(),
+            may_be_duplicate in any::<bool>(),
         ) {
             let message = Message {
                 exchange: &exchange,
@@ -355,6 +374,7 @@ mod tests {
                 due_at_ms,
                 priority,
                 persistent,
+                may_be_duplicate,
             };
             let mut bytes = Vec::new();
             message.encode(&mut bytes);

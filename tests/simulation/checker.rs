@@ -52,6 +52,8 @@ struct Checker {
     removed_us: BTreeMap<Position, u64>,
     /// Positions delivered without the redelivered flag.
     first_deliveries: BTreeSet<Position>,
+    /// Expired messages whose dead letter was delivered without the redelivered flag.
+    first_dead_letters: BTreeSet<MessageId>,
     /// The last position delivered for the first time, by consumer, queue and priority.
     last_delivered: BTreeMap<(ConsumerId, QueueId, u64), u64>,
     purges: BTreeMap<QueueId, Vec<(u64, Option<u64>)>>,
@@ -133,6 +135,11 @@ impl Checker {
         {
             // Dead letters may be duplicated: the sender may crash before it receives the confirm.
             self.dead_letters.entry(message).or_default().insert(position);
+            // A delivered message may be rejected before a crash and expire after it: these are different dead letters.
+            if !redelivered && !self.positions.contains_key(&message) {
+                let is_first = self.first_dead_letters.insert(message);
+                self.require(is_first, || format!("{message:?} expired twice without the redelivered flag"));
+            }
         } else {
             self.require(queue == Some(position.0), || {
                 format!("{message:?} was published to {queue:?} but delivered from {position:?}")

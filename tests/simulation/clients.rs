@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::cluster::{NodeProcess, SimulatedCluster};
 use super::history::{History, MessageId, Observation, Position};
 use super::random::Random;
+use crate::broker::batch;
 use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::ConsumerId;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
@@ -159,7 +160,7 @@ impl PendingSettlements {
 
 /// Returns the message ID in a record, and the length of the record.
 pub(super) fn message_of(record: &[u8]) -> (Option<MessageId>, usize) {
-    let Some((message, length)) = crate::broker::batch::read(record) else { return (None, record.len()) };
+    let Some((message, length)) = batch::read(record) else { return (None, record.len()) };
     (MessageId::of_body(message.body), length)
 }
 
@@ -175,6 +176,7 @@ pub(super) fn note_delivery(
     // An invalid body is reported as a message that was never sent.
     let unknown = MessageId { publisher: u32::MAX, number: 0, attempt: 0 };
     let message = message_of(record).0.unwrap_or(unknown);
+    let redelivered = redelivered || batch::read(record).is_some_and(|(message, _)| message.may_be_duplicate);
     context
         .history
         .record(now_us, Observation::Delivered { message, position, consumer, emitted_us, redelivered });

@@ -12,6 +12,7 @@ use super::effect::{DeathReason, Effect};
 use super::expiry::DEAD_LETTERS_IN_FLIGHT_MAX;
 use super::lanes::SegmentPosition;
 use super::segment::{Segment, to_usize};
+use crate::broker::batch;
 
 /// Maximum number of pending dead letters in memory that one command sends.
 const DEAD_LETTERS_PER_STEP: usize = 1024;
@@ -20,6 +21,8 @@ const CHUNKS_LOADED_AHEAD: usize = 4;
 const SEGMENTS_SEARCHED_MAX: usize = 32;
 /// A chunk that sends at least this many messages in its turn may be loaded again for later ones.
 const RELOAD_MIN_MESSAGES: usize = 4;
+/// The clock of the previous leader may have been ahead by this much.
+const CLOCK_DIFFERENCE_MS: u64 = 1000;
 
 /// Pending dead letters in the order in which they will be sent.
 #[derive(Debug, Default)]
@@ -102,6 +105,23 @@ impl PendingDeadLetters {
 }
 
 impl Queue {
+    /// Whether this dead letter may have been sent before the restart or leader change. Messages that became due
+    /// only afterwards were not, so most of a backlog of delays is unaffected.
+    #[must_use]
+    pub fn may_have_sent(&self, seq: u64, reason: DeathReason, record: &[u8]) -> bool {
+        let was_due = |(message, _): (batch::Message<'_>, usize)| {
+            let by_queue_ms =
+                self.options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
+            by_queue_ms
+                .into_iter()
+                .chain(message.due_at_ms)
+                .any(|at_ms| at_ms <= self.recovered_ms + CLOCK_DIFFERENCE_MS)
+        };
+        let lanes = &self.messages.lanes;
+        seq < lanes.get(lanes.lane_of(seq)).redelivered_below
+            && (reason != DeathReason::Expired || batch::read(record).is_some_and(was_due))
+    }
+
     /// Stops sending dead letters and loading chunks for them, because their targets are full.
     /// [`super::QueueCommand::ResumeDeadLetters`] continues.
     pub fn pause_dead_letters(&mut self) {

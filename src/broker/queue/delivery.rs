@@ -352,7 +352,9 @@ impl Queue {
         if !was_requeued {
             lane.cursor = seq + 1;
         }
-        let redelivered = was_requeued && !self.late_arrivals.remove(&seq) || seq < lane.redelivered_below;
+        let redelivered = was_requeued && !self.late_arrivals.remove(&seq)
+            || seq < lane.redelivered_below
+            || batch::read(&record).is_some_and(|(message, _)| message.may_be_duplicate);
         self.count_get(no_ack, redelivered);
         self.ready -= 1;
         self.unacked += 1;

@@ -260,6 +260,8 @@ pub struct Queue {
     /// Memory pressure at the last call of [`Self::spill`].
     memory_pressure: MemoryPressure,
     last_used_ms: u64,
+    /// Time of the restart or leader change; 0 for a new queue.
+    recovered_ms: u64,
     /// A consumer ended during consumer recovery.
     lost_consumer_in_recovery: bool,
     /// Clients may still have deliveries of the previous leader that count as ready here. Until they are

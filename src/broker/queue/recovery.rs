@@ -87,10 +87,13 @@ impl Queue {
         }
     }
 
-    /// Returns the first undelivered message number of each lane, which is saved at a clean shutdown.
+    /// Returns for each lane the number from which no message was delivered or sent to another queue. It is saved
+    /// at a clean shutdown.
     #[must_use]
     pub fn delivered_below(&self) -> Vec<u64> {
-        self.messages.lanes.iter().map(Lane::delivered_below).collect()
+        let sent_below =
+            |lane: &Lane| self.withheld.range(lane.base..lane.next_seq).next_back().map_or(0, |seq| seq + 1);
+        self.messages.lanes.iter().map(|lane| lane.delivered_below().max(sent_below(lane))).collect()
     }
 
     /// Ends the replay. After a crash `delivered_below` is `None` and all messages count as delivered before.
@@ -105,6 +108,7 @@ impl Queue {
         self.messages.positions().into_iter().for_each(|at| self.record_segment_due_times(at));
         self.reset_due_loading();
         self.last_used_ms = now_ms;
+        self.recovered_ms = now_ms;
         if !self.options.replicated {
             self.skip_used_seqs(now_ms);
         }

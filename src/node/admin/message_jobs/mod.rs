@@ -187,7 +187,7 @@ fn found_message(
     FoundMessage {
         number: found.seq,
         state: state_name(found.state).to_owned(),
-        redelivered: found.redelivered,
+        redelivered: found.redelivered || message.may_be_duplicate,
         requeues: found.requeues,
         exchange: String::from_utf8_lossy(message.exchange).into_owned(),
         routing_key: String::from_utf8_lossy(message.routing_key).into_owned(),

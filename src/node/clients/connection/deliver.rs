@@ -84,12 +84,13 @@ impl Session {
                 continue;
             };
             let header = delivery_count::header_with_count(message.header, entry.requeues.into());
+            let is_redelivered = entry.redelivered || message.may_be_duplicate;
             let is_large = message.body.len() >= LARGE_BODY_BYTES;
             let written = self.out.deliver(
                 number,
                 &consumer.tag,
                 tag,
-                entry.redelivered,
+                is_redelivered,
                 message.exchange,
                 message.routing_key,
                 header.as_deref().unwrap_or(message.header),
@@ -99,12 +100,12 @@ impl Session {
                 self.out.queue_large_body(number, delivery.data.slice_ref(message.body));
                 templates = DeliveryTemplates::default();
             } else if let (true, Some(written), Some(template)) =
-                (is_first, written, DeliveryTemplate::new(record, &message))
+                (is_first && !is_redelivered, written, DeliveryTemplate::new(record, &message))
             {
                 templates.insert(template, written);
             }
             bytes += length as u64;
-            redelivered += u64::from(entry.redelivered);
+            redelivered += u64::from(is_redelivered);
         }
         self.queued_delivery_bytes += self.out.length() - queued_before;
         if consumer.uncredited_bytes == 0 {

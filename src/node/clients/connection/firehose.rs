@@ -59,7 +59,7 @@ impl Session {
         for entry in &delivery.entries {
             let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
             if let Some((message, _)) = record.and_then(batch::read) {
-                self.trace_delivered(number, queue, &message, entry.redelivered);
+                self.trace_delivered(number, queue, &message, entry.redelivered || message.may_be_duplicate);
             }
         }
         self.send_batches();

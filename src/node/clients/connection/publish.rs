@@ -125,6 +125,7 @@ impl Session {
             due_at_ms,
             priority: properties.priority,
             persistent: properties.delivery_mode == Some(2),
+            may_be_duplicate: false,
         };
         if route.is_delayed() {
             // The delay queue needs the BCC keys for routing after the delay.

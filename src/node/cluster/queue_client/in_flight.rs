@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot::Sender;
 
+use crate::broker::batch::mark_as_duplicates;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, GetReply, QueueCounts};
 use crate::node::cluster::queue_client::request_batching::Urgency;
@@ -210,9 +211,22 @@ impl InFlight {
         removed
     }
 
+    /// Marks the dead letters that were sent, before they are sent again. The server may have forgotten the session,
+    /// or a new leader of their source queue may have sent them in the meantime.
+    pub(super) fn mark_sent_dead_letters(&mut self) {
+        for (_, pending) in self.requests.range_mut(..self.next_unsent) {
+            if let Operation::Publish { batch, source: PublishSource::DeadLetters } =
+                &mut pending.request.operation
+            {
+                batch.records = mark_as_duplicates(&batch.records);
+            }
+        }
+    }
+
     /// Marks all requests as unsent. Returns those that the server does not remember; they must be repeated
     /// under new numbers.
     pub(super) fn rewind(&mut self) -> Vec<PendingRequest> {
+        self.mark_sent_dead_letters();
         let removed = self.take_if(|pending| !pending.is_recorded());
         self.next_unsent = self.completed_below();
         removed

@@ -300,6 +300,7 @@ impl QueueClient {
         self.attempt = 0;
         self.has_sent = false;
         self.recovered_below = 0;
+        self.in_flight.mark_sent_dead_letters();
         let mut previous = std::mem::replace(&mut self.in_flight, InFlight::new());
         previous.take_if(|_| true).into_iter().for_each(|pending| self.in_flight.push(pending));
     }

@@ -2,7 +2,8 @@
 //! their source only when every target has stored them.
 //!
 //! The targets sync their records before the source writes its settlement. A crash therefore leaves the
-//! message in its source, in its targets, or in both, but never in neither.
+//! message in its source, in its targets, or in both, but never in neither. The source marks the messages that it may
+//! have sent before, and consumers get them as redelivered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -171,6 +172,8 @@ impl Shard {
         let ticket = DeadLetterTicket::new(Arc::clone(&self.mailbox), id, seq);
         let ticket = Some(Arc::new(DeadLetterTicket { reason: Some(reason), ..ticket }));
         let source = Arc::clone(&slot.entry);
+        let is_repeated = slot.queue.may_have_sent(seq, reason, &record);
+        let record = if is_repeated { batch::mark_as_duplicates(&record) } else { record };
         self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, is_in_queue: true });
     }
 
