@@ -20,6 +20,7 @@ tls.bind: 0.0.0.0:5671
 tls.certificate: /run/warren/tls/tls.crt
 tls.key: /run/warren/tls/tls.key
 management.tls_bind: 0.0.0.0:15671
+cluster.client_address: $(POD_NAME).{{ $domain }}:5671
 # Unencrypted logins only from within the pod.
 listener.bind: 127.0.0.1:5672
 management.bind: 127.0.0.1:15672
