@@ -15,19 +15,9 @@ fn main() {
     let rustc = rustc.ok().and_then(|output| String::from_utf8(output.stdout).ok());
     println!("cargo:rustc-env=WARREN_BUILD_COMMIT={}", variable("WARREN_COMMIT").unwrap_or_else(unknown));
     println!("cargo:rustc-env=WARREN_BUILD_TARGET={}", variable("TARGET").unwrap_or_else(unknown));
-    println!("cargo:rustc-env=WARREN_BUILD_PROFILE={}", profile());
+    println!("cargo:rustc-env=WARREN_BUILD_PROFILE={}", variable("PROFILE").unwrap_or_else(unknown));
     println!(
         "cargo:rustc-env=WARREN_BUILD_RUSTC={}",
         rustc.map_or_else(unknown, |output| output.trim().to_owned())
     );
-}
-
-/// Returns the name of the profile from the path of the build folder, because PROFILE contains only `debug`
-/// or `release`.
-fn profile() -> String {
-    let out = var("OUT_DIR").unwrap_or_default();
-    let parts: Vec<_> = out.split('/').collect();
-    let build = parts.iter().rposition(|part| *part == "build");
-    let name = build.and_then(|at| parts.get(at.checked_sub(1)?)).copied();
-    name.unwrap_or("unknown").to_owned()
 }
