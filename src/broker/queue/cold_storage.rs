@@ -6,12 +6,15 @@ use super::Queue;
 use super::chunk::ChunkData;
 use super::effect::Effect;
 use super::lanes::SegmentPosition;
-use super::segment::{ADOPT_BYTES, Segment, StoreState};
+use super::segment::{ADOPT_BYTES, SEGMENT_MESSAGES_MAX, Segment, StoreState};
 
 /// Queues that use less memory are not spilled.
 pub const SPILL_BYTES_MIN: usize = 1024;
 /// Number of chunks that are loaded before they are needed.
 const CHUNKS_READ_AHEAD: usize = 2;
+/// Unless memory is short, spilling pauses after this many messages with due times. Each takes about a microsecond to
+/// sort and to unload, in which no due message can leave.
+const TIMED_MESSAGES_PER_SPILL: u32 = SEGMENT_MESSAGES_MAX / 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MemoryPressure {
@@ -104,12 +107,16 @@ impl Queue {
         let bytes_to_keep = self.messages.hot_bytes().saturating_sub(bytes_to_free);
         self.seal_for_spill();
         let mut writes = Vec::new();
-        let mut writing = 0;
+        let (mut writing, mut timed) = (0, 0);
         for at in self.spill_candidates(bytes_to_free) {
             if self.messages.hot_bytes().saturating_sub(writing) <= bytes_to_keep {
                 break;
             }
+            if pressure == MemoryPressure::Normal && timed >= TIMED_MESSAGES_PER_SPILL {
+                return writes;
+            }
             let Some(segment) = self.messages.get(at) else { break };
+            timed += if segment.has_due_times { segment.alive } else { 0 };
             match segment.store_state {
                 StoreState::Stored => self.unload(at, now_ms),
                 StoreState::Absent => {

@@ -354,7 +354,10 @@ impl Queue {
         let Some(segment) = self.messages.get(at) else { return };
         let keep_until = self.keep_until(now_ms);
         let (mut kept, mut next) = (Vec::new(), None);
-        for due in segment.due_times() {
+        // In order, so that consecutive removals use the same part of the tree.
+        let mut due_times: Vec<_> = segment.due_times().collect();
+        due_times.sort_unstable();
+        for due in due_times {
             if due < keep_until && self.due_times.contains(due) {
                 kept.push(due.1);
             } else {
@@ -362,6 +365,7 @@ impl Queue {
                 next = Some(next.map_or(due, |next: DueTime| next.min(due)));
             }
         }
+        kept.sort_unstable();
         let kept = segment.copy_records(&kept);
         self.drop_bytes(at);
         self.change_due_index(at, |index| {

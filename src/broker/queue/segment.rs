@@ -20,7 +20,7 @@ pub(super) const ADOPT_TIMED_BYTES: usize = TIMED_SEGMENT_BYTES_MAX / 2;
 /// Such a segment contains one or few large messages. It stays in memory only while a consumer can receive
 /// them.
 pub(super) const LARGE_SEGMENT_BYTES: usize = 4 * 1024 * 1024;
-const SEGMENT_MESSAGES_MAX: u32 = 16 * 1024;
+pub(super) const SEGMENT_MESSAGES_MAX: u32 = 8 * 1024;
 /// Memory that an empty segment keeps. There may be 100,000 idle queues.
 const IDLE_SEGMENT_BYTES_MAX: usize = 4 * 1024;
 /// Smaller segments are not worth compacting.

@@ -66,6 +66,16 @@ fn delayed_messages_are_loaded_in_time_and_without_their_chunks() {
 }
 
 #[test]
+fn many_small_delayed_messages_are_spilled_in_steps() {
+    let mut queue = delay_queue();
+    let delayed = Message { due_at_ms: Some(HOUR_MS), ..message(b"", queue.now_ms) };
+    (0..8).for_each(|_| queue.publish(&vec![delayed; 5000]));
+    assert_eq!(queue.queue.spill(ALL, MemoryPressure::Normal, queue.now_ms).len(), 1);
+    assert!(queue.queue.spill(ALL, MemoryPressure::Normal, queue.now_ms).is_empty());
+    assert_eq!(queue.queue.spill(ALL, MemoryPressure::High, queue.now_ms).len(), 7);
+}
+
+#[test]
 fn many_messages_with_the_same_due_time_leave_in_order() {
     let mut queue = delay_queue();
     publish_delayed(&mut queue, &[30_000; 500]);
