@@ -11,6 +11,8 @@ spec:
   replicas: {{ .Values.replicas }}
   # A majority of the seeds must run before the cluster is created.
   podManagementPolicy: Parallel
+  # Time for the replicas of a restarted node to catch up, before an update stops the next node.
+  minReadySeconds: 30
   selector:
     matchLabels: {{ include "warren.labels" . }}
   template:
