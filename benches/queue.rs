@@ -149,6 +149,7 @@ impl QueueBench {
             shared: Arc::new(SharedPrefetch::default()),
             is_recovered: false,
             was_active: false,
+            stream: None,
         };
         self.apply(QueueCommand::Consume(spec));
     }

@@ -8,11 +8,11 @@
 //! 4   u32  length of the content header payload
 //! 8   u64  arrival time, Unix milliseconds
 //! 16  u16  flags: 1 persistent, 2 has a due time, 4 has a priority (may be missing if the priority is above 0),
-//!          8 may be a duplicate
+//!          8 may be a duplicate; the upper byte is the role (since cluster version 2)
 //! 18  u8   priority
 //! 19  u8   length of the exchange name
 //! 20  u8   length of the routing key
-//! 21  u24  for dead letters: number of copies of the message, otherwise 0
+//! 21  u24  for dead letters: number of copies of the message; for half messages: number of checks
 //! 24  u64  due time, Unix milliseconds: only with flag 2
 //! ..  exchange name, routing key, content header payload (verbatim), body
 //! ```
@@ -33,6 +33,63 @@ const MAY_BE_DUPLICATE: u16 = 8;
 pub(super) const BODY_SIZE_OFFSET: usize = 4;
 pub(super) const BODY_SIZE_END: usize = BODY_SIZE_OFFSET + 8;
 
+/// The meaning of a record for the internal queue of an exchange. The numbers are part of the format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// An ordinary message.
+    #[default]
+    Message = 0,
+    /// A delayed message with an `x-delay-id`.
+    Named = 1,
+    /// The same; it replaces the other messages with its ID.
+    Replacement = 2,
+    /// Request to remove the delayed messages with an ID.
+    Cancel = 3,
+    /// A transactional message that is not committed yet. Its due time is that of the next check.
+    Half = 4,
+    /// A half message whose checks were not answered.
+    InDoubt = 5,
+    /// Request to route a half message.
+    Commit = 6,
+    /// Request to delete a half message.
+    Rollback = 7,
+    /// Follows a request whose publisher wants to know why it has failed, see [`super::named::Failure`].
+    Reason = 8,
+    /// A committed message between its exchange and a target queue. Instead of an arrival time it has a number by
+    /// which the queue recognises a repetition.
+    Committed = 9,
+}
+
+impl Role {
+    #[inline]
+    pub(super) fn from_number(number: u8) -> Self {
+        match number {
+            1 => Self::Named,
+            2 => Self::Replacement,
+            3 => Self::Cancel,
+            4 => Self::Half,
+            5 => Self::InDoubt,
+            6 => Self::Commit,
+            7 => Self::Rollback,
+            8 => Self::Reason,
+            9 => Self::Committed,
+            _ => Self::Message,
+        }
+    }
+
+    /// Whether the record changes a stored message and is not stored itself.
+    #[must_use]
+    pub fn is_request(self) -> bool {
+        matches!(self, Self::Cancel | Self::Commit | Self::Rollback)
+    }
+
+    /// Whether the record belongs to a transactional message.
+    #[must_use]
+    pub fn is_transactional(self) -> bool {
+        matches!(self, Self::Half | Self::InDoubt | Self::Commit | Self::Rollback)
+    }
+}
+
 /// The decoded fields of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Message<'a> {
@@ -50,6 +107,7 @@ pub struct Message<'a> {
     pub persistent: bool,
     /// A queue has sent this dead letter or delayed message again after a failure. Consumers get it as redelivered.
     pub may_be_duplicate: bool,
+    pub role: Role,
 }
 
 impl Message<'_> {
@@ -80,7 +138,8 @@ impl Message<'_> {
         let flags = u16::from(self.persistent) * PERSISTENT
             + u16::from(self.due_at_ms.is_some()) * HAS_DUE_TIME
             + u16::from(self.priority.is_some()) * HAS_PRIORITY
-            + u16::from(self.may_be_duplicate) * MAY_BE_DUPLICATE;
+            + u16::from(self.may_be_duplicate) * MAY_BE_DUPLICATE
+            + ((self.role as u16) << 8);
         out.extend_from_slice(&to_u32(length).to_le_bytes());
         out.extend_from_slice(&to_u32(self.header.len()).to_le_bytes());
         out.extend_from_slice(&self.enqueued_ms.to_le_bytes());
@@ -240,8 +299,19 @@ pub fn read(bytes: &[u8]) -> Option<(Message<'_>, usize)> {
         priority: priority(head, flags),
         persistent: flags & PERSISTENT != 0,
         may_be_duplicate: flags & MAY_BE_DUPLICATE != 0,
+        role: Role::from_number(head[17]),
     };
     Some((message, length))
+}
+
+/// Returns the messages of consecutive records.
+#[inline]
+pub fn messages(mut records: &[u8]) -> impl Iterator<Item = Message<'_>> + Clone {
+    std::iter::from_fn(move || {
+        let (message, length) = read(records)?;
+        records = records.get(length..)?;
+        Some(message)
+    })
 }
 
 /// Fields that a queue needs without decoding the whole record.
@@ -296,6 +366,8 @@ pub struct Batch {
     /// The allocation is much larger than the records, so a queue should copy them instead of keeping the
     /// buffer.
     pub has_excess_capacity: bool,
+    /// Distinguishes the connections of publishers; 0 if unknown.
+    pub publisher: u32,
 }
 
 impl Batch {
@@ -303,7 +375,44 @@ impl Batch {
     #[must_use]
     pub fn new(records: Vec<u8>, count: u32, persistent: u32) -> Self {
         let has_excess_capacity = records.capacity() - records.len() > records.len() / 4;
-        Self { records: records.into(), count, persistent, has_excess_capacity }
+        Self { records: records.into(), count, persistent, has_excess_capacity, publisher: 0 }
+    }
+
+    /// Encodes messages.
+    pub fn of<'a>(messages: impl IntoIterator<Item = Message<'a>>) -> Self {
+        let (mut records, mut count, mut persistent) = (Vec::new(), 0, 0);
+        for message in messages {
+            message.encode(&mut records);
+            count += 1;
+            persistent += u32::from(message.persistent);
+        }
+        Self::new(records, count, persistent)
+    }
+
+    /// Makes all messages persistent. The delivery mode in their content headers stays unchanged.
+    #[must_use]
+    pub fn into_persistent(self) -> Self {
+        if self.persistent == self.count {
+            return self;
+        }
+        let mut records = Vec::from(self.records);
+        make_persistent(&mut records);
+        Self { publisher: self.publisher, ..Self::new(records, self.count, self.count) }
+    }
+
+    /// Removes and returns the messages before the first one that `belongs` does not accept.
+    #[must_use]
+    pub fn split_while(&mut self, mut belongs: impl FnMut(&Message<'_>) -> bool) -> Self {
+        let (mut count, mut persistent, mut length) = (0, 0, 0);
+        for message in messages(&self.records).take_while(|message| belongs(message)) {
+            count += 1;
+            persistent += u32::from(message.persistent);
+            length += message.length();
+        }
+        self.has_excess_capacity |= (1..self.count).contains(&count);
+        self.count -= count;
+        self.persistent -= persistent;
+        Self { records: self.records.split_to(length), count, persistent, ..*self }
     }
 
     /// Validates and counts records that were read from disk. Returns `None` if one is damaged or incomplete.

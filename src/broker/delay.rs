@@ -2,7 +2,8 @@
 
 use amq_protocol::types::AMQPValue;
 
-use super::batch::Message;
+use super::batch::{Message, Role};
+use super::named;
 use crate::protocol::properties::{self, Edit, Properties};
 use crate::protocol::table::{self, Field};
 
@@ -38,7 +39,7 @@ pub fn release_message<'a>(delayed: &Message<'a>, header: &'a [u8], now_ms: u64)
         .and_then(|ms| u64::try_from(ms).ok())
         .map(|ms| time_after(now_ms, ms));
     let persistent = properties.delivery_mode == Some(2);
-    Message { header, enqueued_ms: now_ms, due_at_ms, persistent, ..*delayed }
+    Message { header, enqueued_ms: now_ms, due_at_ms, persistent, role: Role::Message, ..*delayed }
 }
 
 /// Returns the content header payload after the delay, or `None` if the old one is damaged. `x-delay` is
@@ -50,7 +51,7 @@ pub fn released_header(header: &[u8]) -> Option<Vec<u8>> {
     for field in table::fields(old).flatten() {
         match field.name {
             X_DELAY => put_negated(&mut headers, &field),
-            BCC => {}
+            BCC | named::DELAY_REPLACE | named::DELAY_CANCEL => {}
             _ => table::put_raw(&mut headers, &field),
         }
     }

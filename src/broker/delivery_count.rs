@@ -1,10 +1,7 @@
 //! The header `x-delivery-count`: how often a message was requeued (RabbitMQ: Quorum Queues, Poison Message
 //! Handling).
 
-use amq_protocol::types::AMQPValue;
-
-use crate::protocol::properties::{self, Edit, Properties};
-use crate::protocol::table;
+use crate::protocol::properties;
 
 const X_DELIVERY_COUNT: &[u8] = b"x-delivery-count";
 
@@ -18,16 +15,17 @@ pub fn header_with_count(header: &[u8], requeues: u32) -> Option<Vec<u8>> {
 
 #[cold]
 fn rewrite_header(header: &[u8], requeues: u32) -> Option<Vec<u8>> {
-    let old = Properties::parse(header).ok()?.headers.unwrap_or_default();
-    let mut headers = Vec::with_capacity(old.len() + X_DELIVERY_COUNT.len() + 16);
-    table::put_without(&mut headers, old, X_DELIVERY_COUNT);
-    table::put_field(&mut headers, X_DELIVERY_COUNT, &AMQPValue::LongLongInt(requeues.into()));
-    properties::rewrite(header, &Edit { headers: Some(&headers), ..Edit::default() }).ok()
+    let mut out = Vec::new();
+    properties::with_integer_header(header, X_DELIVERY_COUNT, requeues.into(), &mut out).map(|_| out)
 }
 
 #[cfg(test)]
 mod tests {
+    use amq_protocol::types::AMQPValue;
+
     use super::*;
+    use crate::protocol::properties::Properties;
+    use crate::protocol::table;
 
     fn headers(payload: &[u8]) -> Vec<(Vec<u8>, AMQPValue)> {
         let headers = Properties::parse(payload).unwrap().headers.unwrap();

@@ -8,10 +8,12 @@
 //! - [`queue`]: messages and consumers of one queue
 //! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
 //! - [`deduplication`]: detection of repeated messages
+//! - [`named`]: headers of delayed messages with an ID and of transactional messages
+//! - [`trace`]: entries that describe the life of a message
 //! - [`counts`]: message counters
 //! - [`channel`]: publishes, confirms, deliveries and acknowledgements of one channel
 //! - [`codec`]: encoding of stored and sent values; [`versions`]: which encodings a cluster uses
-//! - [`ids`]: IDs of queues, nodes and groups; `maps`: hash maps
+//! - [`ids`]: IDs of queues, nodes and groups; `maps`: hash maps; `seq_set`: sets of message numbers
 
 pub mod arguments;
 pub mod batch;
@@ -26,8 +28,11 @@ pub mod delivery_templates;
 pub mod exchange;
 pub mod ids;
 pub(crate) mod maps;
+pub mod named;
 pub mod policy;
 pub mod queue;
 pub mod rights;
+pub(crate) mod seq_set;
 pub mod topology;
+pub mod trace;
 pub mod versions;

@@ -3,6 +3,9 @@
 //! A release supports its own version and the one before, so that nodes can be upgraded one at a time. A feature that
 //! changes a format stays off until the cluster version has been raised. See `docs/internals/formats.md`.
 
+use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
+
 /// Counts from 1.
 pub type ClusterVersion = u16;
 
@@ -10,6 +13,10 @@ pub type ClusterVersion = u16;
 pub const FIRST: ClusterVersion = 1;
 /// Quorum queues that are declared from this version on have priorities.
 pub const QUORUM_PRIORITIES: ClusterVersion = 2;
+
+/// Queues have tables, which streams, producer sequences, tenants, named delayed messages and transactional messages
+/// need. Message groups and traces came with them.
+pub const QUEUE_TABLES: ClusterVersion = 2;
 
 /// The newest version that this release supports.
 pub const NEWEST: ClusterVersion = 2;
@@ -35,4 +42,17 @@ pub fn release_of(version: ClusterVersion) -> Option<&'static str> {
 #[must_use]
 pub fn first() -> ClusterVersion {
     FIRST
+}
+
+/// Checks that a feature can be used in a cluster of this version.
+///
+/// # Errors
+/// 406 while the version is lower than `needed`.
+pub fn require(version: ClusterVersion, needed: ClusterVersion, feature: &str) -> Result<(), AmqpError> {
+    if version >= needed {
+        return Ok(());
+    }
+    let text =
+        format!("{feature} needs cluster version {needed}: upgrade all nodes and finalize the upgrade");
+    Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
 }

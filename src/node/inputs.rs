@@ -38,6 +38,8 @@ pub(crate) struct ClientLink {
 pub(crate) enum ClientInput {
     /// Messages for a consumer.
     Deliver(Delivery),
+    /// A consumer of a stream begins at this offset. Only sessions of other nodes need to know.
+    StreamPosition(ConsumerId, u64),
     /// A queue has stored these publishes (`true`) or rejected them.
     Confirmed(PendingConfirms, bool),
     /// The consumer's queue was deleted.
@@ -167,6 +169,8 @@ pub(crate) enum ConsumeError {
     QueueGone,
     /// Another consumer is exclusive, or exclusive access was requested and the queue has consumers.
     Exclusive,
+    /// The stream cannot store the offset of another named consumer.
+    TooManyNames,
 }
 
 /// Request for queue statistics.
@@ -223,6 +227,12 @@ pub(crate) enum ShardInput {
     BrowseMessages(QueueId, Vec<u64>, oneshot::Sender<Option<Vec<BrowsedMessage>>>),
     /// Claims ready messages for an operator's job. Replies with the claimed sequence numbers.
     Claim(QueueId, Vec<u64>, oneshot::Sender<Option<Vec<u64>>>),
+    /// Executes an operator's request, with the records that it needs. Replies when its effects are durable.
+    Operate(
+        QueueId,
+        Box<(queue::Operation, Vec<(u64, Bytes)>)>,
+        oneshot::Sender<Option<queue::OperationResult>>,
+    ),
     /// Reads a chunk for another task. Also replies `None` if the chunk is no longer in the cold store.
     ReadChunk(QueueId, u64, oneshot::Sender<Option<Bytes>>),
     /// Deletes all ready messages. Replies with their number.

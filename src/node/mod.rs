@@ -50,7 +50,8 @@ pub use admin::logging::{
 pub use admin::message_jobs::filter::MessageFilter;
 pub use admin::message_jobs::found_message::FoundMessage;
 pub use admin::message_jobs::job_request::{
-    JobAction, JobSpec, JobState, JobStatus, MessageSearch, QueueName, SearchResult, TransferDestination,
+    JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,
+    TransferDestination,
 };
 pub use admin::statistics;
 pub use clients::auth::{Identity, LoginAttempts, LoginError, LoginProtocol, ObjectKind};

@@ -290,6 +290,8 @@ impl Shared {
         user: &str,
         command: topology::Command,
     ) -> Result<AppliedCommand, AmqpError> {
+        self.topology().check_arguments_known(&command)?;
+        self.check_no_half_messages(&command).await?;
         let events = PendingEvents::prepare(self, user, &command);
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::Apply(Box::new(command), reply));
@@ -298,6 +300,22 @@ impl Shared {
             events.publish(self, &applied.outcome);
         }
         applied
+    }
+
+    /// Refuses to delete an exchange with `if-unused` while it has half messages.
+    async fn check_no_half_messages(&self, command: &topology::Command) -> Result<(), AmqpError> {
+        let topology::Command::DeleteExchange { vhost, name, if_unused: true } = command else {
+            return Ok(());
+        };
+        let queue = self.topology().exchange(vhost, name).and_then(|exchange| exchange.half_queue.clone());
+        let Some(queue) = queue else { return Ok(()) };
+        let counts = self.request(queue.target(), |reply| ShardInput::Counts(queue.id, reply)).await;
+        let counts = counts.ok_or_else(|| self.unavailable_error(&queue))?.unwrap_or_default();
+        if counts.ready + counts.dead_lettering == 0 {
+            return Ok(());
+        }
+        let text = format!("exchange '{name}' in vhost '{vhost}' in use: it has half messages");
+        Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
     }
 
     /// Commits a transaction. It is durable and visible when this returns.

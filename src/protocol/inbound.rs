@@ -286,6 +286,26 @@ impl Inbound {
         }
     }
 
+    /// Returns whether `bytes` begin with a small publish whose content header `is_match` accepts. Returns `None` if
+    /// more bytes are needed to decide.
+    pub fn continues_with_header(&self, bytes: &[u8], is_match: impl Fn(&[u8]) -> bool) -> Option<bool> {
+        /// Every peer may send frames of this size.
+        const SMALL_BYTES: usize = 4096 - frame::OVERHEAD;
+        if !self.is_between_inputs() {
+            return Some(false);
+        }
+        if let Some((_, Input::Publish(publish))) =
+            fast_path::parse_input(bytes, SMALL_BYTES, SMALL_BYTES as u64)
+        {
+            return Some(is_match(publish.header));
+        }
+        let mut frames = fast_path::Frames { rest: bytes, payload_max: SMALL_BYTES };
+        let header = frames.next(frame::METHOD).and_then(|_| frames.next(frame::HEADER));
+        let is_incomplete = Head::parse(frames.rest)
+            .is_none_or(|head| head.length() <= SMALL_BYTES && frame::payload(frames.rest, &head).is_none());
+        if is_incomplete && header.is_none_or(|(_, header)| is_match(header)) { None } else { Some(false) }
+    }
+
     /// Returns whether the complete frames in `bytes` include a `connection.close`.
     #[must_use]
     pub fn contains_connection_close(&self, bytes: &[u8]) -> bool {

@@ -175,6 +175,16 @@ impl Outbound {
         true
     }
 
+    /// Overwrites an integer in the content header that [`Self::copy_delivery`] has just written. `bytes_after` of
+    /// the header follow the integer.
+    #[inline]
+    pub fn overwrite_in_header(&mut self, bytes_after: usize, body: &[u8], value: u64) {
+        let distance = size_of::<u64>() + bytes_after + OVERHEAD + body.len() + 1;
+        if let Some(offset) = self.buf.len().checked_sub(distance) {
+            overwrite(&mut self.buf, offset, value.to_be_bytes());
+        }
+    }
+
     /// Writes `basic.get-ok` with its content; `message_count` is the number of messages that remain ready.
     #[expect(clippy::too_many_arguments, reason = "they are the fields of the method")]
     pub fn get_ok(

@@ -199,6 +199,66 @@ pub fn rewrite(header_payload: &[u8], edit: &Edit<'_>) -> Result<Vec<u8>, Proper
     Ok(encode_header(size, &properties))
 }
 
+/// Splits a valid content header payload into the bytes before the headers, the headers as a raw table, and the
+/// bytes after them.
+#[inline]
+fn split_at_headers(header_payload: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    let mut reader = Reader::new(header_payload);
+    reader.take(HEADER_MIN - 2)?;
+    let flags = reader.u16()?;
+    for _ in 0..(flags & (CONTENT_TYPE | CONTENT_ENCODING)).count_ones() {
+        reader.short_str()?;
+    }
+    let before = header_payload.get(..header_payload.len() - reader.rest().len())?;
+    let headers = if flags & HEADERS == 0 { &[] } else { reader.long_str()? };
+    Some((before, headers, reader.rest()))
+}
+
+/// Returns the headers of a stored message as a raw table. Faster than [`Properties::parse`], which validates them.
+#[inline]
+#[must_use]
+pub fn headers(header_payload: &[u8]) -> &[u8] {
+    split_at_headers(header_payload).map_or(&[], |(_, headers, _)| headers)
+}
+
+/// Writes a content header payload to `out` whose last header is this 64-bit integer. It replaces one of the same
+/// name. Returns the number of bytes after the integer, or `None` if the payload is damaged.
+pub fn with_integer_header(
+    header_payload: &[u8],
+    name: &[u8],
+    value: u64,
+    out: &mut Vec<u8>,
+) -> Option<usize> {
+    let (before, headers, after) = split_at_headers(header_payload)?;
+    out.clear();
+    out.extend_from_slice(before);
+    *out.get_mut(HEADER_MIN - 2)? |= HEADERS.to_be_bytes()[0];
+    out.extend_from_slice(&[0; 4]);
+    let start = out.len();
+    table::put_without(out, headers, name);
+    put_short_str(out, name);
+    out.push(b'l');
+    put_u64(out, value);
+    let length = u32::try_from(out.len() - start).ok()?;
+    out.get_mut(before.len()..start)?.copy_from_slice(&length.to_be_bytes());
+    out.extend_from_slice(after);
+    Some(after.len())
+}
+
+/// Returns a content header payload without the headers that `is_dropped` selects by name, and with the raw table
+/// `added` after the others. Returns `None` if the payload is damaged.
+pub fn replace_headers(
+    header_payload: &[u8],
+    is_dropped: impl Fn(&[u8]) -> bool,
+    added: &[u8],
+) -> Option<Vec<u8>> {
+    let mut kept = Vec::with_capacity(header_payload.len() + added.len());
+    let fields = table::fields(headers(header_payload)).flatten();
+    fields.filter(|field| !is_dropped(field.name)).for_each(|field| table::put_raw(&mut kept, &field));
+    kept.extend_from_slice(added);
+    rewrite(header_payload, &Edit { headers: Some(&kept), ..Edit::default() }).ok()
+}
+
 /// Returns the body size in a content header payload, in bytes; `None` if it is truncated.
 #[must_use]
 pub fn body_size(header_payload: &[u8]) -> Option<u64> {

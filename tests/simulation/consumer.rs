@@ -69,6 +69,7 @@ impl Consumer {
             shared: Arc::default(),
             is_recovered: false,
             was_active: false,
+            stream: None,
         };
         let input = ShardInput::Consume(self.queue, Box::new(spec), Arc::clone(&connection.link), reply);
         cluster.trace(|| format!("consumer {id} begins, connection {}", connection.number));

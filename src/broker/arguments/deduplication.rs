@@ -4,7 +4,6 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::deduplication::{DEFAULT_HEADER, DEFAULT_SIZE, Deduplication};
 use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
 
 use super::validate::{CACHE_SIZE_MAX, QUEUE_ARGUMENTS};
 use super::value::number_or_digits;
@@ -17,14 +16,8 @@ pub(crate) const ARGUMENTS: [&str; 4] =
 /// # Errors
 /// 406 for the first invalid argument.
 pub(crate) fn check(arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
-    for spec in QUEUE_ARGUMENTS.iter().filter(|spec| ARGUMENTS.contains(&spec.name)) {
-        let value = arguments.inner().get(spec.name);
-        if let Some(reason) = value.and_then(|value| spec.check.error(value, arguments)) {
-            let text = format!("invalid arg '{}' for {object}: {reason}", spec.name);
-            return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
-        }
-    }
-    Ok(())
+    let mut specs = QUEUE_ARGUMENTS.iter().filter(|spec| ARGUMENTS.contains(&spec.name));
+    specs.try_for_each(|spec| spec.check.require(spec.name, arguments, object))
 }
 
 /// Reads the checked arguments of a queue. Returns `None` unless `x-message-deduplication` is true.
@@ -34,6 +27,7 @@ pub(crate) fn read(arguments: &FieldTable) -> Option<Deduplication> {
     if ["x-cache-size", "x-cache-ttl"].iter().any(|name| arguments.inner().contains_key(*name)) {
         return Some(settings);
     }
+    // Consuming removes nothing from a stream, so its IDs stay until retention deletes their messages.
     let size = usize::try_from(CACHE_SIZE_MAX).unwrap_or(DEFAULT_SIZE);
     Some(Deduplication { while_queued: true, size, ..settings })
 }

@@ -2,8 +2,12 @@
 
 mod deduplication;
 mod equivalence;
+mod keys;
+mod producers;
 mod retry;
 mod settings;
+mod stream;
+mod transactions;
 mod validate;
 mod value;
 
@@ -12,9 +16,18 @@ pub(crate) use deduplication::{
     check as check_deduplication, read as read_deduplication,
 };
 pub use equivalence::{Comparison, check_equivalence};
+pub(crate) use keys::PROPERTIES as KEY_PROPERTIES;
+pub use keys::{KeySettings, MessageKey};
+pub use producers::ProducerSettings;
+pub(crate) use producers::{MODES as PRODUCER_MODES, PRODUCERS_MAX};
 pub use retry::{RequeueCause, RetrySchedule, RetrySettings, RetryType};
 pub(crate) use settings::merge_delivery_limits;
-pub use settings::{Overflow, QueueSettings, QueueType};
+pub use settings::{Features, Overflow, QueueSettings, QueueType};
+pub(crate) use stream::age_ms;
+pub use stream::{FILTER_VALUE, OFFSET, StreamConsumer, StreamSettings, StreamStart};
+pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
+pub use transactions::{CHECK_QUEUE, TransactionSettings};
+pub(crate) use validate::{ArgumentCheck, known_arguments, newer_argument, unacceptable};
 pub(crate) use value::{erlang_term, integer, type_name};
 
 /// Describes an object for error texts as RabbitMQ does, for example `queue 'q' in vhost '/'`.

@@ -9,7 +9,10 @@ use crate::protocol::reply_code::ReplyCode;
 use super::retry::{RetrySettings, RetryType};
 use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
 use super::value::{integer, type_name};
-use super::{describe_object, read_deduplication};
+use super::{
+    KeySettings, ProducerSettings, StreamSettings, TransactionSettings, describe_object, keys,
+    read_deduplication, stream,
+};
 
 /// Default `x-delivery-limit` of quorum queues.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
@@ -47,6 +50,54 @@ pub struct QueueSettings {
     pub id_cache_size: Option<usize>,
     /// `x-queue-type`.
     pub queue_type: QueueType,
+    /// Present if one of the features is used. Boxed, because most queues use none.
+    pub features: Option<Box<Features>>,
+}
+
+/// Settings that the queue's state machine receives unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Features {
+    /// Present if the queue is a stream.
+    pub stream: Option<StreamSettings>,
+    /// `x-message-group-header` and related arguments.
+    pub groups: Option<KeySettings>,
+    /// `x-tenant-header` and related arguments.
+    pub tenants: Option<KeySettings>,
+    /// `x-producer-sequences` and `x-max-producers`.
+    pub producers: Option<ProducerSettings>,
+    /// Present if the queue stores the half messages of an exchange.
+    pub transactions: Option<TransactionSettings>,
+    /// The policy key `trace`.
+    pub is_traced: bool,
+}
+
+impl Features {
+    /// Returns the settings of a queue that may have none.
+    #[inline]
+    #[must_use]
+    pub fn or_none(features: Option<&Self>) -> &Self {
+        static NONE: Features = Features {
+            stream: None,
+            groups: None,
+            tenants: None,
+            producers: None,
+            transactions: None,
+            is_traced: false,
+        };
+        features.unwrap_or(&NONE)
+    }
+
+    fn read(merged: &MergedArguments<'_>, queue_type: QueueType) -> Option<Box<Self>> {
+        let features = Self {
+            stream: (queue_type == QueueType::Stream).then(|| StreamSettings::read(merged)),
+            groups: keys::GROUPS.read(merged),
+            tenants: keys::TENANTS.read(merged),
+            producers: ProducerSettings::read(merged),
+            transactions: None,
+            is_traced: flag(merged.policy, "trace"),
+        };
+        (features != Self::default()).then(|| Box::new(features))
+    }
 }
 
 /// Behaviour when a message would exceed a length limit.
@@ -61,7 +112,6 @@ pub enum Overflow {
     RejectPublishDlx,
 }
 
-/// Queue type. Declarations of streams are rejected earlier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QueueType {
     /// Not replicated.
@@ -69,27 +119,35 @@ pub enum QueueType {
     Classic,
     /// Replicated in a cluster. Always durable, never exclusive or auto-delete.
     Quorum,
+    /// Like a quorum queue, but consumers do not remove messages.
+    Stream,
 }
 
 impl QueueType {
+    pub const ALL: [Self; 3] = [Self::Classic, Self::Quorum, Self::Stream];
+
     /// Returns the value of `x-queue-type`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Classic => "classic",
             Self::Quorum => "quorum",
-        }
-    }
-
-    fn rejects(self, spec: &ArgumentSpec) -> bool {
-        match self {
-            Self::Classic => spec.not_classic,
-            Self::Quorum => spec.not_quorum,
+            Self::Stream => "stream",
         }
     }
 }
 
 impl QueueSettings {
+    #[must_use]
+    pub fn features(&self) -> &Features {
+        Features::or_none(self.features.as_deref())
+    }
+
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.queue_type == QueueType::Stream
+    }
+
     /// Reads the arguments of a new queue.
     ///
     /// # Errors
@@ -111,7 +169,9 @@ impl QueueSettings {
             dead_letter_exchange: merged.text("x-dead-letter-exchange"),
             dead_letter_routing_key: merged.text("x-dead-letter-routing-key"),
             max_length: merged.minimum("x-max-length"),
-            max_length_bytes: merged.minimum("x-max-length-bytes"),
+            max_length_bytes: merged
+                .minimum("x-max-length-bytes")
+                .filter(|_| queue_type != QueueType::Stream),
             overflow: overflow(&merged, queue_type),
             max_priority: number(arguments, "x-max-priority").and_then(|n| u8::try_from(n).ok()),
             single_active_consumer: flag(arguments, "x-single-active-consumer"),
@@ -120,6 +180,7 @@ impl QueueSettings {
             consumer_timeout_ms: merged.minimum("x-consumer-timeout"),
             deduplication: read_deduplication(arguments),
             id_cache_size: None,
+            features: Features::read(&merged, queue_type),
             queue_type,
         }
     }
@@ -134,7 +195,7 @@ impl QueueSettings {
     /// Checks the properties that the queue type requires.
     ///
     /// # Errors
-    /// 406 "invalid property" if a quorum queue is not durable, is exclusive or is auto-delete.
+    /// 406 "invalid property" if a quorum queue or stream is not durable, is exclusive or is auto-delete.
     pub fn check_properties(
         &self,
         name: &str,
@@ -158,13 +219,12 @@ impl QueueSettings {
 fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpError> {
     let queue = describe_object("queue", name, vhost);
     check_dead_letter_exchange(arguments, &queue)?;
-    for spec in QUEUE_ARGUMENTS {
-        let Some(value) = arguments.inner().get(spec.name) else { continue };
-        if let Some(reason) = spec.check.error(value, arguments) {
-            return Err(precondition_failed(format!("invalid arg '{}' for {queue}: {reason}", spec.name)));
-        }
+    QUEUE_ARGUMENTS.iter().try_for_each(|spec| spec.check.require(spec.name, arguments, &queue))?;
+    check_applicable(arguments, &queue)?;
+    match queue_type(arguments) {
+        QueueType::Stream => stream::check(arguments, &queue),
+        QueueType::Classic | QueueType::Quorum => keys::check(arguments, &queue),
     }
-    check_applicable(arguments, &queue)
 }
 
 /// RabbitMQ checks this argument before all others and uses a different text.
@@ -182,7 +242,7 @@ fn check_dead_letter_exchange(arguments: &FieldTable, queue: &str) -> Result<(),
 fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
     let queue_type = queue_type(arguments);
     let present = |spec: &&ArgumentSpec| arguments.contains_key(spec.name);
-    match QUEUE_ARGUMENTS.iter().filter(present).find(|spec| queue_type.rejects(spec)) {
+    match QUEUE_ARGUMENTS.iter().filter(present).find(|spec| !spec.types.contains(&queue_type)) {
         None => Ok(()),
         Some(spec) => Err(precondition_failed(format!(
             "invalid arg '{}' for {queue} of queue type rabbit_{}_queue",
@@ -192,22 +252,22 @@ fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError
     }
 }
 
-fn precondition_failed(text: String) -> AmqpError {
+pub(super) fn precondition_failed(text: String) -> AmqpError {
     AmqpError::channel(ReplyCode::PreconditionFailed, text)
 }
 
-fn number(arguments: &FieldTable, name: &str) -> Option<u64> {
+pub(super) fn number(arguments: &FieldTable, name: &str) -> Option<u64> {
     arguments.inner().get(name).and_then(integer).and_then(|number| u64::try_from(number).ok())
 }
 
-fn text(arguments: &FieldTable, name: &str) -> Option<String> {
+pub(super) fn text(arguments: &FieldTable, name: &str) -> Option<String> {
     match arguments.inner().get(name)? {
         AMQPValue::LongString(text) => Some(text.to_string()),
         _ => None,
     }
 }
 
-fn flag(arguments: &FieldTable, name: &str) -> bool {
+pub(super) fn flag(arguments: &FieldTable, name: &str) -> bool {
     matches!(arguments.inner().get(name), Some(AMQPValue::Boolean(true)))
 }
 
@@ -216,7 +276,7 @@ fn overflow(merged: &MergedArguments<'_>, queue_type: QueueType) -> Overflow {
     let from_policy = || text(merged.policy, "overflow");
     let from_argument = || text(merged.arguments, "x-overflow");
     let word = match queue_type {
-        QueueType::Classic => from_argument().or_else(from_policy),
+        QueueType::Classic | QueueType::Stream => from_argument().or_else(from_policy),
         QueueType::Quorum => from_policy().or_else(from_argument),
     };
     match word.as_deref() {
@@ -229,6 +289,7 @@ fn overflow(merged: &MergedArguments<'_>, queue_type: QueueType) -> Overflow {
 fn queue_type(arguments: &FieldTable) -> QueueType {
     match text(arguments, "x-queue-type").as_deref() {
         Some("quorum") => QueueType::Quorum,
+        Some("stream") => QueueType::Stream,
         _ => QueueType::Classic,
     }
 }
@@ -250,9 +311,9 @@ pub(crate) fn merge_delivery_limits(one: i64, other: i64) -> i64 {
 }
 
 /// Arguments and a policy definition, whose keys are the argument names without `x-`.
-struct MergedArguments<'a> {
-    arguments: &'a FieldTable,
-    policy: &'a FieldTable,
+pub(super) struct MergedArguments<'a> {
+    pub(super) arguments: &'a FieldTable,
+    pub(super) policy: &'a FieldTable,
 }
 
 impl MergedArguments<'_> {
@@ -262,7 +323,7 @@ impl MergedArguments<'_> {
         (argument, policy)
     }
 
-    fn minimum(&self, name: &str) -> Option<u64> {
+    pub(super) fn minimum(&self, name: &str) -> Option<u64> {
         let (argument, policy) = self.integers(name);
         let minimum = argument.into_iter().chain(policy).min()?;
         u64::try_from(minimum).ok()
@@ -280,7 +341,7 @@ impl MergedArguments<'_> {
         }
     }
 
-    fn text(&self, name: &str) -> Option<String> {
+    pub(super) fn text(&self, name: &str) -> Option<String> {
         text(self.arguments, name).or_else(|| text(self.policy, name.trim_start_matches("x-")))
     }
 }

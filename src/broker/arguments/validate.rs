@@ -1,10 +1,16 @@
 //! The known arguments of queues and their valid values. See
 //! <https://www.rabbitmq.com/docs/queues#optional-arguments>.
 
+use std::borrow::Cow;
+
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::retry::{jitter_percent, multiplier_milli};
 use super::value::{integer, number_or_digits, type_name};
+use super::{KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms};
+use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
+use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
 
 /// Maximum time to live and queue expiry, as in RabbitMQ: ten years.
 const EXPIRY_MAX_MS: i64 = 315_360_000_000;
@@ -18,10 +24,10 @@ const NAME_BYTES_MAX: usize = 255;
 pub(crate) struct ArgumentSpec {
     pub(crate) name: &'static str,
     pub(crate) check: ArgumentCheck,
-    /// Rejected for classic queues.
-    pub(crate) not_classic: bool,
-    /// Rejected for quorum queues.
-    pub(crate) not_quorum: bool,
+    /// The types of queues that accept the argument.
+    pub(crate) types: &'static [QueueType],
+    /// Queues that were declared before this cluster version ignore it.
+    since: ClusterVersion,
 }
 
 /// Constraint on the value of an argument.
@@ -53,6 +59,12 @@ pub(crate) enum ArgumentCheck {
     CacheSize,
     /// Milliseconds, also written as a string.
     CacheTtl,
+    /// An integer from 0 or 1 up to a maximum.
+    Between(i64, i64),
+    /// A string of 1 to 255 bytes.
+    Identifier,
+    /// A number with a unit of time.
+    MaxAge,
 }
 
 /// In the order in which RabbitMQ checks and compares them.
@@ -66,7 +78,7 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
         ArgumentCheck::OneOf(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
     ),
     both("x-max-length", ArgumentCheck::NotNegative),
-    both("x-max-length-bytes", ArgumentCheck::NotNegative),
+    all("x-max-length-bytes", ArgumentCheck::NotNegative),
     quorum_only("x-max-in-memory-length", ArgumentCheck::NotNegative),
     quorum_only("x-max-in-memory-bytes", ArgumentCheck::NotNegative),
     classic_only("x-max-priority", ArgumentCheck::Priority),
@@ -77,12 +89,12 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     classic_only("x-queue-mode", ArgumentCheck::Any),
     classic_only("x-queue-version", ArgumentCheck::QueueVersion),
     both("x-single-active-consumer", ArgumentCheck::Bool),
-    both("x-queue-type", ArgumentCheck::QueueType),
+    all("x-queue-type", ArgumentCheck::QueueType),
     quorum_only("x-quorum-initial-group-size", ArgumentCheck::Positive),
-    stream_only("x-max-age"),
-    stream_only("x-stream-max-segment-size-bytes"),
-    stream_only("x-stream-filter-size-bytes"),
-    stream_only("x-initial-cluster-size"),
+    stream_only("x-max-age", ArgumentCheck::MaxAge),
+    stream_only("x-stream-max-segment-size-bytes", ArgumentCheck::NotNegative),
+    stream_only("x-stream-filter-size-bytes", ArgumentCheck::NotNegative),
+    stream_only("x-initial-cluster-size", ArgumentCheck::Positive),
     // Quorum queues only in RabbitMQ. Here it also applies to classic queues.
     both("x-delivery-limit", ArgumentCheck::Integer),
     // Quorum queues only in RabbitMQ, which accepts any value. An unusable value disables the delay.
@@ -92,43 +104,104 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     both("x-delayed-retry-multiplier", ArgumentCheck::Multiplier),
     both("x-delayed-retry-jitter", ArgumentCheck::Percent),
     // Quorum queues only in RabbitMQ.
-    both("x-consumer-timeout", ArgumentCheck::NotNegative),
-    both("x-queue-leader-locator", ArgumentCheck::Text),
+    all("x-consumer-timeout", ArgumentCheck::NotNegative),
+    all("x-queue-leader-locator", ArgumentCheck::Text),
     classic_only("x-queue-master-locator", ArgumentCheck::Text),
     quorum_only("x-consumer-disconnected-timeout", ArgumentCheck::NotNegative),
     quorum_only("x-member-placement-tag", ArgumentCheck::Tag),
-    both("x-message-deduplication", ArgumentCheck::Bool),
-    both("x-cache-size", ArgumentCheck::CacheSize),
-    both("x-cache-ttl", ArgumentCheck::CacheTtl),
-    both("x-deduplication-header", ArgumentCheck::Name),
+    all("x-message-deduplication", ArgumentCheck::Bool),
+    all("x-cache-size", ArgumentCheck::CacheSize),
+    all("x-cache-ttl", ArgumentCheck::CacheTtl),
+    all("x-deduplication-header", ArgumentCheck::Name),
+    stream_only("x-stream-initial-offset", ArgumentCheck::Between(0, (1 << 62) - 1)).since(QUEUE_TABLES),
+    both("x-message-group-header", ArgumentCheck::Identifier).since(QUEUE_TABLES),
+    both("x-message-group-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_message_group_property"))
+        .since(QUEUE_TABLES),
+    both("x-message-group-max-unacked", ArgumentCheck::Between(1, 65_535)).since(QUEUE_TABLES),
+    both("x-tenant-header", ArgumentCheck::Identifier).since(QUEUE_TABLES),
+    both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_tenant_property"))
+        .since(QUEUE_TABLES),
+    both("x-tenant-max-unacked", ArgumentCheck::Between(0, 65_535)).since(QUEUE_TABLES),
+    all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "invalid_producer_sequences"))
+        .since(QUEUE_TABLES),
+    all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)).since(QUEUE_TABLES),
 ];
 
+const fn all(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &QueueType::ALL, since: versions::FIRST }
+}
+
+/// Defines an argument of classic and quorum queues.
 const fn both(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, not_classic: false, not_quorum: false }
+    ArgumentSpec { name, check, types: &[QueueType::Classic, QueueType::Quorum], since: versions::FIRST }
 }
 
 const fn classic_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, not_classic: false, not_quorum: true }
+    ArgumentSpec { name, check, types: &[QueueType::Classic], since: versions::FIRST }
 }
 
 const fn quorum_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, not_classic: true, not_quorum: false }
+    ArgumentSpec { name, check, types: &[QueueType::Quorum], since: versions::FIRST }
 }
 
-const fn stream_only(name: &'static str) -> ArgumentSpec {
-    ArgumentSpec { name, check: ArgumentCheck::Any, not_classic: true, not_quorum: true }
+const fn stream_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &[QueueType::Stream], since: versions::FIRST }
+}
+
+impl ArgumentSpec {
+    const fn since(self, since: ClusterVersion) -> Self {
+        Self { since, ..self }
+    }
+}
+
+/// Returns an argument that nodes with this cluster version do not know, and the version that it needs.
+pub(crate) fn newer_argument(
+    arguments: &FieldTable,
+    version: ClusterVersion,
+) -> Option<(&'static str, ClusterVersion)> {
+    let spec =
+        QUEUE_ARGUMENTS.iter().find(|spec| spec.since > version && arguments.contains_key(spec.name))?;
+    Some((spec.name, spec.since))
+}
+
+/// Returns the arguments that count for a queue that was declared at this cluster version. All nodes must read them
+/// in the same way, whatever their release.
+pub(crate) fn known_arguments(arguments: &FieldTable, version: ClusterVersion) -> Cow<'_, FieldTable> {
+    let mut known = Cow::Borrowed(arguments);
+    while let Some((name, _)) = newer_argument(&known, version) {
+        let mut fields = known.inner().clone();
+        fields.remove(name);
+        known = Cow::Owned(fields.into());
+    }
+    known
+}
+
+/// Returns RabbitMQ's error for an invalid argument of this object.
+pub(super) fn invalid_argument(name: &str, object: &str, reason: &str) -> AmqpError {
+    AmqpError::channel(ReplyCode::PreconditionFailed, format!("invalid arg '{name}' for {object}: {reason}"))
 }
 
 impl ArgumentCheck {
+    /// Checks the argument with this name, if it is present.
+    pub(crate) fn require(self, name: &str, arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
+        let reason = arguments.inner().get(name).and_then(|value| self.error(value, arguments));
+        reason.map_or(Ok(()), |reason| Err(invalid_argument(name, object, &reason)))
+    }
+
     /// Returns the reason why a value is invalid, as the Erlang term that RabbitMQ prints.
     pub(crate) fn error(self, value: &AMQPValue, arguments: &FieldTable) -> Option<String> {
         match self {
             Self::Any => None,
+            Self::Between(min, max) => number(value).and_then(|number| between(number, min, max)).err(),
+            Self::Identifier => name(value).and_then(not_empty).err(),
+            Self::MaxAge => {
+                text(value).and_then(|age| age_ms(age).ok_or_else(|| "invalid_max_age".to_owned())).err()
+            }
             Self::Integer => number(value).err(),
             Self::NotNegative => number(value).and_then(not_negative).err(),
             Self::Positive | Self::Expiry => number(value).and_then(not_zero).and_then(expiry).err(),
             Self::TimeToLive => number(value).and_then(expiry).err(),
-            Self::Priority => number(value).and_then(not_negative).and_then(at_most_255).err(),
+            Self::Priority => number(value).and_then(|number| between(number, 0, 255)).err(),
             Self::Multiplier => multiplier_milli(value)
                 .is_none()
                 .then(|| "\"expected a number above 1, up to 1000000\"".to_owned()),
@@ -150,7 +223,7 @@ impl ArgumentCheck {
             Self::QueueType => text(value).and_then(queue_type).err(),
             Self::QueueVersion => number(value).and_then(queue_version).err(),
             Self::Tag => text(value).and_then(not_empty).err(),
-            Self::CacheSize => number_or_text(value).and_then(not_zero).and_then(cache_size).err(),
+            Self::CacheSize => number_or_text(value).and_then(|size| between(size, 1, CACHE_SIZE_MAX)).err(),
             Self::CacheTtl => number_or_text(value).and_then(not_zero).and_then(expiry).err(),
         }
     }
@@ -165,12 +238,11 @@ fn number_or_text(value: &AMQPValue) -> Result<i64, String> {
     number_or_digits(value).map_or_else(|| number(value), Ok)
 }
 
-fn cache_size(number: i64) -> Result<i64, String> {
-    if number > CACHE_SIZE_MAX {
-        Err(format!("{{max_value_exceeded,{number}}}"))
-    } else {
-        not_negative(number)
+fn between(number: i64, min: i64, max: i64) -> Result<i64, String> {
+    if number > max {
+        return Err(format!("{{max_value_exceeded,{number}}}"));
     }
+    not_negative(if min > 0 { not_zero(number)? } else { number })
 }
 
 fn not_negative(number: i64) -> Result<i64, String> {
@@ -183,10 +255,6 @@ fn not_zero(number: i64) -> Result<i64, String> {
 
 fn expiry(number: i64) -> Result<i64, String> {
     if number > EXPIRY_MAX_MS { Err(format!("{{value_too_big,{number}}}")) } else { not_negative(number) }
-}
-
-fn at_most_255(number: i64) -> Result<i64, String> {
-    if number > 255 { Err(format!("{{max_value_exceeded,{number}}}")) } else { Ok(number) }
 }
 
 fn text(value: &AMQPValue) -> Result<&[u8], String> {
@@ -206,7 +274,8 @@ fn name(value: &AMQPValue) -> Result<&[u8], String> {
     }
 }
 
-fn unacceptable(value: &AMQPValue) -> String {
+/// Returns the reason for a value of the wrong type.
+pub(crate) fn unacceptable(value: &AMQPValue) -> String {
     format!("{{unacceptable_type,{}}}", type_name(value))
 }
 
@@ -224,7 +293,7 @@ fn not_empty(text: &[u8]) -> Result<(), String> {
 
 fn queue_type(name: &[u8]) -> Result<(), String> {
     match name {
-        b"classic" | b"quorum" => Ok(()),
+        b"classic" | b"quorum" | b"stream" => Ok(()),
         other => Err(format!("\"unsupported queue type '{}'\"", String::from_utf8_lossy(other))),
     }
 }

@@ -17,6 +17,8 @@ pub struct ChannelConsumer {
     pub target: TargetQueue,
     /// Deliveries need no acknowledgement.
     pub no_ack: bool,
+    /// Deliveries get a header with their offset.
+    pub is_stream: bool,
     /// Delivered bytes that were not yet credited to the queue.
     pub uncredited_bytes: u64,
     /// Maximum number of bytes in flight to the consumer.

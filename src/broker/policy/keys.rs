@@ -6,7 +6,11 @@ use std::fmt::Write as _;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{ApplyTo, Pattern, PolicyScope};
-use crate::broker::arguments::{QueueType, erlang_term, integer};
+use crate::broker::arguments::{
+    KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms, erlang_term, integer,
+};
+use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
+use crate::protocol::error::AmqpError;
 
 /// Maximum segment size of a stream.
 const STREAM_SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
@@ -20,6 +24,8 @@ struct PolicyKey {
     operator: bool,
     /// A policy with this key does not apply to queues of this type.
     unsupported_by: Option<UnsupportedBy>,
+    /// Nodes with an older cluster version refuse the key.
+    since: ClusterVersion,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,6 +48,8 @@ enum ValueCheck {
     NotEmpty,
     OneOf(&'static [&'static str]),
     MaxAge,
+    Identifier,
+    Bool,
     Pattern,
 }
 
@@ -99,13 +107,22 @@ const POLICY_KEYS: &[PolicyKey] = &[
         .unsupported_by(UnsupportedBy::Classic),
     operator_key("max-length", ValueCheck::AtLeast(0), "is not a valid maximum length"),
     operator_key("max-length-bytes", ValueCheck::AtLeast(0), "is not a valid maximum length in bytes"),
+    key("max-producers", ValueCheck::Between(1, PRODUCERS_MAX), "is not a valid number of producers")
+        .since(QUEUE_TABLES),
     operator_key("member-placement-tag", ValueCheck::NotEmpty, PLACEMENT_TAG),
+    key("message-group-header", ValueCheck::Identifier, "is not a valid header name").since(QUEUE_TABLES),
+    key("message-group-max-unacked", ValueCheck::Between(1, 65_535), "is not a valid number of messages")
+        .since(QUEUE_TABLES),
+    key("message-group-property", ValueCheck::OneOf(KEY_PROPERTIES), "is not a valid property")
+        .since(QUEUE_TABLES),
     operator_key("message-ttl", ValueCheck::AtLeast(0), "is not a valid message TTL"),
     operator_key(
         "overflow",
         ValueCheck::OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"]),
         "is not a valid overflow value",
     ),
+    key("producer-sequences", ValueCheck::OneOf(PRODUCER_MODES), "is not a valid producer-sequences value")
+        .since(QUEUE_TABLES),
     key("queue-leader-locator", LOCATORS, "is not a valid queue leader locator value"),
     operator_key("queue-master-locator", LOCATORS, "is not a valid master locator")
         .unsupported_by(UnsupportedBy::Quorum),
@@ -123,6 +140,30 @@ const POLICY_KEYS: &[PolicyKey] = &[
     .unsupported_by(UnsupportedBy::Both),
     operator_key("target-group-size", ValueCheck::AtLeast(1), "is not a valid qq target count value")
         .unsupported_by(UnsupportedBy::Classic),
+    key("tenant-header", ValueCheck::Identifier, "is not a valid header name").since(QUEUE_TABLES),
+    key("tenant-max-unacked", ValueCheck::Between(0, 65_535), "is not a valid number of messages")
+        .since(QUEUE_TABLES),
+    key("tenant-property", ValueCheck::OneOf(KEY_PROPERTIES), "is not a valid property").since(QUEUE_TABLES),
+    key("trace", ValueCheck::Bool, "is not a valid boolean").since(QUEUE_TABLES),
+    key("transaction-check-interval", ValueCheck::AtLeast(1), "is not a valid interval").since(QUEUE_TABLES),
+    key("transaction-check-max", ValueCheck::Between(1, 1000), "is not a valid number of checks")
+        .since(QUEUE_TABLES),
+    key("transaction-check-queue", ValueCheck::Identifier, "is not a valid queue name").since(QUEUE_TABLES),
+    key("transaction-timeout", ValueCheck::AtLeast(1), "is not a valid timeout").since(QUEUE_TABLES),
+];
+
+/// A policy with another key does not apply to streams.
+const STREAM_KEYS: &[&str] = &[
+    "alternate-exchange",
+    "consumer-timeout",
+    "initial-cluster-size",
+    "max-age",
+    "max-length-bytes",
+    "max-producers",
+    "producer-sequences",
+    "queue-leader-locator",
+    "stream-filter-size-bytes",
+    "stream-max-segment-size-bytes",
 ];
 
 const DELAY_MAX: &str = "is not a valid delayed retry maximum delay. Must be a positive integer";
@@ -132,15 +173,19 @@ const PLACEMENT_TAG: &str = "is not a valid member-placement-tag value. Must be 
 const FILTER_SIZE: &str = "is not a valid filter size. Valid range is 16-255";
 
 const fn key(name: &'static str, check: ValueCheck, reason: &'static str) -> PolicyKey {
-    PolicyKey { name, check, reason, operator: false, unsupported_by: None }
+    PolicyKey { name, check, reason, operator: false, unsupported_by: None, since: versions::FIRST }
 }
 
 /// Defines a key that is also allowed in operator policies.
 const fn operator_key(name: &'static str, check: ValueCheck, reason: &'static str) -> PolicyKey {
-    PolicyKey { name, check, reason, operator: true, unsupported_by: None }
+    PolicyKey { name, check, reason, operator: true, unsupported_by: None, since: versions::FIRST }
 }
 
 impl PolicyKey {
+    const fn since(self, since: ClusterVersion) -> Self {
+        Self { since, ..self }
+    }
+
     const fn unsupported_by(self, unsupported_by: UnsupportedBy) -> Self {
         Self { unsupported_by: Some(unsupported_by), ..self }
     }
@@ -156,7 +201,9 @@ impl ValueCheck {
             Self::Text => text(value).is_some(),
             Self::NotEmpty => text(value).is_some_and(|text| !text.is_empty()),
             Self::OneOf(words) => text(value).is_some_and(|text| words.contains(&text)),
-            Self::MaxAge => text(value).is_some_and(is_max_age),
+            Self::MaxAge => text(value).is_some_and(|age| age_ms(age.as_bytes()).is_some()),
+            Self::Identifier => text(value).is_some_and(|text| (1..=255).contains(&text.len())),
+            Self::Bool => matches!(value, AMQPValue::Boolean(_)),
             Self::Pattern => text(value).is_some_and(|text| Pattern::new(text.to_owned()).is_ok()),
         }
     }
@@ -169,14 +216,11 @@ fn text(value: &AMQPValue) -> Option<&str> {
     }
 }
 
-/// Whether the text is a number with a unit, such as `7D`.
-fn is_max_age(text: &str) -> bool {
-    let number = text.strip_suffix(['Y', 'M', 'D', 'h', 'm', 's']).unwrap_or_default();
-    number.bytes().all(|digit| digit.is_ascii_digit()) && number.parse::<u64>().is_ok_and(|number| number > 0)
-}
-
 /// Whether a key in a policy with this `apply-to` prevents it from applying to queues of this type.
 pub(super) fn is_unsupported(name: &str, queue_type: QueueType, apply_to: ApplyTo) -> bool {
+    if queue_type == QueueType::Stream {
+        return !STREAM_KEYS.contains(&name);
+    }
     let Some(unsupported_by) = find(name).and_then(|key| key.unsupported_by) else { return false };
     match unsupported_by {
         UnsupportedBy::Classic => queue_type == QueueType::Classic,
@@ -186,6 +230,15 @@ pub(super) fn is_unsupported(name: &str, queue_type: QueueType, apply_to: ApplyT
         UnsupportedBy::Quorum => queue_type == QueueType::Quorum,
         UnsupportedBy::Both => true,
     }
+}
+
+/// Checks that all nodes of a cluster with this version know the keys of a definition.
+pub(in crate::broker) fn check_version(
+    definition: &FieldTable,
+    version: ClusterVersion,
+) -> Result<(), AmqpError> {
+    let mut keys = definition.inner().keys().filter_map(|name| find(name.as_str()));
+    keys.try_for_each(|key| versions::require(version, key.since, key.name))
 }
 
 fn find(name: &str) -> Option<&'static PolicyKey> {
@@ -211,6 +264,13 @@ pub(super) fn check(definition: &FieldTable, scope: PolicyScope) -> Result<(), S
         }
     }
     check_retries(definition)?;
+    for (header, property) in
+        [("message-group-header", "message-group-property"), ("tenant-header", "tenant-property")]
+    {
+        if terms.contains_key(header) && terms.contains_key(property) {
+            return Err(format!("{header} and {property} are mutually exclusive"));
+        }
+    }
     if unknown.is_empty() {
         return Ok(());
     }

@@ -17,6 +17,12 @@ pub struct EffectivePolicy {
 }
 
 impl EffectivePolicy {
+    /// Whether the key `trace` is set.
+    #[must_use]
+    pub fn is_traced(&self) -> bool {
+        self.definition.inner().get("trace") == Some(&AMQPValue::Boolean(true))
+    }
+
     /// Merges the policies. Returns `None` if there are none.
     pub(in crate::broker) fn merge(
         policy: Option<&Arc<Policy>>,

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::arguments::QueueType;
 use super::codec::field_table;
+pub(super) use keys::check_version;
 pub use merge::EffectivePolicy;
 pub use pattern::Pattern;
 pub use ranked::RankedPolicies;
@@ -43,7 +44,6 @@ pub enum ApplyTo {
     Queues,
     ClassicQueues,
     QuorumQueues,
-    /// Accepted but without effect, because streams are not supported.
     Streams,
     Exchanges,
 }
@@ -74,6 +74,7 @@ impl ApplyTo {
             | (Self::Queues, ObjectKind::Queue(_))
             | (Self::ClassicQueues, ObjectKind::Queue(QueueType::Classic))
             | (Self::QuorumQueues, ObjectKind::Queue(QueueType::Quorum))
+            | (Self::Streams, ObjectKind::Queue(QueueType::Stream))
             | (Self::Exchanges, ObjectKind::Exchange) => true,
             (
                 Self::Queues | Self::ClassicQueues | Self::QuorumQueues | Self::Streams | Self::Exchanges,
@@ -153,7 +154,7 @@ impl Policy {
 
     /// Whether the policy applies to an object. A policy with a key that the queue type does not support does
     /// not.
-    fn applies_to(&self, kind: ObjectKind, name: &str) -> bool {
+    pub(super) fn applies_to(&self, kind: ObjectKind, name: &str) -> bool {
         self.apply_to.includes(kind) && !self.has_unsupported_key(kind) && self.pattern.matches(name)
     }
 

@@ -16,7 +16,7 @@ use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
 use super::due_index::DueIndex;
 use super::requeues::Requeues;
-use super::segment::{LARGE_SEGMENT_BYTES, Segment, SegmentData, StoreState, to_u32, to_usize};
+use super::segment::{Extras, LARGE_SEGMENT_BYTES, Segment, SegmentData, StoreState, to_u32, to_usize};
 use crate::broker::{batch, codec};
 
 /// Size of the parts of a chunk with due times. Each time that messages of a chunk are due soon, one or few
@@ -192,13 +192,19 @@ impl Segment {
             requeues: Cow::Borrowed(&self.requeues),
             due_index: due_index.map(|(drained, parts)| (drained, Cow::Borrowed(parts))),
         };
-        codec::encode(VERSION, &descriptor)
+        let mut out = codec::encode(VERSION, &descriptor);
+        if let Some(extras) = &self.extras {
+            codec::put(&mut out, &extras.extent);
+            out.extend_from_slice(extras.names.as_flattened());
+        }
+        out
     }
 
     /// Creates a segment from a descriptor. Its transient messages count as settled, because they did not
     /// survive the restart.
-    pub(super) fn restore(first: u64, descriptor: &[u8]) -> Option<Self> {
-        let descriptor: Descriptor<'_> = codec::decode(VERSION, descriptor).ok()?;
+    pub(super) fn restore(first: u64, mut bytes: &[u8]) -> Option<Self> {
+        let descriptor: Descriptor<'_> = codec::decode_first(VERSION, &mut bytes).ok()?;
+        let extras = if bytes.is_empty() { None } else { Some(read_extras(bytes)?) };
         let Descriptor { span, persistent, first_enqueued_ms, .. } = descriptor;
         first.checked_add(u64::from(span))?;
         let (mut settled, transient) = (descriptor.settled.into_owned(), descriptor.transient.into_owned());
@@ -225,6 +231,7 @@ impl Segment {
             transient,
             body_lengths,
             requeues,
+            extras,
             data: SegmentData::Cold,
             ..Self::open(first)
         })
@@ -285,6 +292,13 @@ pub(super) fn records_in_part(part: &[u8]) -> Option<Vec<(u32, &[u8])>> {
         records = rest;
     }
     records.is_empty().then_some(found)
+}
+
+fn read_extras(mut bytes: &[u8]) -> Option<Box<Extras>> {
+    let extent: Option<_> = codec::take(&mut bytes).ok()?;
+    let (names, rest) = bytes.as_chunks();
+    let is_valid = rest.is_empty() && (extent.is_some() || !names.is_empty());
+    is_valid.then(|| Box::new(Extras { extent, names: names.to_vec() }))
 }
 
 fn is_in_parts(count: [u8; 4]) -> bool {

@@ -36,6 +36,7 @@ impl Queue {
             if self.claims.remove(&seq).is_some() {
                 self.withheld.remove(&seq);
                 self.messages.settle(seq, seq + 1);
+                self.features.state_changed(seq);
             }
         }
     }
@@ -46,7 +47,7 @@ impl Queue {
             let Some(was_delivered) = self.claims.remove(&seq) else { continue };
             self.withheld.remove(&seq);
             if seq < self.messages.cursor(seq) {
-                self.requeued.insert(seq);
+                self.put_back(seq);
                 if !was_delivered {
                     self.late_arrivals.insert(seq);
                 }

@@ -7,6 +7,7 @@ use super::chunk::ChunkData;
 use super::effect::Effect;
 use super::lanes::SegmentPosition;
 use super::segment::{ADOPT_BYTES, SEGMENT_MESSAGES_MAX, Segment, StoreState};
+use crate::broker::arguments::Features;
 
 /// Queues that use less memory are not spilled.
 pub const SPILL_BYTES_MIN: usize = 1024;
@@ -59,6 +60,7 @@ impl Queue {
         let mut segments = self.messages.segments();
         self.options.durable
             && (has_new_ids
+                || self.has_unsaved_tables()
                 || segments.any(|segment| needs_chunk_write(segment) || needs_descriptor_write(segment)))
     }
 
@@ -108,7 +110,8 @@ impl Queue {
         self.seal_for_spill();
         let mut writes = Vec::new();
         let (mut writing, mut timed) = (0, 0);
-        for at in self.spill_candidates(bytes_to_free) {
+        let candidates = self.with_stream(|stream, queue| stream.spill_candidates(queue, bytes_to_free));
+        for at in candidates.unwrap_or_else(|| self.spill_candidates(bytes_to_free)) {
             if self.messages.hot_bytes().saturating_sub(writing) <= bytes_to_keep {
                 break;
             }
@@ -211,7 +214,14 @@ impl Queue {
             let segment = self.messages.get(*at);
             segment.is_some_and(|segment| segment.next_alive(cursor.max(segment.first)).is_some())
         };
-        self.undelivered_segments().filter(is_in_turn).take(CHUNKS_READ_AHEAD + 1)
+        let (in_order, lanes) = match (self.settings(), self.memory_pressure) {
+            (Features { stream: Some(_), .. }, _) => (0, 0),
+            // Each tenant has its turn soon.
+            (Features { tenants: Some(_), .. }, MemoryPressure::Normal) => (0, self.messages.lanes.count()),
+            _ => (CHUNKS_READ_AHEAD + 1, 0),
+        };
+        let first_of_lanes = (0..lanes).filter_map(|lane| Some(self.messages.next_undelivered(lane)?.0));
+        self.undelivered_segments().filter(is_in_turn).take(in_order).chain(first_of_lanes)
     }
 
     /// Whether a segment stays in memory because its messages are delivered next.
@@ -262,11 +272,16 @@ impl Queue {
     }
 
     fn prepare_write(&mut self, at: SegmentPosition) -> ChunkWrite {
+        // The options are unknown during a replay.
+        let is_stream = self.tables.as_ref().is_some_and(|tables| tables.offsets().is_some());
         let counts_bytes = self.limits.counts_bytes();
         self.messages.change(at, |segment| {
             segment.store_state = StoreState::Writing;
             segment.is_dirty = false;
             segment.record_transient();
+            if is_stream {
+                segment.record_extent();
+            }
             if counts_bytes {
                 segment.record_body_lengths();
             }
@@ -325,7 +340,12 @@ impl Queue {
         let stored = segment.store_state == StoreState::Stored;
         self.continue_history_replays(effects);
         self.record_segment_due_times(at);
-        if stored && !has_requeued && !has_dead_letters && !self.is_next_segment(at) && !self.holds_oldest(at)
+        if stored
+            && !self.features.delivers()
+            && !has_requeued
+            && !has_dead_letters
+            && !self.is_next_segment(at)
+            && !self.holds_oldest(at)
         {
             self.unload(at, now_ms);
         }

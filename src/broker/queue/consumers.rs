@@ -11,6 +11,7 @@ use super::Queue;
 use super::effect::{DeliveryEntry, Effect};
 use super::prefetch::SharedPrefetch;
 use super::turns::Turns;
+use crate::broker::arguments::StreamConsumer;
 use crate::broker::maps::Map;
 
 /// Unique in the cluster.
@@ -49,6 +50,8 @@ pub struct ConsumerSpec {
     pub is_recovered: bool,
     /// It received messages before the leader change. With a single active consumer, this was the active one.
     pub was_active: bool,
+    /// Present if the queue is a stream.
+    pub stream: Option<Box<StreamConsumer>>,
 }
 
 #[derive(Debug)]
@@ -281,7 +284,7 @@ impl QueueConsumers {
 
     /// Queues a consumer for its turn if it can receive messages.
     fn wake(&mut self, slot: usize) {
-        let may_receive = !self.single_active || self.active == Some(slot) && !self.is_yielding;
+        let may_receive = self.is_active(slot);
         let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
         if may_receive && !consumer.in_ring && consumer.has_capacity() {
             consumer.in_ring = true;
@@ -387,6 +390,45 @@ impl QueueConsumers {
                 self.turns.rotate();
             }
         }
+    }
+
+    /// Returns whether a consumer can receive a message now, or `None` if it does not exist.
+    pub(super) fn can_receive(&self, id: ConsumerId) -> Option<bool> {
+        let slot = *self.by_id.get(&id)?;
+        Some(self.is_active(slot) && self.slots.get(slot)?.as_ref()?.has_capacity())
+    }
+
+    fn is_active(&self, slot: usize) -> bool {
+        !self.single_active || self.active == Some(slot) && !self.is_yielding
+    }
+
+    /// Returns as many messages as one consumer can receive, regardless of turns.
+    pub(super) fn serve_only(
+        &mut self,
+        id: ConsumerId,
+        source: &mut impl MessageSource,
+    ) -> Vec<DeliveryEntry> {
+        let Some(slot) = self.by_id.get(&id).copied() else { return Vec::new() };
+        if let Some(Some(consumer)) = self.slots.get_mut(slot) {
+            consumer.take(consumer.prefetch_left(), source);
+        }
+        self.take_pending(slot).map(|(_, entries)| entries).unwrap_or_default()
+    }
+
+    /// Counts one message of this length for a consumer, or for the one whose turn it is. Returns the consumer and
+    /// its `no_ack` flag, or `None` if another queue has just filled the shared prefetch.
+    pub(super) fn assign_one(&mut self, id: Option<ConsumerId>, length: u32) -> Option<(ConsumerId, bool)> {
+        let slot = match id {
+            Some(id) => *self.by_id.get(&id)?,
+            None => self.next_ready().inspect(|_| self.turns.rotate())?,
+        };
+        let consumer = self.slots.get_mut(slot)?.as_mut()?;
+        let ConsumerSpec { id, no_ack, .. } = consumer.spec;
+        consumer.has_shared_capacity(!no_ack).then(|| {
+            consumer.window_bytes -= i64::from(length);
+            consumer.unacked += u64::from(!no_ack);
+            (id, no_ack)
+        })
     }
 
     pub(super) fn is_no_ack(&self, slot: usize) -> bool {

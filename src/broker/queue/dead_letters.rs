@@ -22,7 +22,7 @@ const SEGMENTS_SEARCHED_MAX: usize = 32;
 /// A chunk that sends at least this many messages in its turn may be loaded again for later ones.
 const RELOAD_MIN_MESSAGES: usize = 4;
 /// The clock of the previous leader may have been ahead by this much.
-const CLOCK_DIFFERENCE_MS: u64 = 1000;
+pub(super) const CLOCK_DIFFERENCE_MS: u64 = 1000;
 
 /// Pending dead letters in the order in which they will be sent.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl PendingDeadLetters {
         self.runs.front().map(|run| (run.first, run.reason))
     }
 
-    fn push(&mut self, seq: u64, reason: DeathReason) {
+    pub(super) fn push(&mut self, seq: u64, reason: DeathReason) {
         self.count += 1;
         match self.runs.back_mut() {
             Some(run) if run.end() == seq && run.reason == reason && run.length < u32::MAX => run.length += 1,
@@ -109,6 +109,9 @@ impl Queue {
     /// only afterwards were not, so most of a backlog of delays is unaffected.
     #[must_use]
     pub fn may_have_sent(&self, seq: u64, reason: DeathReason, record: &[u8]) -> bool {
+        if let Some(was_released) = self.was_released_before_recovery(seq) {
+            return was_released;
+        }
         let was_due = |(message, _): (batch::Message<'_>, usize)| {
             let by_queue_ms =
                 self.options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
@@ -276,7 +279,7 @@ impl Queue {
         })
     }
 
-    fn segment_of(&self, seq: u64) -> Option<&Segment> {
+    pub(super) fn segment_of(&self, seq: u64) -> Option<&Segment> {
         self.messages.position(seq).and_then(|at| self.messages.get(at))
     }
 }

@@ -1,6 +1,7 @@
 //! Delivery of ready messages to consumers and `basic.get`.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::consumers::MessageSource;
 use super::due_times::DueTimes;
@@ -65,7 +66,27 @@ impl MessageSource for UndeliveredMessages<'_> {
     fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64 {
         let Some(first) = self.next.filter(|seq| *seq >= self.redelivered_below) else { return 0 };
         let end = self.end.min(first.saturating_add(max));
-        let Some((offsets, end_offset)) = self.segment.plain_run(first, end) else { return 0 };
+        let Some((count, records)) = self.segment.take_plain_run(first..end, bytes, entries) else {
+            return 0;
+        };
+        self.delivered.add_run(records.start, records.end, count);
+        self.cursor = first + count;
+        self.next = self.segment.next_alive(self.cursor);
+        u64::from(records.end - records.start)
+    }
+}
+
+impl Segment {
+    /// Appends entries for consecutive first deliveries, up to the one that reaches `bytes`. Returns their number and
+    /// the range of their records, or `None` if the messages must be processed one by one.
+    #[inline]
+    pub(super) fn take_plain_run(
+        &self,
+        seqs: Range<u64>,
+        bytes: u64,
+        entries: &mut Vec<DeliveryEntry>,
+    ) -> Option<(u64, Range<u32>)> {
+        let (offsets, end_offset) = self.plain_run(seqs.start, seqs.end)?;
         let from = offsets.first().copied().unwrap_or(end_offset);
         let count = offsets.partition_point(|offset| u64::from(offset - from) < bytes);
         let to = offsets.get(count).copied().unwrap_or(end_offset);
@@ -75,14 +96,8 @@ impl MessageSource for UndeliveredMessages<'_> {
             redelivered: false,
             requeues: 0,
         };
-        entries.extend((first..).zip(offsets.iter().take(count)).map(entry));
-        if count > 0 {
-            let count = count as u64;
-            self.delivered.add_run(from, to, count);
-            self.cursor = first + count;
-            self.next = self.segment.next_alive(self.cursor);
-        }
-        u64::from(to - from)
+        entries.extend(seqs.zip(offsets.iter().take(count)).map(entry));
+        (count > 0).then_some((count as u64, from..to))
     }
 }
 
@@ -121,7 +136,7 @@ impl MessageSource for RequeuedMessages<'_> {
 
 /// Saturates, because a delivery entry has 16 bits for the count.
 #[inline]
-fn entry_requeues(segment: &Segment, seq: u64) -> u16 {
+pub(super) fn entry_requeues(segment: &Segment, seq: u64) -> u16 {
     u16::try_from(segment.requeues(seq)).unwrap_or(u16::MAX)
 }
 
@@ -193,6 +208,7 @@ impl Queue {
                 return Some((at, seq));
             }
             self.messages.lanes.get_mut(lane).cursor = seq + 1;
+            self.features.examine(seq);
         }
     }
 
@@ -308,7 +324,7 @@ impl Queue {
     }
 
     /// Drops delivered messages from memory if the cold store has them.
-    fn unload_behind_cursor(&mut self, first: u64) {
+    pub(super) fn unload_behind_cursor(&mut self, first: u64) {
         let Some(at) = self.messages.position_of_first(first) else { return };
         let cursor = self.messages.lanes.get(at.lane).cursor;
         let can_unload = self.messages.get(at).is_some_and(|segment| {
@@ -317,7 +333,8 @@ impl Queue {
                 && segment.end() <= cursor
                 && self.requeued.range(segment.first..segment.end()).next().is_none()
         });
-        if can_unload {
+        // The trace entry for an acknowledgement needs the IDs of its message.
+        if can_unload && !self.settings().is_traced {
             self.drop_bytes(at);
         }
     }
@@ -338,32 +355,44 @@ impl Queue {
         }
     }
 
-    fn answer_get(&mut self, at: SegmentPosition, seq: u64, no_ack: bool, effects: &mut Vec<Effect>) {
+    pub(super) fn answer_get(
+        &mut self,
+        at: SegmentPosition,
+        seq: u64,
+        no_ack: bool,
+        effects: &mut Vec<Effect>,
+    ) {
         let segment = self.messages.get(at);
         let Some((segment, record)) = segment.and_then(|segment| Some((segment, segment.share_record(seq)?)))
         else {
             return effects.push(Effect::ReplyToGet(GetReply::Empty));
         };
-        remove_due_time(segment, seq, &mut self.due_times);
         let (first, requeues) = (segment.first, segment.requeues(seq));
-        self.count_body(seq, false);
-        let was_requeued = self.requeued.remove(&seq);
-        let lane = self.messages.lanes.get_mut(at.lane);
-        if !was_requeued {
-            lane.cursor = seq + 1;
-        }
-        let redelivered = was_requeued && !self.late_arrivals.remove(&seq)
-            || seq < lane.redelivered_below
+        let redelivered = self.take_one(at, seq, no_ack)
             || batch::read(&record).is_some_and(|(message, _)| message.may_be_duplicate);
         self.count_get(no_ack, redelivered);
+        let ready = self.ready;
+        effects.push(Effect::ReplyToGet(GetReply::Message { seq, record, redelivered, requeues, ready }));
+        self.unload_behind_cursor(first);
+    }
+
+    /// Records the delivery of a requeued message, or of the next one of its lane. Returns whether it was delivered
+    /// before.
+    pub(super) fn take_one(&mut self, at: SegmentPosition, seq: u64, no_ack: bool) -> bool {
+        if let Some(segment) = self.messages.get(at) {
+            remove_due_time(segment, seq, &mut self.due_times);
+        }
+        self.count_body(seq, false);
+        let lane = self.messages.lanes.get_mut(at.lane);
+        let was_requeued = seq < lane.cursor && self.requeued.remove(&seq);
+        lane.cursor = lane.cursor.max(seq + 1);
+        let redelivered = was_requeued && !self.late_arrivals.remove(&seq) || seq < lane.redelivered_below;
         self.ready -= 1;
         self.unacked += 1;
         if no_ack {
             self.unacked -= self.messages.settle(seq, seq + 1);
         }
-        let ready = self.ready;
-        effects.push(Effect::ReplyToGet(GetReply::Message { seq, record, redelivered, requeues, ready }));
-        self.unload_behind_cursor(first);
+        redelivered
     }
 }
 

@@ -252,7 +252,7 @@ impl<'r> DueSearch<'r> {
 
 impl Segment {
     /// Returns the first message that must still be loaded before it is due.
-    fn next_unloaded(&self) -> Option<DuePosition> {
+    pub(super) fn next_unloaded(&self) -> Option<DuePosition> {
         let next = self.due_index.as_ref().filter(|_| !self.is_hot())?.next();
         (next != DuePosition::END).then_some(next)
     }

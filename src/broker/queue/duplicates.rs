@@ -22,6 +22,8 @@ impl Queue {
     #[must_use]
     pub fn drops_duplicates(&self) -> bool {
         self.options.deduplication.is_some()
+            || self.settings().producers.is_some()
+            || self.settings().transactions.is_some()
     }
 
     /// Whether a message with this ID is a duplicate.
@@ -37,16 +39,21 @@ impl Queue {
         }
     }
 
-    /// Enqueues the messages of a batch whose IDs are new.
+    /// Enqueues the messages of a batch whose IDs are new. `position` is that of its first message in the original
+    /// batch.
     pub(super) fn enqueue_without_duplicates(
         &mut self,
         batch: &Batch,
+        position: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
+        if self.options.deduplication.is_none() {
+            return self.enqueue_within_limits(batch, position, now_ms, effects);
+        }
         let mut rest = batch.clone();
         while rest.count > 0 {
-            let position = batch.count - rest.count;
+            let position = position + batch.count - rest.count;
             let (run, is_new) = self.split_new(&mut rest, now_ms);
             if is_new {
                 self.enqueue_within_limits(&run, position, now_ms, effects);
@@ -193,8 +200,12 @@ impl Queue {
         }
     }
 
-    /// Applies logged IDs. Returns `None` if they are damaged.
+    /// Applies logged changes of tables, followed by IDs. Returns `None` if they are damaged.
     pub fn replay_ids(&mut self, ids: &[u8]) -> Option<()> {
+        let ids = self.replay_tables(ids)?;
+        if ids.is_empty() {
+            return Some(());
+        }
         self.id_cache.get_or_insert_with(Box::<IdCache>::default).replay(ids)
     }
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::ConsumerId;
 use super::due_loading::DueRequest;
+use crate::broker::trace;
 
 /// Consecutive message numbers: the first and the count.
 pub type SeqRange = (u64, u64);
@@ -84,10 +85,42 @@ pub enum GetReply {
     Empty,
 }
 
+/// An event that operators should know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// Retention has deleted messages before a named consumer received them.
+    MissedMessages { consumer: String, count: u64 },
+    /// `count` sequence numbers between `from` and `to`, both included, have not arrived.
+    SequenceGap { producer: String, from: u64, to: u64, count: u64 },
+    /// Several connections publish as this producer.
+    SharedProducerName(String),
+    /// Messages of this producer are refused for a reason.
+    ProducerRefused(String, &'static str),
+    /// No check of the transaction with this ID was answered.
+    InDoubt(String),
+    /// This number of commits and rollbacks has failed so far.
+    FailedResolutions(u64),
+}
+
 /// An action for the caller. Effects must be carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     Deliver(Delivery),
+    /// Deliver messages that stay in their stream.
+    DeliverCopies(Delivery),
+    /// A consumer of a stream begins at this offset, and must do so again after a change of the leader.
+    StreamPosition(ConsumerId, u64),
+    /// Send [`super::QueueCommand::Synced`] when everything logged so far is safe.
+    AwaitSync,
+    /// A client waits for the records of this command, although it is not their publisher.
+    SyncNow,
+    /// Confirm the last batch only when the message with this number has left the queue.
+    AwaitTransfer(u64),
+    /// Publish a check for this half message, with its count.
+    Check(Bytes, u32),
+    /// Write a trace entry for the message with this number. The record is missing if it is not in memory.
+    Trace(trace::Event, u64, Option<Bytes>),
+    Notify(Box<Notice>),
     /// Reply to the oldest unanswered `basic.get`.
     ReplyToGet(GetReply),
     /// Log messages that must survive a restart.
@@ -97,10 +130,10 @@ pub enum Effect {
         /// Number of messages.
         count: u32,
         records: Bytes,
-        /// Their message IDs for [`super::Queue::replay_ids`]; usually empty.
+        /// Changes of tables and message IDs for [`super::Queue::replay_ids`]; usually empty.
         ids: Bytes,
     },
-    /// Log changes of the ID cache.
+    /// Log changes of the tables and the ID cache.
     LogIds(Vec<u8>),
     /// Duplicates were dropped. They can be confirmed when everything logged so far is safe.
     DuplicatesDropped,

@@ -9,6 +9,7 @@ use super::effect::{DeathReason, Effect};
 use super::lanes::SegmentPosition;
 use super::reconfigure::MESSAGES_PER_STEP;
 use crate::broker::batch::{self, Batch};
+use crate::broker::trace::Event;
 
 /// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.
 pub(super) const DEAD_LETTERS_IN_FLIGHT_MAX: usize = if cfg!(test) { 64 } else { 16 * 1024 };
@@ -28,10 +29,17 @@ impl Queue {
         let is_waiting = self.is_waiting_for_dead_letters();
         let next_in_memory = self.due_times.first().filter(|_| !is_waiting).map(|(due_at_ms, _)| due_at_ms);
         let next_ttl = if is_waiting { None } else { self.next_ttl_expiry().map(|(due_at_ms, _)| due_at_ms) };
-        [next_in_memory, self.next_load_ms(), next_retry, next_ttl, self.unused_expiry_ms()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            next_in_memory,
+            self.next_load_ms(),
+            next_retry,
+            next_ttl,
+            self.unused_expiry_ms(),
+            self.features_due_at_ms(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Expires due messages, up to the limit for one step.
@@ -48,7 +56,7 @@ impl Queue {
                 break;
             }
             self.due_times.remove(due);
-            self.expire_ready(due.1, effects);
+            self.expire_ready(due.1, now_ms, effects);
         }
         while let Some((_, seq)) = self.next_ttl_expiry().filter(|(due_at_ms, _)| *due_at_ms <= now_ms) {
             if self.is_step_over(&mut left) {
@@ -57,7 +65,7 @@ impl Queue {
             // The segment has only the arrival time of its first message. The chunk contains that of this
             // message.
             if self.messages.position(seq).is_some_and(|at| self.ensure_hot(at, effects)) {
-                self.expire_ready(seq, effects);
+                self.expire_ready(seq, now_ms, effects);
             }
         }
         self.load_due_messages(now_ms, effects);
@@ -95,10 +103,15 @@ impl Queue {
     }
 
     /// Expires a message if it is ready. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
-    fn expire_ready(&mut self, seq: u64, effects: &mut Vec<Effect>) {
-        if self.is_ready(seq) {
-            self.remove_ready(seq, DeathReason::Expired, effects);
+    fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
+        if !self.is_ready(seq) {
+            return;
         }
+        if self.settings().transactions.is_some() {
+            return self.check_half_message(seq, now_ms, effects);
+        }
+        self.trace(Event::Expired, seq, effects);
+        self.remove_ready(seq, DeathReason::Expired, effects);
     }
 
     /// Dead-letters or drops a ready message.
@@ -120,6 +133,7 @@ impl Queue {
         self.count_body(seq, false);
         self.requeued.remove(&seq);
         self.late_arrivals.remove(&seq);
+        self.features.state_changed(seq);
         self.ready -= 1;
     }
 

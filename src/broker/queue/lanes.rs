@@ -30,6 +30,8 @@ pub(super) struct SegmentPosition {
 #[derive(Debug, Default)]
 pub(super) struct Lane {
     pub(super) segments: VecDeque<Segment>,
+    /// Number of unsettled messages.
+    pub(super) alive: u64,
     /// Lowest possible message number.
     pub(super) base: u64,
     /// Number of the next message.
@@ -158,6 +160,12 @@ impl Lanes {
         self.get(self.lane_of(seq)).uncounted_below
     }
 
+    /// Returns the lane for this priority if it exists.
+    pub(super) fn find(&self, priority: u8) -> Option<&Lane> {
+        let base = base_of(priority);
+        Some(self.get(self.lane_of(base))).filter(|lane| lane.base == base)
+    }
+
     /// Returns the lane for this priority and creates it if necessary.
     pub(super) fn lane_of_priority(&mut self, priority: u8) -> usize {
         self.lane_or_new(base_of(priority))
@@ -197,12 +205,14 @@ impl Lanes {
             let at = self.lane_or_new(segment.first);
             let lane = self.get_mut(at);
             lane.next_seq = lane.next_seq.max(segment.end());
+            lane.alive += u64::from(segment.alive);
             lane.segments.push_back(segment);
         }
         for lane in self.iter_mut() {
             lane.cursor = all.cursor.clamp(lane.base, lane.next_seq);
             lane.redelivered_below = all.redelivered_below.min(lane.next_seq);
             lane.stored_below = all.stored_below.min(lane.next_seq);
+            lane.uncounted_below = all.uncounted_below.min(lane.next_seq);
             lane.replayed_below = all.replayed_below.clamp(lane.base, lane.next_seq);
         }
     }
@@ -226,7 +236,6 @@ impl Lanes {
     }
 
     /// Returns the number of the next message with this priority.
-    #[cfg(test)]
     pub(super) fn next_seq(&self, priority: u8) -> u64 {
         let base = if self.is_split { base_of(priority) } else { 0 };
         let lane = self.get(self.lane_of(base));

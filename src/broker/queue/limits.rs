@@ -10,6 +10,7 @@ use super::segment::Segment;
 use super::{Options, Queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
+use crate::broker::trace::Event;
 
 /// Limits of a queue and its usage.
 #[derive(Debug)]
@@ -92,11 +93,13 @@ impl Queue {
     fn split_fitting(&self, rest: &mut Batch) -> (Batch, bool) {
         let (mut run, mut at, mut first) = (Batch::default(), 0, None);
         let (mut ready, mut bytes) = self.usage_with_reservations();
+        let mut tenant_shares = self.tenant_shares();
         while let Some(record) = rest.records.get(at..)
             && let Some(summary) = batch::summarize(record)
         {
             let body = u64::from(batch::body_length(record));
-            let fits = !self.limits.exceeded_by(ready.saturating_add(1), bytes.saturating_add(body));
+            let fits = !self.limits.exceeded_by(ready.saturating_add(1), bytes.saturating_add(body))
+                && tenant_shares.as_mut().is_none_or(|shares| shares.take(record));
             if *first.get_or_insert(fits) != fits {
                 break;
             }
@@ -122,8 +125,11 @@ impl Queue {
     /// Drops messages in the order of delivery until the limits are met, but at most `max`.
     pub(super) fn drop_excess(&mut self, mut max: u64, effects: &mut Vec<Effect>) {
         while max > 0 && self.limits.must_drop(self.limited_count()) {
-            let Some((at, seq)) = self.next_ready() else { return };
-            if self.options.dead_letters || !self.requeued.is_empty() {
+            let Some((at, seq)) = self.oldest_of_largest_tenant().or_else(|| self.next_ready()) else {
+                return;
+            };
+            if self.options.dead_letters || !self.requeued.is_empty() || self.options.features.is_some() {
+                self.trace(Event::Dropped, seq, effects);
                 self.remove_ready(seq, DeathReason::MaxLength, effects);
                 max -= 1;
             } else {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::SeqRange;
 use super::lanes::{Lane, Lanes, SegmentPosition};
+use super::named::NameIndex;
 use super::segment::{ADOPT_BYTES, ADOPT_TIMED_BYTES, SEGMENT_BYTES_MAX, Segment, StoreState};
 use crate::broker::batch::{self, Batch};
 
@@ -22,6 +23,8 @@ pub(super) struct Messages {
     pub(super) obsolete_chunks: Vec<u64>,
     /// Ranges settled since the last command, if they contain persistent messages.
     pub(super) settled: Vec<SeqRange>,
+    /// Finds the messages of an exchange by their IDs.
+    pub(super) names: Option<Box<NameIndex>>,
 }
 
 impl Messages {
@@ -52,7 +55,7 @@ impl Messages {
             batch.records.clone()
         };
         let segment = Segment::adopt(first, records, batch.count);
-        self.alive += u64::from(batch.count);
+        self.count_alive(lane, batch.count);
         self.hot_bytes += segment.hot_bytes();
         self.lanes.get_mut(lane).segments.insert(index, segment);
     }
@@ -60,7 +63,7 @@ impl Messages {
     #[inline]
     fn append(&mut self, lane: usize, first: u64, batch: &Batch, delivered_at_once: bool) {
         let length = batch.records.len();
-        self.alive += u64::from(batch.count);
+        self.count_alive(lane, batch.count);
         let is_timed = batch::summarize(&batch.records).is_some_and(|record| record.has_due_time);
         let adopt_bytes = if is_timed { ADOPT_TIMED_BYTES } else { ADOPT_BYTES };
         if length >= adopt_bytes && !batch.has_excess_capacity
@@ -91,7 +94,7 @@ impl Messages {
         let insert_at = self.lane(lane).position_from(first);
         let length = batch.records.len();
         let before = insert_at.checked_sub(1).filter(|at| segments[*at].is_open());
-        self.alive += u64::from(batch.count);
+        self.count_alive(lane, batch.count);
         let state = self.lanes.get_mut(lane);
         state.next_seq = state.next_seq.max(first + u64::from(batch.count));
         if length >= SEGMENT_BYTES_MAX && !batch.has_excess_capacity {
@@ -120,8 +123,11 @@ impl Messages {
 
     /// Adds a segment from the cold store. Segments must be added in order.
     pub(super) fn restore(&mut self, segment: Segment) {
-        self.alive += u64::from(segment.alive);
         let at = self.lanes.lane_or_new(segment.first);
+        self.count_alive(at, segment.alive);
+        if segment.has_names() {
+            self.names.get_or_insert_default().restore(&segment);
+        }
         let lane = self.lanes.get_mut(at);
         lane.next_seq = lane.next_seq.max(segment.end());
         self.add(at, segment);
@@ -145,6 +151,12 @@ impl Messages {
             lane.segments.retain(|segment| segment.alive > 0);
         }
         self.hot_bytes = self.segments().map(Segment::hot_bytes).sum();
+    }
+
+    #[inline]
+    fn count_alive(&mut self, lane: usize, count: u32) {
+        self.alive += u64::from(count);
+        self.lanes.get_mut(lane).alive += u64::from(count);
     }
 
     fn add(&mut self, lane: usize, segment: Segment) {
@@ -245,6 +257,9 @@ impl Messages {
         let (mut empty_start, mut empty_end) = (start, start);
         while let Some(segment) = state.segments.get_mut(index).filter(|segment| segment.first < to) {
             let before = segment.hot_bytes();
+            if let Some(names) = &mut self.names {
+                names.remove(segment, from, to);
+            }
             let newly_settled = settle_in_segment(segment, &mut self.settled, from, to);
             count += newly_settled;
             // Segments that were empty before stay, because a continuing replay needs them.
@@ -260,6 +275,7 @@ impl Messages {
             self.remove(lane, empty_start..empty_end);
         }
         self.alive -= count;
+        self.lanes.get_mut(lane).alive -= count;
         count
     }
 

@@ -26,19 +26,19 @@ pub enum MigrationState {
 }
 
 impl Queue {
-    /// Returns the lane for published messages in a queue without priorities.
+    /// Returns the lane for published messages if the queue ignores priorities.
     #[inline]
     pub(super) fn publish_lane(&mut self) -> usize {
-        match self.options.migration {
-            MigrationState::None => 0,
-            MigrationState::InProgress | MigrationState::Complete => self.messages.lanes.lane_of_priority(0),
+        if !self.messages.lanes.is_split() {
+            return 0;
         }
+        let priority = self.options.priorities.map_or(0, |priorities| priorities.of(None));
+        self.messages.lanes.lane_of_priority(priority)
     }
 
-    /// Returns the lane for published messages of this priority.
-    pub(super) fn publish_lane_of(&mut self, priority: u8) -> usize {
-        let is_migrated = self.options.migration != MigrationState::None;
-        self.messages.lanes.lane_of_priority(if is_migrated { priority.saturating_mul(2) } else { priority })
+    /// Returns the priority of the lane for published messages of this priority.
+    pub(super) fn lane_priority(&self, priority: u8) -> u8 {
+        if self.options.migration == MigrationState::None { priority } else { priority.saturating_mul(2) }
     }
 
     /// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the

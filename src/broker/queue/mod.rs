@@ -11,7 +11,7 @@
 //! `alive` = `ready` + `unacked` + `withheld` is true after every command. Withheld messages are being
 //! dead-lettered, are in a retry delay, or are claimed by an operator.
 //!
-//! - `effect`: requests to the caller
+//! - `command`, `effect`: requests to the queue and to its caller; `operations`: requests of operators
 //! - `messages`, `segment`, `bits`, `requeues`: messages in memory and their requeue counts
 //! - `lanes`, `priorities`: one lane per priority
 //! - `migration`: messages of a predecessor
@@ -29,6 +29,11 @@
 //! - `reconfigure`: changes of options at runtime
 //! - `replica`: followers of a replicated queue
 //! - `reservation`: message numbers for open transactions
+//! - `features`, `tables`: where the following features join in, and their durable state
+//! - `stream`: consumers that do not remove messages
+//! - `keyed`: message groups and tenants
+//! - `producers`: producer sequences
+//! - `named`: delayed messages with an ID, and half messages
 
 mod bits;
 mod body_lengths;
@@ -36,6 +41,7 @@ mod browse;
 mod chunk;
 mod claims;
 mod cold_storage;
+mod command;
 mod consumers;
 mod counters;
 mod dead_letters;
@@ -46,13 +52,18 @@ mod due_times;
 mod duplicates;
 mod effect;
 mod expiry;
+mod features;
 mod history_replay;
+mod keyed;
 mod lanes;
 mod limits;
 mod messages;
 mod migration;
+mod named;
+mod operations;
 mod prefetch;
 mod priorities;
+mod producers;
 mod reconfigure;
 mod recovery;
 mod replica;
@@ -63,29 +74,37 @@ mod row;
 mod segment;
 mod settling;
 mod sizes;
+mod stream;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod turns;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use bytes::Bytes;
-
 pub use browse::{BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, is_before_ends};
 pub use chunk::{ChunkData, join_parts, part_count, records_in_chunk};
 pub use cold_storage::{ChunkWrite, MemoryPressure, SPILL_BYTES_MIN};
+pub use command::QueueCommand;
 pub use consumers::{ConsumerId, ConsumerSpec};
 pub use due_loading::{DueMessages, DueRequest};
+pub use effect::Notice;
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, RequeueRun, RetryRun, SeqRange};
+pub use features::FeatureStats;
+pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
 pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
+pub use named::{WaitingStats, commit_key};
+pub use operations::{Operation, OperationResult};
 pub use prefetch::SharedPrefetch;
 pub use priorities::Priorities;
+pub use producers::{ProducerInfo, ProducerStats};
 pub use replica::Digest;
 pub use sizes::Sizes;
+pub use stream::{OffsetInfo, StreamStats};
 
-use super::arguments::{Overflow, RequeueCause, RetrySchedule};
-use super::batch::Batch;
-use super::deduplication::{Deduplication, Id, IdCache};
+use super::arguments::{Features, Overflow, RequeueCause, RetrySchedule};
+use super::batch::{Batch, Role};
+use super::deduplication::{Deduplication, IdCache};
 use counters::Counters;
 use dead_letters::PendingDeadLetters;
 use due_loading::DueLoading;
@@ -143,82 +162,7 @@ pub struct Options {
     pub paused: bool,
     /// Whether the queue replaces another one, whose messages are delivered first.
     pub migration: MigrationState,
-}
-
-#[derive(Debug)]
-pub enum QueueCommand {
-    Enqueue(Batch),
-    /// Enqueue dead letters. They are not checked for duplicates.
-    EnqueueDeadLetters(Batch),
-    /// Enqueue messages that an operator moves or copies. They are not checked for duplicates.
-    EnqueueMoved(Batch),
-    /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
-    RecordId(Id, u64, bool),
-    /// Forget the oldest IDs until the others need at most this much memory in bytes.
-    ForgetIds(usize),
-    /// Return copies of all ready messages. The number identifies the replay.
-    ReplayHistory(u64),
-    /// Enqueue the messages for the reservation that starts with this number, see [`Queue::reserve`]. The log
-    /// already contains them.
-    FillReservation(u64, Batch),
-    /// Cancel the reservation that starts with this number.
-    ReleaseReservation(u64),
-    Ack(ConsumerId, Vec<SeqRange>),
-    /// Requeue deliveries at their old positions because the client returned them.
-    Requeue(ConsumerId, Vec<SeqRange>),
-    /// Requeue deliveries because their consumer failed.
-    Fail(ConsumerId, Vec<SeqRange>),
-    /// Dead-letter or drop deliveries.
-    Reject(ConsumerId, Vec<SeqRange>),
-    /// Add a consumer. The caller has checked [`Queue::may_consume`].
-    Consume(ConsumerSpec),
-    /// Stop deliveries to a consumer without removing it. Its messages are requeued before it ends and
-    /// another one becomes active.
-    Suspend(ConsumerId),
-    /// Remove a consumer. Its channel still owns the unacknowledged deliveries.
-    Cancel(ConsumerId),
-    /// Route a dead letter again because the node with its target queues is gone.
-    ResendDeadLetter(u64, DeathReason),
-    /// Continue after [`Queue::pause_dead_letters`] or [`Queue::postpone_dead_letters`].
-    ResumeDeadLetters,
-    /// Make messages unacknowledged again that the previous leader delivered and the client still has. Ignored
-    /// after [`Self::DeliveriesRecovered`].
-    RecoverDeliveries(ConsumerId, Vec<SeqRange>),
-    /// Start to deliver: all nodes have reported the deliveries that their clients still have.
-    DeliveriesRecovered,
-    /// End consumer recovery: all consumers from before the leader change are registered or gone.
-    ConsumersRecovered,
-    /// Add credit for bytes that were written to the consumer's socket.
-    Credit(ConsumerId, u64),
-    /// Check again whether the consumer has capacity, because its shared prefetch has changed.
-    Resume(ConsumerId),
-    /// Set the prefetch of a consumer; 0 means unlimited.
-    SetPrefetch(ConsumerId, u16),
-    /// `basic.get`.
-    Get {
-        /// The message needs no acknowledgement.
-        no_ack: bool,
-    },
-    /// Drop all ready messages.
-    Purge,
-    /// Restart the time for `x-expires` because the queue was used.
-    Touch,
-    /// Apply a changed policy.
-    SetOptions(Box<Options>),
-    /// Process everything that is due.
-    Tick,
-    /// All target queues have stored a dead letter.
-    DeadLettered(u64),
-    /// Settle messages from [`Queue::claim`].
-    SettleClaimed(Vec<u64>),
-    /// Make messages from [`Queue::claim`] ready again.
-    ReleaseClaims(Vec<u64>),
-    /// The chunk for [`Effect::LoadChunk`].
-    ChunkLoaded(u64, Bytes),
-    /// The chunk for [`Effect::LoadChunk`] is missing or damaged.
-    ChunkLost(u64),
-    /// The messages for [`Effect::LoadDueMessages`].
-    DueMessagesLoaded(Box<DueMessages>),
+    pub features: Option<Box<Features>>,
 }
 
 #[derive(Debug, Default)]
@@ -272,6 +216,10 @@ pub struct Queue {
     /// Reused buffer for the slots that received messages in a round.
     served_slots: Vec<usize>,
     counters: Counters,
+    /// Durable state of features.
+    tables: Option<Box<tables::Tables>>,
+    /// Their other state.
+    features: features::FeatureState,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -308,6 +256,7 @@ impl Queue {
         self.is_enforcing_limits = true;
         self.resize_id_cache(&options);
         self.options = options;
+        self.reconfigure_features();
     }
 
     #[must_use]
@@ -338,34 +287,36 @@ impl Queue {
     #[must_use]
     pub fn may_consume(&self, exclusive: bool) -> bool {
         let others = self.consumers.len() > 0;
-        !(self.consumers.has_exclusive() || exclusive && (others || self.options.single_active_consumer))
+        self.is_stream()
+            || !(self.consumers.has_exclusive()
+                || exclusive && (others || self.options.single_active_consumer))
     }
 
     /// Executes a command and appends its effects.
     pub fn apply(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
         let mut arrived = 0;
         let is_tick = matches!(command, QueueCommand::Tick);
+        let command =
+            if self.has_features() { self.before_command(command, now_ms, effects) } else { command };
         let may_repeat = matches!(command, QueueCommand::EnqueueMoved(_));
         if let QueueCommand::Enqueue(batch) | QueueCommand::EnqueueMoved(batch) = command {
             arrived = batch.count.into();
             self.counters.messages.publish += arrived;
             self.expire(now_ms, effects);
-            if self.options.deduplication.is_some() && !may_repeat {
-                self.enqueue_without_duplicates(&batch, now_ms, effects);
-            } else {
+            if may_repeat {
                 self.enqueue_within_limits(&batch, 0, now_ms, effects);
+            } else if self.options.is_delay_queue {
+                self.enqueue_named(batch, now_ms, effects);
+            } else if self.settings().producers.is_some() {
+                self.enqueue_in_sequence(batch, now_ms, effects);
+            } else {
+                self.enqueue_without_duplicates(&batch, 0, now_ms, effects);
             }
         } else if let QueueCommand::EnqueueDeadLetters(batch) = command {
             arrived = batch.count.into();
             self.counters.messages.publish += arrived;
             self.expire(now_ms, effects);
-            match self.options.migration {
-                MigrationState::InProgress => self.enqueue_migrated(&batch, now_ms, effects),
-                // The predecessor may still send messages. They must not be rejected, because the predecessor
-                // would lose them.
-                MigrationState::Complete => self.enqueue_all(&batch, now_ms, effects),
-                MigrationState::None => self.enqueue_within_limits(&batch, 0, now_ms, effects),
-            }
+            self.enqueue_transferred(batch, now_ms, effects);
         } else {
             self.execute(command, now_ms, effects);
             self.expire(now_ms, effects);
@@ -384,6 +335,9 @@ impl Queue {
             self.continue_history_replays(effects);
         }
         self.send_pending_dead_letters(effects);
+        if self.has_features() {
+            self.after_command(now_ms, effects);
+        }
         self.report_settled(effects);
         if !is_tick {
             self.counters.record(self.has_ready_consumer(), now_ms);
@@ -393,6 +347,27 @@ impl Queue {
             self.ready + self.unacked + self.withheld.len() as u64,
             "every message must be ready, unacknowledged or withheld"
         );
+    }
+
+    /// Enqueues dead letters and messages that have waited in an exchange.
+    fn enqueue_transferred(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let count = rest.count;
+        loop {
+            let committed = rest.split_while(|message| message.role == Role::Committed);
+            self.enqueue_committed(&committed, now_ms, effects);
+            let position = count - rest.count;
+            let batch = rest.split_while(|message| message.role != Role::Committed);
+            if batch.count == 0 {
+                return;
+            }
+            match self.options.migration {
+                MigrationState::InProgress => self.enqueue_migrated(&batch, now_ms, effects),
+                // The predecessor may still send messages. They must not be rejected, because the predecessor
+                // would lose them.
+                MigrationState::Complete => self.enqueue_all(&batch, now_ms, effects),
+                MigrationState::None => self.enqueue_within_limits(&batch, position, now_ms, effects),
+            }
+        }
     }
 
     /// `position` is the index of the first message in the original batch.
@@ -411,7 +386,10 @@ impl Queue {
     }
 
     fn enqueue_all(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        if let Some(priorities) = self.options.priorities {
+        if self.settings().tenants.is_some() {
+            let parts = self.split_by_tenant(batch);
+            self.enqueue_parts(parts, now_ms, effects);
+        } else if let Some(priorities) = self.priorities() {
             self.enqueue_by_priority(batch, priorities, now_ms, effects);
         } else {
             let lane = self.publish_lane();
@@ -428,6 +406,7 @@ impl Queue {
             QueueCommand::Enqueue(_)
             | QueueCommand::EnqueueDeadLetters(_)
             | QueueCommand::EnqueueMoved(_)
+            | QueueCommand::Synced
             | QueueCommand::Tick => {}
             QueueCommand::FillReservation(first, batch) => {
                 self.counters.messages.publish += u64::from(batch.count);
@@ -483,6 +462,9 @@ impl Queue {
         if self.has_overdue_messages || self.are_deliveries_recovering {
             return;
         }
+        if self.features.delivers() {
+            return self.serve_keyed(effects);
+        }
         self.answer_gets(effects);
         if !self.options.paused {
             self.deliver_ready(effects);
@@ -514,9 +496,13 @@ impl Queue {
         if self.limits.counts_bytes() {
             self.count_batch(batch);
         }
+        if self.has_features() {
+            self.on_arrival(first, batch, now_ms, effects);
+        }
         if self.options.durable && batch.persistent > 0 {
-            let records = batch.records.clone();
+            let (records, ids) = (batch.records.clone(), self.with_table_changes(ids));
             effects.push(Effect::LogEnqueue { first, count: batch.count, records, ids });
+            self.hide_until_synced(first, effects);
         }
         first
     }

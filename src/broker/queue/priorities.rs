@@ -47,14 +47,27 @@ impl Queue {
     ) {
         let parts = summarize_priorities(batch, priorities);
         if let [only] = parts.as_slice() {
-            let lane = self.publish_lane_of(only.priority);
+            let lane = self.messages.lanes.lane_of_priority(self.lane_priority(only.priority));
             let first = self.enqueue(lane, batch, now_ms, effects);
             self.serve_consumers(effects);
             return self.record_due_times(first, batch);
         }
+        let parts = split(batch, priorities, &parts)
+            .into_iter()
+            .map(|(priority, part)| (self.lane_priority(priority), part));
+        self.enqueue_parts(parts.collect(), now_ms, effects);
+    }
+
+    /// Returns `None` if the queue ignores priorities.
+    pub(super) fn priorities(&self) -> Option<Priorities> {
+        self.options.priorities.filter(|_| self.settings().groups.is_none())
+    }
+
+    /// Enqueues each batch in the lane with its priority.
+    pub(super) fn enqueue_parts(&mut self, parts: Vec<(u8, Batch)>, now_ms: u64, effects: &mut Vec<Effect>) {
         let mut enqueued = Vec::with_capacity(parts.len());
-        for (priority, part) in split(batch, priorities, &parts) {
-            let lane = self.publish_lane_of(priority);
+        for (priority, part) in parts {
+            let lane = self.messages.lanes.lane_of_priority(priority);
             enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
         }
         self.serve_consumers(effects);

@@ -30,6 +30,7 @@ impl Queue {
         self.resize_id_cache(&options);
         self.messages.lanes.set_keep_idle(options.replicated);
         self.options = options;
+        self.configure_features(now_ms);
     }
 
     /// Performs one step towards the new limits. It may also drop as many messages as have just arrived, so

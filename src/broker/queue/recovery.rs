@@ -45,6 +45,7 @@ impl Queue {
             return;
         }
         self.messages.insert(first, batch);
+        self.messages.index_names(first, batch);
         self.ready += u64::from(batch.count);
         if batch.persistent < batch.count {
             self.drop_transient(first, batch);
@@ -109,7 +110,9 @@ impl Queue {
         self.reset_due_loading();
         self.last_used_ms = now_ms;
         self.recovered_ms = now_ms;
-        if !self.options.replicated {
+        self.resend_released();
+        self.reconfigure_features();
+        if !self.options.replicated && !self.is_stream() {
             self.skip_used_seqs(now_ms);
         }
         self.messages.drop_idle_lanes();

@@ -58,6 +58,7 @@ impl Queue {
             for seq in self.ready_in(*first, end) {
                 self.withdraw_ready(seq);
                 self.unacked += 1;
+                self.features.recover_delivery(seq);
             }
         }
         self.consumers.recover_unacked(consumer, ranges.iter().map(|(_, length)| length).sum());
@@ -73,6 +74,7 @@ impl Queue {
             if !self.withheld.contains(&seq) {
                 self.requeued.insert(seq);
             }
+            self.features.examine(seq);
             from = seq + 1;
         }
         let state = self.messages.lanes.get_mut(lane);

@@ -7,14 +7,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::effect::Effect;
-use super::priorities::{Priorities, split_by_priority};
+use super::priorities::split_by_priority;
 use super::{Batch, Queue};
 
 /// Consecutive message numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reservation {
     pub(super) first: u64,
-    count: u64,
+    pub(super) count: u64,
     /// Total body size of all messages reserved in the same call. Not restored after a restart.
     #[serde(skip)]
     bytes: u64,
@@ -29,9 +29,18 @@ impl Queue {
         if self.limits.may_reject() && self.limits.exceeded_by(ready, bytes) {
             return None;
         }
-        let mut numbered = match self.options.priorities {
-            Some(priorities) => self.reserve_by_priority(batch, priorities),
-            None => vec![(self.reserve_in(0, batch.count), batch.clone())],
+        if self.refuses_producers(batch) {
+            return None;
+        }
+        let batch = self.adapt_batch(batch.clone());
+        let mut numbered = if self.settings().tenants.is_some() {
+            let parts = self.split_by_tenant(&batch);
+            self.reserve_parts(parts)
+        } else if let Some(priorities) = self.priorities() {
+            self.reserve_parts(split_by_priority(&batch, priorities))
+        } else {
+            let lane = self.publish_lane();
+            vec![(self.reserve_in(lane, batch.count), batch)]
         };
         // The highest priority is delivered first.
         numbered.sort_unstable_by_key(|(first, _)| *first);
@@ -43,8 +52,8 @@ impl Queue {
         Some(numbered)
     }
 
-    fn reserve_by_priority(&mut self, batch: &Batch, priorities: Priorities) -> Vec<(u64, Batch)> {
-        let parts = split_by_priority(batch, priorities).into_iter().map(|(priority, part)| {
+    fn reserve_parts(&mut self, parts: Vec<(u8, Batch)>) -> Vec<(u64, Batch)> {
+        let parts = parts.into_iter().map(|(priority, part)| {
             let lane = self.messages.lanes.lane_of_priority(priority);
             (self.reserve_in(lane, part.count), part)
         });
@@ -97,7 +106,14 @@ impl Queue {
         if self.limits.counts_bytes() && first >= self.messages.lanes.uncounted_below(first) {
             self.count_batch(batch);
         }
-        let duplicates = self.record_transaction_ids(first, batch, now_ms, effects);
+        let mut duplicates = self.record_transaction_ids(first, batch, now_ms, effects);
+        if self.has_features() {
+            duplicates.extend(self.repeated_half_messages(first, batch));
+            duplicates.extend(self.record_committed_sequences(first, batch, now_ms));
+            duplicates.sort_unstable();
+            duplicates.dedup();
+            self.on_arrival(first, batch, now_ms, effects);
+        }
         for seq in duplicates {
             self.count_body(seq, false);
             self.ready -= self.messages.settle(seq, seq + 1);
@@ -105,7 +121,7 @@ impl Queue {
         if first < self.messages.cursor(first) {
             let seqs = first..first + u64::from(batch.count);
             let seqs: Vec<_> = seqs.filter(|seq| self.messages.is_alive(*seq)).collect();
-            self.requeued.extend(&seqs);
+            seqs.iter().for_each(|seq| self.put_back(*seq));
             self.late_arrivals.extend(seqs);
         }
         // Deliver before expiring messages, because the time to live may be 0.

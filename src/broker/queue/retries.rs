@@ -35,7 +35,7 @@ impl Retries {
         self.due_by_seq.get(&seq).copied()
     }
 
-    fn insert(&mut self, seq: u64, due_at_ms: u64) {
+    pub(super) fn insert(&mut self, seq: u64, due_at_ms: u64) {
         self.due_by_seq.insert(seq, due_at_ms);
         self.seqs_by_due.insert((due_at_ms, seq));
     }
@@ -84,7 +84,7 @@ impl Queue {
         while let Some(seq) = self.retries.pop_due(now_ms) {
             self.withheld.remove(&seq);
             if seq < self.messages.cursor(seq) {
-                self.requeued.insert(seq);
+                self.put_back(seq);
             }
             self.ready += 1;
             self.record_due_time(seq, effects);

@@ -1,4 +1,4 @@
-//! The row of a queue in the cold store. The ID cache follows the derived fields, if there is one
+//! The row of a queue in the cold store. Tables and the ID cache follow the derived fields, if there are any
 //! (`broker::deduplication`).
 
 use serde::{Deserialize, Serialize};
@@ -43,8 +43,9 @@ impl Queue {
         codec::encode(VERSION, &row)
     }
 
-    /// Appends the ID cache to a row that is about to be saved.
+    /// Appends the tables and the ID cache to a row that is about to be saved.
     pub fn append_ids(&mut self, row: &mut Vec<u8>) {
+        self.save_tables(row);
         if let Some(id_cache) = &mut self.id_cache {
             id_cache.encode(row);
             id_cache.mark_saved();

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
 use super::due_index::DueIndex;
+use super::named::NameEntry;
 use super::requeues::Requeues;
 use crate::broker::batch;
 
@@ -44,6 +45,15 @@ pub(super) enum StoreState {
     Stored,
 }
 
+/// Data that only some features need. It stays in memory, and follows the descriptor in the cold store.
+#[derive(Debug, Default)]
+pub(super) struct Extras {
+    /// In a stream: length of the records, and arrival time of the last one. Determined when the segment is written.
+    pub(super) extent: Option<(u64, u64)>,
+    /// In the queue of an exchange: an entry for each position up to the last message with an ID.
+    pub(super) names: Vec<NameEntry>,
+}
+
 /// Messages `first..first + span`.
 #[derive(Debug)]
 pub(super) struct Segment {
@@ -71,6 +81,7 @@ pub(super) struct Segment {
     pub(super) body_lengths: BodyLengths,
     /// Unsettled messages only.
     pub(super) requeues: Requeues,
+    pub(super) extras: Option<Box<Extras>>,
     pub(super) data: SegmentData,
     /// Offset of each record in `data`. The records have no gaps. Empty if the data is not in memory.
     pub(super) offsets: Vec<u32>,
@@ -97,6 +108,7 @@ impl Segment {
             transient: BitSet::default(),
             body_lengths: BodyLengths::default(),
             requeues: Requeues::default(),
+            extras: None,
             data: SegmentData::Open(Vec::new()),
             offsets: Vec::new(),
             positions: Vec::new(),
@@ -172,6 +184,7 @@ impl Segment {
             let mut bytes = std::mem::take(bytes);
             bytes.shrink_to_fit();
             self.data = SegmentData::Sealed(bytes.into());
+            self.extras.iter_mut().for_each(|extras| extras.names.shrink_to_fit());
             if self.is_sparse() {
                 self.compact();
             }

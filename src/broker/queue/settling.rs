@@ -3,6 +3,7 @@
 use super::segment::Segment;
 use super::{ConsumerId, DeathReason, Effect, Queue, RequeueRun, SeqRange};
 use crate::broker::arguments::RequeueCause;
+use crate::broker::trace::Event;
 
 impl Queue {
     /// Returns how many of the messages were unacknowledged.
@@ -51,7 +52,7 @@ impl Queue {
                     self.delay_redelivery(seq, now_ms.saturating_add(delay_ms), &mut retries);
                     not_ready += 1;
                 } else {
-                    self.requeued.insert(seq);
+                    self.put_back(seq);
                     self.record_due_time(seq, effects);
                 }
             }
@@ -65,6 +66,12 @@ impl Queue {
         if !retries.is_empty() {
             effects.push(Effect::LogRetries(retries));
         }
+    }
+
+    /// Adds a message below the cursor to the ready ones.
+    pub(super) fn put_back(&mut self, seq: u64) {
+        self.requeued.insert(seq);
+        self.features.examine(seq);
     }
 
     /// Returns the maximum number of requeues if they are counted. Retry delays depend on the count.
@@ -94,6 +101,7 @@ impl Queue {
 
     /// Dead-letters or drops a message that exceeds the delivery limit.
     fn exceed_delivery_limit(&mut self, seq: u64, effects: &mut Vec<Effect>) {
+        self.trace(Event::Dropped, seq, effects);
         if self.options.dead_letters {
             self.withheld.insert(seq);
             self.send_dead_letter(seq, DeathReason::DeliveryLimit, effects);
@@ -164,7 +172,7 @@ impl Queue {
         (is_undelivered || self.requeued.contains(&seq)) && self.messages.is_alive(seq)
     }
 
-    fn is_unacked(&self, seq: u64) -> bool {
+    pub(super) fn is_unacked(&self, seq: u64) -> bool {
         let is_undelivered = seq >= self.messages.cursor(seq);
         let is_ready_or_withheld =
             is_undelivered || self.requeued.contains(&seq) || self.withheld.contains(&seq);
@@ -181,7 +189,7 @@ impl Queue {
     }
 
     /// Returns the message numbers in these ranges that were delivered at least once.
-    fn delivered_seqs(&self, ranges: &[SeqRange]) -> impl Iterator<Item = u64> + use<> {
+    pub(super) fn delivered_seqs(&self, ranges: &[SeqRange]) -> impl Iterator<Item = u64> + use<> {
         let cursor = |first: u64| self.messages.cursor(first);
         let ranges =
             ranges.iter().map(|(first, length)| *first..first.saturating_add(*length).min(cursor(*first)));

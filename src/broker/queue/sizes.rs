@@ -55,7 +55,10 @@ impl Queue {
             sizes.persistent.1 += proportion(estimated, persistent, measured);
         }
         sizes.ready_bytes = proportion(sizes.bytes, self.ready, self.messages.alive);
-        self.measure_heads(&mut sizes);
+        // Old messages in a stream do not mean that consumers are behind.
+        if !self.is_stream() {
+            self.measure_heads(&mut sizes);
+        }
         sizes
     }
 
@@ -77,7 +80,7 @@ impl Queue {
     }
 
     /// Returns the next ready message of a lane.
-    fn head_of<'q>(&self, lane: &'q Lane) -> Option<(&'q Segment, u64)> {
+    pub(super) fn head_of<'q>(&self, lane: &'q Lane) -> Option<(&'q Segment, u64)> {
         let requeued = self.requeued.range(lane.base..).next().copied().filter(|seq| *seq < lane.cursor);
         let mut from = requeued.unwrap_or(lane.cursor);
         for _ in 0..HEADS_SEARCHED_MAX {
@@ -97,7 +100,8 @@ impl Segment {
     fn estimated_bytes(&self) -> Option<u64> {
         let first = self.next_alive(self.first)?;
         let Some(record) = self.record(first).filter(|_| self.is_hot()) else {
-            return self.has_body_lengths().then(|| self.body_length(first) * u64::from(self.alive));
+            let bodies = self.has_body_lengths().then(|| self.body_length(first) * u64::from(self.alive));
+            return bodies.or_else(|| Some(self.extras.as_ref()?.extent?.0));
         };
         let (record, body) = (record.len() as u64, self.body_length(first));
         let (records, count) = (self.bytes().len() as u64, self.offsets.len() as u64);

@@ -166,6 +166,7 @@ impl Vhost {
             outcome.deleted_exchanges.push((Arc::clone(&self.name), Arc::clone(&exchange.name)));
             outcome.deleted_queues.extend(exchange.delay_queue.clone());
             outcome.deleted_queues.extend(exchange.internal_queue.clone());
+            outcome.deleted_queues.extend(exchange.half_queue.clone());
             let rows = exchange.rows(&self.name, queues).rev();
             outcome.changes.extend(rows.map(|row| Change::delete(&row)));
         }

@@ -1,8 +1,10 @@
 //! The cluster version, and the version at which each queue was declared.
 
-use super::{Change, Outcome, Row, Topology};
+use super::{Change, Command, Outcome, Row, Topology};
+use crate::broker::arguments::{CHECK_QUEUE, newer_argument};
 use crate::broker::ids::QueueId;
 use crate::broker::versions::{self, ClusterVersion};
+use crate::protocol::error::AmqpError;
 
 /// Each raise of the version, with the ID of the first queue that was declared after it.
 #[derive(Debug, Default)]
@@ -29,6 +31,25 @@ impl Topology {
     #[must_use]
     pub fn cluster_version(&self) -> ClusterVersion {
         self.versions.of_queue(QueueId(u64::MAX))
+    }
+
+    /// Refuses a declaration with an argument that older nodes would accept and ignore. This cannot be part of
+    /// applying the command, which must have the same result on all nodes.
+    ///
+    /// # Errors
+    /// 406 with the version that the argument needs.
+    pub fn check_arguments_known(&self, command: &Command) -> Result<(), AmqpError> {
+        let version = self.cluster_version();
+        let newer = match command {
+            Command::DeclareQueue { arguments, passive: false, .. } => newer_argument(arguments, version),
+            Command::DeclareExchange { arguments, passive: false, .. }
+                if arguments.contains_key(CHECK_QUEUE) =>
+            {
+                Some((CHECK_QUEUE, versions::QUEUE_TABLES))
+            }
+            _ => None,
+        };
+        newer.map_or(Ok(()), |(name, needed)| versions::require(version, needed, name))
     }
 
     pub(super) fn raise_cluster_version(&mut self, version: ClusterVersion) -> Outcome {

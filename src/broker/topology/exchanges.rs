@@ -5,13 +5,15 @@ use std::sync::Arc;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::{
-    Comparison, DEDUPLICATION_ARGUMENTS, check_deduplication, deduplication_cache, describe_object, type_name,
+    Comparison, DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, deduplication_cache,
+    describe_object, type_name,
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Matcher, validate_consistent_hash};
 use crate::broker::ids::{Home, NodeId};
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
+use crate::broker::versions;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -35,6 +37,10 @@ pub struct ExchangeEntry {
     pub kind: ExchangeKind,
     /// The internal queue that stores delayed messages, for exchanges of the type `x-delayed-message`.
     pub delay_queue: Option<Arc<QueueEntry>>,
+    /// The internal queue that stores half messages, if the exchange is or was transactional.
+    pub half_queue: Option<Arc<QueueEntry>>,
+    /// Whether a policy has the key `trace`.
+    pub(super) is_traced: bool,
     /// Whether it survives a restart.
     pub durable: bool,
     /// Whether the exchange is deleted with the last binding from it.
@@ -71,6 +77,8 @@ impl ExchangeEntry {
             name: name.into(),
             kind,
             delay_queue: None,
+            half_queue: None,
+            is_traced: false,
             durable: true,
             auto_delete: false,
             internal: false,
@@ -96,18 +104,21 @@ impl ExchangeEntry {
         if self.delay_queue.is_some() { DELAYED } else { self.kind.name() }
     }
 
-    /// Applies other policies. Returns whether the alternate exchange changed.
+    /// Applies other policies. Returns whether cached routes have become invalid.
     pub(super) fn set_effective_policy(&mut self, effective_policy: Option<Arc<EffectivePolicy>>) -> bool {
         let from_policy =
             || effective_policy.as_ref().and_then(|policy| alternate_exchange_in(&policy.definition));
         let alternate = alternate_exchange_in(&self.arguments).or_else(from_policy);
+        let is_traced = effective_policy.as_ref().is_some_and(|policy| policy.is_traced());
+        let was_traced = std::mem::replace(&mut self.is_traced, is_traced);
         self.effective_policy = effective_policy;
-        std::mem::replace(&mut self.alternate, alternate) != self.alternate
+        std::mem::replace(&mut self.alternate, alternate) != self.alternate || was_traced != is_traced
     }
 
     /// Replaces the internal queue with the same ID. Returns `false` if this exchange has none with that ID.
     pub(super) fn replace_internal_queue(&mut self, queue: &Arc<QueueEntry>) -> bool {
-        let internal_queues = [&mut self.delay_queue, &mut self.internal_queue].into_iter().flatten();
+        let internal_queues =
+            [&mut self.delay_queue, &mut self.internal_queue, &mut self.half_queue].into_iter().flatten();
         let mut matching = internal_queues.filter(|internal_queue| internal_queue.id == queue.id);
         matching.next().map(|slot| *slot = Arc::clone(queue)).is_some()
     }
@@ -120,7 +131,9 @@ impl ExchangeEntry {
     /// Returns the rows of the exchange and its internal queue; the exchange comes first.
     pub(super) fn rows(&self, vhost: &str, queues: &Queues) -> impl DoubleEndedIterator<Item = Row> {
         let row = self.is_persisted(queues).then(|| self.row(vhost, queues));
-        row.into_iter().chain(self.internal_queue_row(vhost, queues))
+        row.into_iter()
+            .chain(self.internal_queue_row(vhost, queues))
+            .chain(self.half_queue_row(vhost, queues))
     }
 
     fn row(&self, vhost: &str, queues: &Queues) -> Row {
@@ -157,6 +170,7 @@ impl Topology {
     ) -> Result<Outcome, AmqpError> {
         let name = without_line_breaks(name).into_owned();
         errors::check_not_default_exchange(&name)?;
+        let supports_transactions = self.cluster_version() >= versions::QUEUE_TABLES;
         let vhost = self.vhosts.get_mut(vhost_name).ok_or_else(|| errors::no_vhost(vhost_name))?;
         let existing = vhost.exchanges.find(&name).map(|slot| vhost.exchanges.get(slot));
         if passive {
@@ -188,6 +202,11 @@ impl Topology {
             check_history_length(&declaration.arguments)?;
         }
         check_deduplication(&declaration.arguments, &object)?;
+        if supports_transactions {
+            for (name, check) in TRANSACTION_ARGUMENTS {
+                check.require(name, &declaration.arguments, &object)?;
+            }
+        }
         if self.queues.is_clustered() {
             check_cluster_support(kind, &declaration.arguments)?;
         }
@@ -212,12 +231,23 @@ impl Topology {
             let id = self.queues.reserve_next_id(&mut changes);
             self.queues.add_internal_queue(id, &vhost.name, &mut exchange, Home::Node(requesting_node));
         }
+        if supports_transactions && vhost.policies.may_need_half_queue(&exchange) {
+            exchange.create_half_queue(&vhost.name, requesting_node, &mut self.queues, &mut changes);
+        }
+        let half_queues = exchange.half_queue.iter().cloned().collect();
         changes.extend(exchange.rows(vhost_name, &self.queues).map(Change::Put));
         let internal_queue = exchange.internal_queue.clone();
         vhost.large_arguments.add(argument_bytes);
         vhost.exchanges.insert(exchange);
         self.version += 1;
-        Ok(Outcome { queue: delay_queue, internal_queue, created: true, changes, ..Outcome::default() })
+        Ok(Outcome {
+            queue: delay_queue,
+            internal_queue,
+            half_queues,
+            created: true,
+            changes,
+            ..Outcome::default()
+        })
     }
 
     pub(super) fn delete_exchange(
@@ -266,6 +296,7 @@ fn check_equivalence(
     let compared = DEDUPLICATION_ARGUMENTS.iter().chain(current.keeps_history().then_some(&HISTORY_LENGTH));
     compared
         .copied()
+        .chain(TRANSACTION_ARGUMENTS.map(|(name, _)| name))
         .try_for_each(|name| comparison.check_argument(name, &current.arguments, &declaration.arguments))
 }
 

@@ -3,6 +3,7 @@
 //!
 //! - `command`, `outcome`: commands that change the topology, and their results
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
+//! - `half_queues`: queues in which exchanges store transactional messages
 //! - `large_arguments`: limits the memory for arguments
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`: one kind of object each
 //! - `parameters`: global parameters; `cluster_version`: the version of the formats
@@ -21,6 +22,7 @@ mod cluster_version;
 mod command;
 mod errors;
 mod exchanges;
+mod half_queues;
 mod homes;
 mod internal_queues;
 mod large_arguments;
@@ -140,7 +142,9 @@ impl Topology {
             Command::ClearTopicPermissions { user, vhost, exchange } => {
                 self.clear_topic_permissions(&user, &vhost, exchange.as_deref())
             }
-            Command::SetPolicy { vhost, scope, name, spec } => self.set_policy(&vhost, scope, &name, spec),
+            Command::SetPolicy { vhost, scope, name, spec } => {
+                self.set_policy(&vhost, scope, &name, spec, requesting_node.node)
+            }
             Command::ClearPolicy { vhost, scope, name } => self.clear_policy(&vhost, scope, &name),
             Command::DeclareExchange {
                 vhost,

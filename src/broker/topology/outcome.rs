@@ -17,6 +17,8 @@ pub struct Outcome {
     pub changes: Vec<Change>,
     /// The new internal queue of a declared exchange.
     pub internal_queue: Option<Arc<QueueEntry>>,
+    /// New queues for half messages. A policy can create many.
+    pub half_queues: Vec<Arc<QueueEntry>>,
     /// Recent messages to send to the new binding.
     pub history_replay: Option<HistoryReplay>,
     /// Deleted queues. Their shards delete the messages and cancel the consumers.

@@ -4,11 +4,16 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies};
+use crate::broker::arguments::known_arguments;
+use crate::broker::ids::NodeId;
+use crate::broker::policy::{
+    EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies, check_version,
+};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{no_vhost, precondition_failed};
+use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row, Topology};
 
@@ -111,21 +116,11 @@ impl Vhost {
         VhostUpdate { vhost: Arc::clone(&self.name), queues, exchanges, merged }
     }
 
-    /// Applies the policies to exchanges. Returns whether any alternate exchange changed.
-    fn update_exchanges(&mut self, policies: Vec<(Arc<str>, Option<Arc<EffectivePolicy>>)>) -> bool {
-        let mut alternates_changed = false;
-        for (name, policy) in policies {
-            if let Some(slot) = self.exchanges.find(&name) {
-                alternates_changed |= self.exchanges.get_mut(slot).set_effective_policy(policy);
-            }
-        }
-        alternates_changed
-    }
-
     /// Applies the policies to all exchanges of a restored vhost. Its queues already have theirs.
-    pub(super) fn restore_exchange_policies(&mut self) {
+    pub(super) fn restore_exchange_policies(&mut self, queues: &mut Queues) {
         for exchange in self.exchanges.iter_mut() {
             exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, &exchange.name));
+            exchange.update_half_queue(queues);
         }
     }
 }
@@ -135,7 +130,8 @@ impl QueueEntry {
     fn with_policy(&self, effective_policy: Option<Arc<EffectivePolicy>>) -> Self {
         let empty = FieldTable::default();
         let policy = effective_policy.as_ref().map_or(&empty, |policy| &policy.definition);
-        let settings = self.settings.with_policy(&self.arguments, policy);
+        let settings =
+            self.settings.with_policy(&known_arguments(&self.arguments, self.cluster_version), policy);
         Self { settings, effective_policy, ..self.clone() }
     }
 }
@@ -148,13 +144,16 @@ impl Topology {
         scope: PolicyScope,
         name: &str,
         spec: PolicySpec,
+        requesting_node: NodeId,
     ) -> Result<Outcome, AmqpError> {
+        check_version(&spec.definition, self.cluster_version())?;
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| no_vhost(vhost))?;
         let policy = Policy::new(name, scope, spec).map_err(precondition_failed)?;
-        let changes = vec![Change::Put(row(&vhost.name, scope, &policy))];
+        let mut changes = vec![Change::Put(row(&vhost.name, scope, &policy))];
+        let half_queues = vhost.create_half_queues(&policy, requesting_node, &mut self.queues, &mut changes);
         let created = vhost.policies.in_scope_mut(scope).insert(policy);
         self.vhosts_with_new_policies.insert(Arc::clone(&vhost.name));
-        Ok(Outcome { created, changes, ..Outcome::default() })
+        Ok(Outcome { created, changes, half_queues, ..Outcome::default() })
     }
 
     /// Deletes a policy. This takes effect with the next [`Self::apply_policies`].
@@ -194,7 +193,13 @@ impl Topology {
         for update in updates.0 {
             let Some(vhost) = self.vhosts.get_mut(&update.vhost) else { continue };
             vhost.policies.merged = update.merged;
-            self.version += u64::from(vhost.update_exchanges(update.exchanges));
+            let mut routes_changed = false;
+            for (name, policy) in update.exchanges {
+                let Some(slot) = vhost.exchanges.find(&name) else { continue };
+                let exchange = vhost.exchanges.get_mut(slot);
+                routes_changed |= exchange.set_effective_policy(policy);
+                all_changed.extend(exchange.update_half_queue(&mut self.queues));
+            }
             let mut changed = update.queues;
             changed.sort_unstable_by_key(|queue| queue.id);
             for queue in &changed {
@@ -202,8 +207,10 @@ impl Topology {
             }
             changed.retain(|queue| {
                 let before = self.queues.replace(queue);
+                routes_changed |= queue.settings.features().is_traced;
                 before.is_none_or(|before| before.settings != queue.settings)
             });
+            self.version += u64::from(routes_changed);
             let predecessors: Vec<_> =
                 changed.iter().filter_map(|queue| self.queues.add_predecessor(queue)).collect();
             all_changed.extend(changed.into_iter().chain(predecessors));

@@ -28,7 +28,8 @@ pub struct MigrationState {
 
 impl QueueEntry {
     /// Returns whether a policy asks for replicas of this queue with a single replica, and it can be
-    /// migrated. Queues with deduplication cannot, because their IDs would be lost. Queues with very many
+    /// migrated. Queues with deduplication or producer sequences cannot, because their IDs would be lost.
+    /// Queues with very many
     /// priorities cannot, because the successor needs separate priorities for the migrated messages.
     #[must_use]
     pub fn needs_migration(&self) -> bool {
@@ -39,6 +40,7 @@ impl QueueEntry {
             && self.successor.is_none()
             && has_free_priorities
             && self.settings.deduplication.is_none()
+            && self.settings.features().producers.is_none()
             && is_replicated(&self.settings, self.durable, self.effective_policy.as_deref())
     }
 

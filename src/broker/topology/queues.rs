@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use crate::broker::arguments::{Comparison, QueueSettings, QueueType, check_equivalence, describe_object};
+use crate::broker::arguments::{
+    Comparison, QueueSettings, QueueType, check_equivalence, describe_object, known_arguments,
+};
 use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{self, precondition_failed, without_line_breaks};
 use super::large_arguments::table_bytes;
@@ -48,7 +51,7 @@ pub struct QueueEntry {
     pub arguments: FieldTable,
     /// The parsed arguments, combined with the policies that apply.
     pub settings: QueueSettings,
-    /// For an internal queue: the exchange whose delayed messages it stores. Clients cannot find such a queue
+    /// For an internal queue: the exchange whose delayed or half messages it stores. Clients cannot find such a queue
     /// by name.
     pub delay_queue_of: Option<Arc<str>>,
     /// The policies that apply to the queue.
@@ -90,6 +93,21 @@ impl QueueEntry {
         }
     }
 
+    /// Checks that a method which removes messages can be used.
+    ///
+    /// # Errors
+    /// 540 for a stream.
+    pub fn check_not_stream(&self, method: &str) -> Result<(), AmqpError> {
+        if !self.settings.is_stream() {
+            return Ok(());
+        }
+        let text = format!(
+            "{method} not supported by stream queues {}",
+            describe_object("queue", &self.name, &self.vhost)
+        );
+        Err(AmqpError::connection(ReplyCode::NotImplemented, text))
+    }
+
     /// Fails if the queue is exclusive to another connection.
     pub(super) fn check_exclusive_access(&self, connection: ConnectionId) -> Result<(), AmqpError> {
         match self.exclusive {
@@ -98,7 +116,11 @@ impl QueueEntry {
         }
     }
 
-    fn check_equivalence(&self, declaration: &QueueDeclaration) -> Result<(), AmqpError> {
+    fn check_equivalence(
+        &self,
+        declaration: &QueueDeclaration,
+        version: ClusterVersion,
+    ) -> Result<(), AmqpError> {
         if self.exclusive != declaration.exclusive {
             return Err(errors::queue_is_locked(&self.name, &self.vhost));
         }
@@ -106,7 +128,9 @@ impl QueueEntry {
         let comparison = Comparison { object: &object };
         comparison.check_flag("durable", self.durable, declaration.is_durable())?;
         comparison.check_flag("auto_delete", self.auto_delete, declaration.auto_delete)?;
-        check_equivalence(&self.arguments, &declaration.arguments, &object)
+        let [current, requested] =
+            [&self.arguments, &declaration.arguments].map(|arguments| known_arguments(arguments, version));
+        check_equivalence(&current, &requested, &object)
     }
 }
 
@@ -135,12 +159,16 @@ impl QueueDeclaration {
         self
     }
 
-    fn settings(&self, name: &str, vhost: &str) -> Result<QueueSettings, AmqpError> {
-        let settings = QueueSettings::parse(&self.arguments, name, vhost)?;
-        if self.generated && settings.queue_type == QueueType::Quorum {
-            return Err(precondition_failed(
-                "Cannot declare a server-named queue for type rabbit_quorum_queue",
-            ));
+    fn settings(&self, name: &str, vhost: &str, version: ClusterVersion) -> Result<QueueSettings, AmqpError> {
+        let settings = QueueSettings::parse(&known_arguments(&self.arguments, version), name, vhost)?;
+        if settings.is_stream() {
+            versions::require(version, versions::QUEUE_TABLES, "a stream")?;
+        }
+        if self.generated && settings.queue_type != QueueType::Classic {
+            let kind = settings.queue_type.name();
+            return Err(precondition_failed(format!(
+                "Cannot declare a server-named queue for type rabbit_{kind}_queue"
+            )));
         }
         let exclusive = self.exclusive.is_some();
         settings.check_properties(name, vhost, self.is_durable(), exclusive, self.auto_delete)?;
@@ -178,22 +206,24 @@ impl Topology {
         requesting_node: RequestingNode,
     ) -> Result<Outcome, AmqpError> {
         let name = without_line_breaks(name).into_owned();
+        let version = self.cluster_version();
         if !declaration.generated && errors::is_reserved(&name) {
             return Err(errors::reserved_name("queue", &name));
         }
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         let declaration = declaration.with_default_type(vhost.settings.default_queue_type.as_deref());
         if let Some(existing) = vhost.queues.get(name.as_str()) {
-            existing.check_equivalence(&declaration)?;
+            existing.check_equivalence(&declaration, version)?;
             return Ok(Outcome { queue: Some(Arc::clone(existing)), ..Outcome::default() });
         }
-        let mut settings = declaration.settings(&name, &vhost.name)?;
+        let mut settings = declaration.settings(&name, &vhost.name, version)?;
         vhost.check_queue_limit(&name)?;
         let argument_bytes = table_bytes(&declaration.arguments);
         vhost.large_arguments.check(argument_bytes, &vhost.name)?;
         let effective_policy = vhost.policies.effective(ObjectKind::Queue(settings.queue_type), &name);
         if let Some(policy) = &effective_policy {
-            settings = settings.with_policy(&declaration.arguments, &policy.definition);
+            settings =
+                settings.with_policy(&known_arguments(&declaration.arguments, version), &policy.definition);
         }
         let is_replicated = is_replicated(&settings, declaration.is_durable(), effective_policy.as_deref());
         if requesting_node.is_leaving && declaration.is_durable() && !is_replicated {
@@ -336,7 +366,7 @@ pub(super) fn is_replicated(
     policy: Option<&EffectivePolicy>,
 ) -> bool {
     let is_mirrored = || policy.is_some_and(|policy| policy.definition.contains_key(HA_MODE));
-    settings.queue_type == QueueType::Quorum || (durable && is_mirrored())
+    settings.queue_type != QueueType::Classic || (durable && is_mirrored())
 }
 
 /// The queues of all vhosts by ID and by owner, and the next ID.

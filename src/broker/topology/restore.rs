@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::arguments::QueueSettings;
+use crate::broker::arguments::{QueueSettings, known_arguments};
 use crate::broker::ids::{Home, MailboxLayout, QueueId};
 use crate::broker::policy::{ObjectKind, Policy};
 use crate::protocol::error::AmqpError;
@@ -63,7 +63,7 @@ impl Topology {
             let key = row.key();
             errors.extend(topology.restore_row(row).err().map(|error| (key, error)));
         }
-        topology.vhosts.values_mut().for_each(Vhost::restore_exchange_policies);
+        topology.vhosts.values_mut().for_each(|vhost| vhost.restore_exchange_policies(&mut topology.queues));
         (topology, errors)
     }
 
@@ -128,6 +128,13 @@ impl Topology {
             Row::InternalQueue { vhost, exchange, id, home } => {
                 self.restore_internal_queue(&vhost, &exchange, id, home)?;
             }
+            Row::HalfQueue { vhost, exchange, id, home } => {
+                let object = format!("the half messages of exchange '{exchange}'");
+                let restored = self.restore_half_queue(&vhost, &exchange, id, home);
+                restored.ok_or_else(|| {
+                    RestoreError::new(object, "the exchange is missing or the ID is in use")
+                })?;
+            }
             Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
             Row::Binding { vhost, source, destination, routing_key, arguments } => {
                 self.restore_binding(&vhost, &source, &destination, &routing_key, &arguments)?;
@@ -168,13 +175,14 @@ impl Topology {
             return Err(RestoreError::new(object, "its ID or name is in use"));
         }
         let QueueDeclaration { durable, exclusive, auto_delete, arguments, .. } = declaration;
-        let mut settings = QueueSettings::parse(&arguments, name, vhost)
-            .map_err(|error| RestoreError::new(&object, error))?;
+        let known = known_arguments(&arguments, self.versions.of_queue(id));
+        let mut settings =
+            QueueSettings::parse(&known, name, vhost).map_err(|error| RestoreError::new(&object, error))?;
         let restore_error = |error: AmqpError| RestoreError::new(&object, error);
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| restore_error(errors::no_vhost(vhost)))?;
         let effective_policy = vhost.policies.effective(ObjectKind::Queue(settings.queue_type), name);
         if let Some(policy) = &effective_policy {
-            settings = settings.with_policy(&arguments, &policy.definition);
+            settings = settings.with_policy(&known, &policy.definition);
         }
         let is_replicated = is_replicated(&settings, durable, effective_policy.as_deref());
         let home = self.queues.restore_home(id, home, is_replicated);

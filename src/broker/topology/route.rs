@@ -45,12 +45,16 @@ pub struct RouteInfo {
     /// Internal queues in which delayed exchanges store the message until its delay ends. They are not part
     /// of the targets.
     pub delay_queues: Vec<TargetQueue>,
+    /// The delay queue of the exchange that the message is published to, whether the message is delayed or not.
+    pub own_delay_queue: Option<TargetQueue>,
     /// Number of targets that are histories of exchanges. A message that reaches only these counts as
     /// unroutable.
     pub history_targets: usize,
     /// Deduplication that must accept the message first. Only the exchange that the message is published to
     /// requires it.
     pub dedup_check: Option<DedupCheck>,
+    /// Whether an exchange on the route is traced; for the default exchange, a queue.
+    pub is_traced: bool,
     /// Number of steps.
     pub steps: usize,
 }
@@ -88,7 +92,8 @@ impl Topology {
         if !walk.pending.is_empty() {
             walk.visit_pending(slot);
         }
-        walk.finish()
+        let own_delay_queue = vhost.exchanges.get(slot).delay_queue.as_ref().map(|queue| queue.target());
+        Ok(RouteInfo { own_delay_queue, ..walk.finish()? })
     }
 
     /// Like [`route`](Self::route), but for a dead letter, which may go to internal exchanges.
@@ -128,6 +133,7 @@ struct Walk<'a, 'out> {
     history_targets: usize,
     dedup_check: Option<DedupCheck>,
     steps: Steps,
+    is_traced: bool,
 }
 
 impl<'a, 'out> Walk<'a, 'out> {
@@ -145,6 +151,7 @@ impl<'a, 'out> Walk<'a, 'out> {
             history_targets: 0,
             dedup_check: None,
             steps: Steps::new(query.steps_max),
+            is_traced: false,
         }
     }
 
@@ -153,6 +160,7 @@ impl<'a, 'out> Walk<'a, 'out> {
         for key in self.query.keys.iter().take_while(|_| self.steps.take(1)) {
             if let Some(queue) = self.vhost.queues.get(*key) {
                 self.out.push(queue.target());
+                self.is_traced |= queue.settings.features().is_traced;
                 self.matched_hop_sets += 1;
             }
         }
@@ -164,6 +172,7 @@ impl<'a, 'out> Walk<'a, 'out> {
         if !self.steps.take(1 + headers.len() / HEADER_BYTES_PER_STEP) {
             return;
         }
+        self.is_traced |= exchange.is_traced;
         if let Some(delay_queue) = &exchange.delay_queue {
             self.is_cacheable = false;
             if self.is_delayed() {
@@ -237,13 +246,15 @@ impl<'a, 'out> Walk<'a, 'out> {
         if self.matched_hop_sets > 1 {
             deduplicate(self.out, self.first_target);
         }
-        let is_cacheable = self.is_cacheable && self.dedup_check.is_none();
+        let is_cacheable = self.is_cacheable && self.dedup_check.is_none() && !self.is_traced;
         Ok(RouteInfo {
             is_cacheable,
             delay_queues: self.delay_queues,
+            own_delay_queue: None,
             history_targets: self.history_targets,
             dedup_check: self.dedup_check,
             steps: self.steps.taken(),
+            is_traced: self.is_traced,
         })
     }
 }

@@ -33,6 +33,7 @@ const PARAMETER: u8 = 12;
 const PERMISSION: u8 = 10;
 const TOPIC_PERMISSION: u8 = 11;
 const INTERNAL_QUEUE: u8 = 20;
+const HALF_QUEUE: u8 = 21;
 const CLUSTER: u8 = 64;
 
 const TO_QUEUE: u8 = 1;
@@ -105,6 +106,8 @@ pub enum Row {
     Cluster { key: Vec<u8>, value: Vec<u8> },
     /// Each raise of the cluster version, with the ID of the next queue at that time. Since version 2.
     ClusterVersions(Vec<(ClusterVersion, QueueId)>),
+    /// The queue for the half messages of an exchange. Since version 2.
+    HalfQueue { vhost: String, exchange: String, id: QueueId, home: Option<Home> },
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -123,7 +126,8 @@ impl Row {
             }
             Self::Exchange { vhost, name, .. }
             | Self::Queue { vhost, name, .. }
-            | Self::InternalQueue { vhost, exchange: name, .. } => {
+            | Self::InternalQueue { vhost, exchange: name, .. }
+            | Self::HalfQueue { vhost, exchange: name, .. } => {
                 put_text(&mut key, vhost);
                 put_text(&mut key, name);
             }
@@ -188,6 +192,7 @@ impl Row {
             Self::Queue { .. } => QUEUE,
             Self::Binding { .. } => BINDING,
             Self::InternalQueue { .. } => INTERNAL_QUEUE,
+            Self::HalfQueue { .. } => HALF_QUEUE,
             Self::Policy { .. } => POLICY,
             Self::Permission { .. } => PERMISSION,
             Self::TopicPermission { .. } => TOPIC_PERMISSION,

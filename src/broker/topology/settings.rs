@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::QueueType;
+use crate::broker::versions;
 use crate::protocol::error::AmqpError;
 
 use super::errors::{self, precondition_failed};
@@ -92,6 +93,9 @@ impl Topology {
         if let Some(name) = default_queue_type.as_deref().filter(|name| !is_supported_queue_type(name)) {
             return Err(precondition_failed(format!("unsupported queue type '{name}'")));
         }
+        if default_queue_type.as_deref() == Some(QueueType::Stream.name()) {
+            versions::require(self.cluster_version(), versions::QUEUE_TABLES, "a stream")?;
+        }
         let vhost = self.vhost_mut(name)?;
         let before = vhost.settings.clone();
         let changes =
@@ -131,5 +135,5 @@ impl Topology {
 }
 
 fn is_supported_queue_type(name: &str) -> bool {
-    [QueueType::Classic, QueueType::Quorum].iter().any(|supported| supported.name() == name)
+    QueueType::ALL.iter().any(|supported| supported.name() == name)
 }

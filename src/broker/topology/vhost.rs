@@ -119,8 +119,10 @@ impl Topology {
         let predecessors: Vec<_> =
             vhost.queues.values().filter_map(|queue| self.queues.predecessor(queue).cloned()).collect();
         deleted_queues.extend(predecessors);
-        let internal_queues =
-            vhost.exchanges.iter().flat_map(|exchange| [&exchange.delay_queue, &exchange.internal_queue]);
+        let internal_queues = vhost
+            .exchanges
+            .iter()
+            .flat_map(|exchange| [&exchange.delay_queue, &exchange.internal_queue, &exchange.half_queue]);
         deleted_queues.extend(internal_queues.flatten().cloned());
         deleted_queues.iter().for_each(|queue| self.queues.remove(queue));
         for exchange in vhost.exchanges.iter() {

@@ -7,17 +7,18 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::get;
 use serde::{Serialize, Serializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::common::{Table, exchange_name};
 use super::numbers::{Histories, Rate, rounded};
 use super::rights::Rights;
+use crate::broker::queue::{Operation, OperationResult};
 use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::statistics::{ExchangeStats, HistoryOf};
-use crate::node::{ExchangeInfo, ExchangeSpec};
+use crate::node::{ExchangeInfo, ExchangeSpec, MessageSource, QueueName};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -32,6 +33,7 @@ struct Row {
     policy: Option<String>,
     stats: Option<ExchangeMessageStats>,
     is_detail: bool,
+    is_transactional: bool,
 }
 
 /// Message statistics of an exchange.
@@ -95,6 +97,9 @@ struct ExchangeFields<'a> {
     outgoing: Option<[(); 0]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy: Option<&'a str>,
+    /// The exchange can have half messages.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    transactional: bool,
     #[serde(rename = "type")]
     kind: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -115,6 +120,7 @@ impl Serialize for Row {
             name,
             outgoing: self.is_detail.then_some([]),
             policy: self.policy.as_deref(),
+            transactional: self.is_transactional,
             kind: &spec.kind,
             user_who_performed_action: predeclared.then_some("rmq-internal"),
             vhost: &self.vhost,
@@ -132,7 +138,10 @@ fn default_exchange() -> ExchangeInfo {
 fn row(api: &Api, vhost: &Arc<str>, exchange: ExchangeInfo, all_stats: &mut StatsByExchange) -> Row {
     let stats = all_stats.remove(&(vhost.to_string(), exchange.name.to_string()));
     let policy = api.control.exchange_policy(vhost, &exchange.name).and_then(|found| found.policy);
-    Row { vhost: Arc::clone(vhost), exchange, policy, stats, is_detail: false }
+    let is_transactional = api.control.with_topology(|topology| {
+        topology.exchange(vhost, &exchange.name).is_some_and(|entry| entry.half_queue.is_some())
+    });
+    Row { vhost: Arc::clone(vhost), exchange, is_transactional, policy, stats, is_detail: false }
 }
 
 fn rows(api: &Api, vhost: &Arc<str>, all_stats: &mut StatsByExchange) -> Vec<Row> {
@@ -169,9 +178,49 @@ async fn show(
     let name = exchange_name(name);
     let exchange = find(&api, &vhost, &name)?;
     let row = row(&api, &vhost.as_str().into(), exchange, &mut fetch_stats(&api).await);
-    let histories = Histories::fetch(&api, HistoryOf::Exchange { vhost, name }, &parameters).await;
+    let histories =
+        Histories::fetch(&api, HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() }, &parameters)
+            .await;
     let stats = row.stats.map(|stats| stats.with(&histories));
-    Ok(query.reply_one(&Row { is_detail: true, stats, ..row }))
+    let mut shown = json!(Row { is_detail: true, stats, ..row });
+    add_waiting_messages(&api, &vhost, &name, &mut shown).await;
+    Ok(query.reply_one(&shown))
+}
+
+/// Adds the numbers of delayed messages and half messages, if their leaders respond.
+async fn add_waiting_messages(api: &Api, vhost: &str, name: &str, shown: &mut Value) {
+    let fetch = |source| async move {
+        let name = QueueName { vhost: vhost.to_owned(), queue: name.to_owned(), source };
+        match api.control.operate(name, None, Operation::Statistics).await {
+            Ok(OperationResult::Statistics(stats)) => stats.waiting,
+            _ => None,
+        }
+    };
+    if let Some(delayed) = fetch(MessageSource::Delayed).await {
+        shown["messages_delayed"] = json!(delayed.pending);
+        shown["next_deliver_at_ms"] = json!(delayed.next_due_at_ms);
+    }
+    if let Some(halves) = fetch(MessageSource::Transactions).await {
+        let check_queue = api.control.with_topology(|topology| {
+            topology
+                .exchange(vhost, name)?
+                .half_queue
+                .as_ref()?
+                .settings
+                .features()
+                .transactions
+                .as_ref()?
+                .check_queue
+                .clone()
+        });
+        shown["transactions"] = json!({
+            "pending": halves.pending,
+            "in_doubt": halves.in_doubt,
+            "failed_resolutions": halves.failed_resolutions,
+            "check_queue": check_queue,
+            "check_queue_exists": check_queue.as_ref().is_some_and(|queue| api.control.has_queue(vhost, queue)),
+        });
+    }
 }
 
 /// Checks that the virtual host exists and that the user has access to it.

@@ -164,7 +164,8 @@ async fn show(
 async fn memory_parts(api: &Api, name: &str) -> Result<[(&'static str, u64); 4], ApiError> {
     let nodes = api.control.node_list().await.value;
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
-    let (classic, quorum) = (node.classic.in_memory_bytes, node.quorum.in_memory_bytes);
+    let (classic, quorum) =
+        (node.classic.in_memory_bytes, node.quorum.in_memory_bytes + node.stream.in_memory_bytes);
     let rest = node.memory_bytes.saturating_sub(classic + quorum);
     Ok([
         ("total", node.memory_bytes),

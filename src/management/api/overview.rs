@@ -133,9 +133,9 @@ type Totals = (MessageStats, Map<String, Value>, ObjectTotals);
 /// Returns the totals of all virtual hosts, with their histories.
 fn all_totals(overview: &Overview, histories: &Histories) -> Totals {
     let sum = |of: fn(&NodeStats) -> u64| overview.nodes.iter().map(of).sum::<u64>();
-    let ready = sum(|node| node.classic.ready + node.quorum.ready);
-    let unacked = sum(|node| node.classic.unacked + node.quorum.unacked);
-    let messages = sum(|node| node.classic.messages() + node.quorum.messages());
+    let ready = sum(|node| node.queues().ready);
+    let unacked = sum(|node| node.queues().unacked);
+    let messages = sum(|node| node.queues().messages());
     let object_totals = ObjectTotals {
         channels: sum(|node| node.channels),
         connections: sum(|node| node.connections),

@@ -2,6 +2,7 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
+use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::rights::Right;
 use crate::broker::topology::Destination;
 use crate::management::http::{Api, ApiError, Caller};
@@ -36,6 +37,10 @@ impl<'a> Rights<'a> {
     /// exchange and write access to the alternate exchange.
     pub(super) fn declare_exchange(&self, name: &str, arguments: &FieldTable) -> Result<(), ApiError> {
         self.configure_exchange(name)?;
+        if arguments.contains_key(CHECK_QUEUE) {
+            // Checks are published through the default exchange.
+            self.check(Right::Write, ObjectKind::Exchange, "")?;
+        }
         let Some(alternate) = text(arguments, ALTERNATE_EXCHANGE) else { return Ok(()) };
         self.check(Right::Read, ObjectKind::Exchange, name)?;
         self.check(Right::Write, ObjectKind::Exchange, &alternate)

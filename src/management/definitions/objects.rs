@@ -52,11 +52,6 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
     if let Some(kind) = queue_type.filter(|_| !arguments.contains_key(QUEUE_TYPE)) {
         arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
     }
-    if is_stream(arguments.inner().get(QUEUE_TYPE)) {
-        return Err(
-            "streams are not supported; declare a quorum queue with the same bindings instead".to_owned()
-        );
-    }
     let command = Command::DeclareQueue {
         vhost: vhost.clone(),
         name: name.clone(),
@@ -99,8 +94,4 @@ pub(super) fn binding(fields: &Fields<'_>, only: Option<&str>) -> Result<ImportS
     let command = Command::Bind { vhost, source, destination, routing_key, arguments, owner: NO_OWNER };
     step.commands.push(command);
     Ok(step)
-}
-
-fn is_stream(kind: Option<&AMQPValue>) -> bool {
-    matches!(kind, Some(AMQPValue::LongString(text)) if text.as_bytes() == b"stream")
 }

@@ -92,10 +92,5 @@ fn notes(spec: &PolicySpec) -> Vec<String> {
     if !federation.is_empty() {
         notes.push(format!("{} have no effect, because federation is not supported", federation.join(", ")));
     }
-    if spec.apply_to == "streams" {
-        notes.push(
-            "the policy has no effect, because it applies to streams, which are not supported".to_owned(),
-        );
-    }
     notes
 }

@@ -2,9 +2,11 @@
 //!
 //! - `node`, `queues`, `clients`: the metrics
 //! - `text`: the text format
+//! - `features`: streams, message groups, tenants, producers, delayed and half messages
 //! - `stream`: streams long responses
 
 mod clients;
+mod features;
 mod node;
 mod queues;
 mod stream;
@@ -60,6 +62,7 @@ async fn aggregated(State(control): State<Control>) -> Response {
     node::write(&mut text, &node, |_| false);
     queues::write_totals(&mut text, &node);
     node::write_warren_families(&mut text, &node);
+    features::write(&mut text, &control, &ObjectQuery::parse("")).await;
     ([("content-type", CONTENT_TYPE)], text.out).into_response()
 }
 
@@ -135,16 +138,20 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
     let mut connections = control.own_connections();
     connections.retain(|connection| query.has_vhost(&connection.details.vhost));
     if query.wants_queues() {
-        let queues = fetch_queues(control, query).await;
+        let queues = fetch_queues(control, control.declared_queues(), query).await;
         for at in 0..queues::family_count() {
             queues::write(&mut text, at, prefix, |group| query.wants(group), &queues);
             writer.write(&mut text).await?;
         }
         if query.wants("queue_metrics") {
+            features::write(&mut text, control, query).await;
             queues::write_ages(&mut text, &queues, control.now_ms());
             queues::write_unacked_ages(&mut text, control, &queues, &connections);
             writer.write(&mut text).await?;
         }
+    }
+    if query.families.is_some() && query.wants("queue_tenants") {
+        features::write_tenants(&mut text, control, query).await;
     }
     clients::write(&mut text, prefix, |group| query.wants(group), &connections);
     if query.wants("exchange_metrics") {
@@ -155,8 +162,11 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
     writer.write(&mut text).await
 }
 
-async fn fetch_queues(control: &Control, query: &ObjectQuery) -> Vec<(Arc<QueueEntry>, QueueStats)> {
-    let mut entries = control.declared_queues();
+async fn fetch_queues(
+    control: &Control,
+    mut entries: Vec<Arc<QueueEntry>>,
+    query: &ObjectQuery,
+) -> Vec<(Arc<QueueEntry>, QueueStats)> {
     entries.retain(|entry| query.has_vhost(&entry.vhost));
     let mut queues = Vec::with_capacity(entries.len());
     for batch in entries.chunks(QUEUE_BATCH_SIZE) {

@@ -34,7 +34,7 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("connections", Kind::Gauge, "Connections currently open", |node| node.connections),
     ("channels", Kind::Gauge, "Channels currently open", |node| node.channels),
     ("consumers", Kind::Gauge, "Consumers currently connected", |node| node.consumers),
-    ("queues", Kind::Gauge, "Queues hosted on this node", |node| node.classic.queues + node.quorum.queues),
+    ("queues", Kind::Gauge, "Queues hosted on this node", |node| node.queues().queues),
     ("connection_incoming_bytes_total", Kind::Counter, "Bytes received on connections", |node| node.traffic.recv_oct),
     ("connection_outgoing_bytes_total", Kind::Counter, "Bytes sent on connections", |node| node.traffic.send_oct),
     ("connection_incoming_packets_total", Kind::Counter, "Reads from connections", |node| node.traffic.recv_cnt),
@@ -138,7 +138,11 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
     }
     for (name, help, value) in BY_TYPE {
         text.family(PREFIX, name, Kind::Counter, help);
-        let types = [("rabbit_classic_queue", &node.classic), ("rabbit_quorum_queue", &node.quorum)];
+        let types = [
+            ("rabbit_classic_queue", &node.classic),
+            ("rabbit_quorum_queue", &node.quorum),
+            ("rabbit_stream_queue", &node.stream),
+        ];
         for (queue_type, totals) in types {
             text.sample(&[PROTOCOL, ("queue_type", queue_type)], to_f64(value(totals)));
         }
@@ -197,7 +201,7 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
     let bounds = SYNC_BUCKETS_US.iter().zip(&storage.log_syncs_within);
     let buckets: Vec<_> = bounds.map(|(bound_us, count)| (to_f64(*bound_us) / 1e6, *count)).collect();
     text.histogram(&[], &buckets, storage.log_syncs, to_f64(storage.log_sync_us) / 1e6);
-    let oldest_ms = node.classic.oldest_ms.into_iter().chain(node.quorum.oldest_ms).min();
+    let oldest_ms = node.queues().oldest_ms;
     let age_s = oldest_ms.map_or(0.0, |oldest_ms| to_f64(node.now_ms.saturating_sub(oldest_ms)) / 1000.0);
     let help = "Age of the oldest ready message in all queues of the node";
     text.one(WARREN_PREFIX, "oldest_message_age_seconds", Kind::Gauge, help, age_s);

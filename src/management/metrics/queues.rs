@@ -109,8 +109,7 @@ const FAMILIES: &[Family] = &[
 
 /// Writes the sums over all queues of a node.
 pub(super) fn write_totals(text: &mut Text, node: &NodeStats) {
-    let mut totals = node.classic;
-    totals.merge(&node.quorum);
+    let totals = node.queues();
     for family in FAMILIES {
         if let Some(total) = family.total {
             text.one("rabbitmq_", family.name, family.kind, family.help, total(&totals));

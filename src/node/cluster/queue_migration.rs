@@ -186,6 +186,7 @@ impl Migration {
                 shared: Arc::default(),
                 is_recovered: false,
                 was_active: false,
+                stream: None,
             };
             let (spec, link) = (Box::new(spec), Arc::clone(&self.link));
             let make_input = |reply| ShardInput::Consume(self.predecessor.id, spec, link, reply);

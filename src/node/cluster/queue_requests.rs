@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::{ConsumerId, Delivery, GetReply, QueueCounts, SeqRange};
@@ -99,6 +100,18 @@ pub(crate) enum Operation {
     Counts,
     /// Fills a gap in the numbering: the request was completed or cancelled earlier.
     Noop,
+    /// Like [`Self::Consume`]. Since cluster version 2.
+    ConsumeStream(RemoteConsumer, Box<StreamConsumer>),
+}
+
+impl Operation {
+    /// Returns the consumer that the operation starts.
+    pub(crate) fn started_consumer(&self) -> Option<ConsumerId> {
+        match self {
+            Self::Consume(consumer) | Self::ConsumeStream(consumer, _) => Some(consumer.id),
+            _ => None,
+        }
+    }
 }
 
 /// Origin of published messages.
@@ -109,6 +122,8 @@ pub(crate) enum PublishSource {
     DeadLetters,
     /// An operator's move or copy.
     Transfer,
+    /// Like [`Self::Publisher`], with [`Batch::publisher`]. Since cluster version 2.
+    Connection(u32),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +182,8 @@ pub(crate) enum Response {
     ResendFrom(u64),
     /// Whether the server accepts more messages. Publishers wait while it does not.
     AcceptsMessages(bool),
+    /// A consumer of a stream begins at this offset. Since cluster version 2.
+    StreamPosition(ConsumerId, u64),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

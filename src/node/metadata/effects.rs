@@ -36,6 +36,7 @@ impl Effects<'_> {
                     | Command::StartMigration { .. }
             )
         );
+        outcome.half_queues.iter().for_each(|queue| self.create_queue(queue));
         if declares && outcome.created {
             outcome.queue.iter().chain(&outcome.internal_queue).for_each(|queue| self.create_queue(queue));
         }

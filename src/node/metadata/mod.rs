@@ -110,7 +110,7 @@ impl MetadataTask {
             let outcome = topology.apply_from(FIRST_NODE, command)?;
             let index = self.log_changes(&outcome);
             let declared = outcome.queue.as_ref().filter(|_| declares && outcome.created);
-            for queue in declared.into_iter().chain(&outcome.internal_queue) {
+            for queue in declared.into_iter().chain(&outcome.internal_queue).chain(&outcome.half_queues) {
                 shared.shard(queue.target()).push(ShardInput::Create(Arc::clone(queue)));
             }
             // A new binding receives the exchange's history up to this point.

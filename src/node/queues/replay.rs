@@ -105,9 +105,8 @@ fn replay_transaction(
 ) -> ReplayResult {
     let Some((publishes, settled)) = record::read_transaction(payload) else { return Ok(None) };
     for (queue, first, records) in publishes {
-        if apply_enqueue(queue.0, first, read_batch(records), queues)?.is_none() {
-            return Ok(None);
-        }
+        let Some(batch) = read_batch(records) else { return Ok(None) };
+        queues.update_queue(queue.0, |queue| queue.replay_transaction(first, &batch))?;
     }
     for (queue, ranges) in settled {
         queues.update_queue(queue.0, |queue| queue.replay_settle(&ranges))?;

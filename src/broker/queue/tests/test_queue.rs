@@ -147,10 +147,7 @@ impl TestQueue {
             Effect::LoadDueMessages(request) => self.due_loads.push_back(request),
             Effect::AutoDelete | Effect::QueueExpired => self.end_effects.push(effect),
             Effect::PublishRejected { .. } => panic!("only publishes can be rejected"),
-            Effect::LogIds(_)
-            | Effect::DuplicatesDropped
-            | Effect::HistoryMessage(..)
-            | Effect::HistoryReplayDone(_) => {
+            _ => {
                 panic!("unexpected effect: {effect:?}")
             }
         }
@@ -273,6 +270,7 @@ impl TestQueue {
             shared: Arc::default(),
             is_recovered: false,
             was_active: false,
+            stream: None,
         };
         change(&mut spec);
         self.specs.insert(id, spec.clone());

@@ -3,16 +3,15 @@
 //! Message IDs are strings in JSON: they exceed 2^53, the largest exact integer in JavaScript.
 
 use axum::Extension;
-use axum::extract::{Path, Query, State};
-use axum::response::Response;
+use axum::extract::{Query, State};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
 use super::payload::{Encoding, JsonMessages, as_whole_number, number, properties_to_json};
-use super::require_queue;
+use super::source::Source;
 use crate::broker::topology::QueueEntry;
-use crate::node::{FoundMessage, MessageFilter, MessageSearch, QueueName, SearchResult};
+use crate::node::{FoundMessage, MessageFilter, MessageSearch, MessageSource, QueueName};
 
 /// Default and maximum number of messages in a response.
 const COUNT: u64 = 50;
@@ -32,16 +31,23 @@ pub(super) struct BrowseQuery {
     from: Option<u64>,
     truncate: Option<u64>,
     encoding: Option<String>,
+    tenant: Option<String>,
+    state: Option<HalfMessageState>,
+}
+
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum HalfMessageState {
+    Pending,
+    InDoubt,
 }
 
 pub(super) async fn browse(
-    Manager(caller): Manager,
+    source: Source,
     Extension(caller_cell): Extension<CallerCell>,
     State(api): State<Api>,
-    Path((vhost, queue)): Path<(String, String)>,
     query: Result<Query<BrowseQuery>, axum::extract::rejection::QueryRejection>,
 ) -> ApiResult {
-    require_queue(&caller, &api, &vhost, &queue)?;
     let Query(query) = query.map_err(|problem| ApiError::bad_request(problem.body_text()))?;
     let encoding = Encoding::of(query.encoding.as_deref())?;
     let parameters = SearchParameters {
@@ -51,23 +57,21 @@ pub(super) async fn browse(
         truncate: query.truncate,
         timeout_ms: None,
     };
-    let search = parameters.search(MessageFilter::default());
-    let result = caller.control(&api).search(&QueueName { vhost, queue }, search).await?;
-    Ok(show(result, encoding, &api, &caller_cell).await)
+    let in_doubt = query.state.map(|state| state == HalfMessageState::InDoubt);
+    let search =
+        parameters.search(MessageFilter { tenant: query.tenant, in_doubt, ..MessageFilter::default() });
+    show(&source, search, encoding, &api, &caller_cell).await
 }
 
 pub(super) async fn search(
-    Manager(caller): Manager,
+    source: Source,
     Extension(caller_cell): Extension<CallerCell>,
     State(api): State<Api>,
-    Path((vhost, queue)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    require_queue(&caller, &api, &vhost, &queue)?;
     let encoding = Encoding::of(body.text("encoding")?)?;
     let search = SearchParameters::of(&body)?.search(read_filter(&body)?.unwrap_or_default());
-    let result = caller.control(&api).search(&QueueName { vhost, queue }, search).await?;
-    Ok(show(result, encoding, &api, &caller_cell).await)
+    show(&source, search, encoding, &api, &caller_cell).await
 }
 
 /// Finds messages by `message_id` or `correlation_id`, wherever they are in a vhost.
@@ -94,7 +98,10 @@ pub(super) async fn search_vhost(
     caller_cell.reserve_memory(bytes, &api.message_memory).await;
     Ok(reply::json(&ShownVhostResult {
         messages: JsonMessages(&result.messages, |(queue, message)| {
-            with_location(show_one(message, encoding), queue)
+            with_location(
+                show_in(QueueName::of(queue).source, message, encoding, api.control.now_ms()),
+                queue,
+            )
         }),
         scanned: result.scanned,
         timed_out: result.timed_out,
@@ -169,15 +176,45 @@ fn read_ids(ids: &Value) -> Result<Vec<u64>, ApiError> {
     parsed.ok_or_else(|| ApiError::bad_request("ids should be a list of message IDs"))
 }
 
-/// Responds with messages when the user's other responses leave enough memory.
-async fn show(result: SearchResult, encoding: Encoding, api: &Api, caller_cell: &CallerCell) -> Response {
+/// Searches, and responds when the user's other responses leave enough memory.
+async fn show(
+    source: &Source,
+    search: MessageSearch,
+    encoding: Encoding,
+    api: &Api,
+    caller_cell: &CallerCell,
+) -> ApiResult {
+    let mut result =
+        source.control.search(&source.name, search).await.map_err(|error| source.error(error))?;
+    let (source, now_ms) = (source.name.source, api.control.now_ms());
+    if source == MessageSource::Delayed {
+        result.messages.sort_by_key(|message| message.expires_at_ms);
+    }
     caller_cell.reserve_memory(result.content_bytes(), &api.message_memory).await;
-    reply::json(&ShownResult {
-        messages: JsonMessages(&result.messages, |message| show_one(message, encoding)),
+    Ok(reply::json(&ShownResult {
+        messages: JsonMessages(&result.messages, |message| show_in(source, message, encoding, now_ms)),
         scanned: result.scanned,
         next: result.next.map(|id| id.to_string()),
         timed_out: result.timed_out,
-    })
+    }))
+}
+
+/// In an exchange, the due time of a message is not its expiry.
+fn show_in(source: MessageSource, message: &FoundMessage, encoding: Encoding, now_ms: u64) -> Value {
+    let mut shown = show_one(message, encoding);
+    match source {
+        MessageSource::Queue => {}
+        MessageSource::Delayed => {
+            shown["deliver_at_ms"] = shown["expires_ms"].take();
+            shown["remaining_ms"] = json!(message.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now_ms)));
+        }
+        MessageSource::Transactions => {
+            shown["transaction_id"] = shown["properties"]["headers"]["x-transaction-id"].clone();
+            shown["next_check_ms"] = shown["expires_ms"].take();
+            shown["checks"] = json!(message.checks);
+        }
+    }
+    shown
 }
 
 #[derive(Serialize)]

@@ -8,48 +8,32 @@ use serde_json::{Value, json};
 use super::super::super::http::{Api, ApiError, ApiResult, Body, Caller, Manager, reply};
 use super::browse::read_filter;
 use super::payload::number;
-use super::require_queue;
-use crate::node::{JobAction, JobSpec, JobStatus, QueueName, TransferDestination};
+use super::source::Source;
+use crate::node::{JobAction, JobSpec, JobStatus, MessageSource, TransferDestination};
 
-pub(super) async fn delete(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(name): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    start_job(&caller, &api, name, &body, |_| Ok(JobAction::Delete)).await
+pub(super) async fn delete(source: Source, body: Body) -> ApiResult {
+    start_job(&source, &body, |_| Ok(JobAction::Delete)).await
 }
 
-pub(super) async fn move_to(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(name): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    start_job(&caller, &api, name, &body, |body| destination(body).map(JobAction::Move)).await
+pub(super) async fn release(source: Source, body: Body) -> ApiResult {
+    start_job(&source, &body, |_| Ok(JobAction::Release)).await
 }
 
-pub(super) async fn copy_to(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(name): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    start_job(&caller, &api, name, &body, |body| destination(body).map(JobAction::Copy)).await
+pub(super) async fn move_to(source: Source, body: Body) -> ApiResult {
+    start_job(&source, &body, |body| destination(body).map(JobAction::Move)).await
 }
 
-pub(super) async fn redrive(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(name): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
+pub(super) async fn copy_to(source: Source, body: Body) -> ApiResult {
+    start_job(&source, &body, |body| destination(body).map(JobAction::Copy)).await
+}
+
+pub(super) async fn redrive(source: Source, body: Body) -> ApiResult {
     let action = |body: &Body| match body.text("to")?.unwrap_or("queue") {
         "queue" => Ok(JobAction::Move(TransferDestination::FirstDeathQueue)),
         "exchange" => Ok(JobAction::Move(TransferDestination::FirstDeathExchange)),
         other => Err(ApiError::bad_request(format!("'to' must be 'queue' or 'exchange', not '{other}'"))),
     };
-    start_job(&caller, &api, name, &body, action).await
+    start_job(&source, &body, action).await
 }
 
 pub(super) async fn list(Manager(caller): Manager, State(api): State<Api>) -> ApiResult {
@@ -87,25 +71,30 @@ fn is_visible(caller: &Caller, api: &Api, job: &JobStatus) -> bool {
 }
 
 async fn start_job(
-    caller: &Caller,
-    api: &Api,
-    (vhost, queue): (String, String),
+    source: &Source,
     body: &Body,
     action: impl FnOnce(&Body) -> Result<JobAction, ApiError>,
 ) -> Result<Response, ApiError> {
-    require_queue(caller, api, &vhost, &queue)?;
+    let (name, action) = (source.name.clone(), action(body)?);
+    let is_stream = source
+        .control
+        .with_topology(|topology| name.find(topology).is_ok_and(|queue| queue.settings.is_stream()));
+    if is_stream && !matches!(action, JobAction::Copy(_)) {
+        let text = "messages in a stream can only be searched and copied";
+        return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", text));
+    }
     let text = "'filter' or 'ids' is required; an empty filter selects all messages";
     let filter = read_filter(body)?.ok_or_else(|| ApiError::bad_request(text))?;
     let spec = JobSpec {
-        name: QueueName { vhost, queue },
-        action: action(body)?,
+        name,
+        action,
         filter,
         limit: number(body, "limit")?,
         rate: number(body, "rate")?.filter(|rate| *rate > 0),
         dry_run: body.boolean("dry_run")?,
-        user: caller.name().to_owned(),
+        user: source.caller.name().to_owned(),
     };
-    let job = caller.control(api).start_job(spec).await?;
+    let job = source.control.start_job(spec).await.map_err(|error| source.error(error))?;
     Ok(reply::with_status(StatusCode::CREATED, &show_job(&job)))
 }
 
@@ -132,7 +121,8 @@ fn show_job(job: &JobStatus) -> Value {
         "id": job.id,
         "node": job.node,
         "vhost": spec.name.vhost,
-        "queue": spec.name.queue,
+        "queue": (spec.name.source == MessageSource::Queue).then_some(&spec.name.queue),
+        "delayed_exchange": (spec.name.source == MessageSource::Delayed).then_some(&spec.name.queue),
         "action": spec.action.name(),
         "destination": destination,
         "filter": spec.filter,

@@ -3,12 +3,16 @@
 //! - `payload`: message bodies and properties as JSON
 //! - `publish_get`: publish and get
 //! - `browse`: browse and search
-//! - `jobs`: delete, move, copy, redrive
+//! - `jobs`: delete, move, copy, redrive, release
+//! - `operations`: offsets, groups, tenants, producers, and waiting messages by their ID
+//! - `source`: the queue or exchange in the path
 
 mod browse;
 mod jobs;
+mod operations;
 mod payload;
 mod publish_get;
+mod source;
 
 use axum::Router;
 use axum::routing::{get, post};
@@ -17,14 +21,27 @@ use super::super::http::{Api, ApiError, Caller};
 
 /// Returns the routes for messages.
 pub(super) fn routes() -> Router<Api> {
-    Router::new()
+    let delayed = "/api/exchanges/{vhost}/{name}/delayed";
+    let queue = "/api/queues/{vhost}/{name}/messages";
+    let mut router = operations::routes();
+    for (last, handler) in [
+        ("search", post(browse::search)),
+        ("delete", post(jobs::delete)),
+        ("move", post(jobs::move_to)),
+        ("copy", post(jobs::copy_to)),
+        ("release", post(jobs::release)),
+    ] {
+        // A delayed message may have one of these words as its ID.
+        let or_by_id = handler.clone().merge(operations::delayed_by_id());
+        router =
+            router.route(&format!("{queue}/{last}"), handler).route(&format!("{delayed}/{last}"), or_by_id);
+    }
+    router
+        .route(queue, get(browse::browse))
+        .route(delayed, get(browse::browse))
+        .route("/api/exchanges/{vhost}/{name}/transactions", get(browse::browse))
         .route("/api/exchanges/{vhost}/{name}/publish", post(publish_get::publish))
         .route("/api/queues/{vhost}/{name}/get", post(publish_get::get))
-        .route("/api/queues/{vhost}/{name}/messages", get(browse::browse))
-        .route("/api/queues/{vhost}/{name}/messages/search", post(browse::search))
-        .route("/api/queues/{vhost}/{name}/messages/delete", post(jobs::delete))
-        .route("/api/queues/{vhost}/{name}/messages/move", post(jobs::move_to))
-        .route("/api/queues/{vhost}/{name}/messages/copy", post(jobs::copy_to))
         .route("/api/queues/{vhost}/{name}/messages/redrive", post(jobs::redrive))
         .route("/api/messages/search", post(browse::search_vhost))
         .route("/api/jobs", get(jobs::list))

@@ -1,8 +1,11 @@
 //! A queue in JSON.
 
+use std::collections::BTreeMap;
+
 use serde::{Serialize, Serializer};
 
 use crate::broker::arguments::QueueType;
+use crate::broker::queue::{GroupStats, ProducerStats, TenantStats};
 use crate::management::api::common::{ConnectionSummary, GarbageCollection, Reductions, Table};
 use crate::management::api::consumers::ConsumerRow;
 use crate::management::api::numbers::{Histories, MessageStats, Rate, time_text};
@@ -79,6 +82,26 @@ struct QueueFields<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     members: Option<&'a [String]>,
     memory: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message_groups: Option<&'a GroupStats>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenants: Option<&'a TenantStats>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producers: Option<&'a ProducerStats>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    committed_offset: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_timestamp: Option<Option<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    segments: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missed_messages: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    readers: Option<BTreeMap<&'a str, u32>>,
     message_bytes: u64,
     message_bytes_paged_out: u64,
     message_bytes_persistent: u64,
@@ -150,7 +173,9 @@ impl Row {
     ) -> Result<S::Ok, S::Error> {
         let entry = &self.queue.entry;
         let detail = self.detail.as_ref();
-        let is_replicated = entry.settings.queue_type == QueueType::Quorum;
+        let is_replicated = entry.settings.queue_type != QueueType::Classic;
+        let features = stats.features.as_deref();
+        let stream = features.and_then(|features| features.stream.as_ref());
         let histories = detail.map(|detail| &detail.histories);
         let rate = |name: &str| histories.map_or(Rate::Current(0.0), |histories| histories.rate(name, 0.0));
         let sum = histories.and_then(|all| all.sum(&["messages_ready", "messages_unacknowledged"]));
@@ -194,6 +219,19 @@ impl Row {
             leader: is_replicated.then_some(&self.queue.node),
             members: is_replicated.then_some(&self.queue.members),
             memory: stats.memory_bytes,
+            message_groups: features.and_then(|features| features.groups.as_ref()),
+            tenants: features.and_then(|features| features.tenants.as_ref()),
+            producers: features.and_then(|features| features.producers.as_ref()),
+            first_offset: stream.map(|stream| stream.first_offset),
+            committed_offset: stream.map(|stream| stream.committed_offset),
+            first_timestamp: stream.map(|stream| stream.first_timestamp),
+            segments: stream.map(|stream| stream.segments),
+            stream_bytes: stream.map(|stream| stream.stream_bytes),
+            missed_messages: stream.map(|stream| stream.missed_messages),
+            readers: entry
+                .settings
+                .is_stream()
+                .then(|| BTreeMap::from([(self.queue.node.as_str(), stats.consumers)])),
             message_bytes: stats.bytes,
             message_bytes_paged_out: stats.bytes.saturating_sub(stats.in_memory_bytes),
             message_bytes_persistent: stats.persistent_bytes,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::Control;
+use crate::broker::topology::QueueEntry;
 
 impl Control {
     /// Returns the time of the system clock in Unix milliseconds.
@@ -34,6 +35,17 @@ impl Control {
     #[must_use]
     pub fn has_queue(&self, vhost: &str, name: &str) -> bool {
         self.shared.topology().queue(vhost, name).is_some()
+    }
+
+    /// Returns the internal queues with the delayed messages and half messages of all exchanges.
+    #[must_use]
+    pub fn exchange_queues(&self) -> Vec<Arc<QueueEntry>> {
+        let topology = self.shared.topology();
+        let exchanges = topology.vhosts().into_iter().flat_map(|vhost| topology.exchanges(&vhost));
+        exchanges
+            .flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue))
+            .cloned()
+            .collect()
     }
 
     /// Returns the sorted queue names of a vhost; none if the vhost does not exist.

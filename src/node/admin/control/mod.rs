@@ -105,7 +105,12 @@ impl Control {
         if let Command::SetPolicy { vhost, spec, .. } = &command {
             self.check_match_time(vhost, &spec.pattern)?;
         }
-        let applied = self.shared.apply(&self.identity.name, command).await?;
+        let trace_stream = self.missing_trace_stream(&command);
+        let mut applied = self.shared.apply(&self.identity.name, command).await?;
+        if let Some(command) = trace_stream {
+            applied.log_index =
+                applied.log_index.max(self.shared.apply(&self.identity.name, command).await?.log_index);
+        }
         let shards: BTreeMap<_, _> =
             applied.outcome.changed_queues.iter().map(|queue| (queue.shard, queue.target())).collect();
         for target in shards.into_values() {

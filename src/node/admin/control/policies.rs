@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use amq_protocol::types::FieldTable;
+use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{Control, ControlError};
 use crate::broker::policy::{EffectivePolicy, Pattern, Policy, PolicyScope, PolicySpec};
 use crate::broker::topology::Command;
+use crate::broker::trace;
 use crate::node::clock::thread_cpu_time;
 
 /// Policies that apply to a queue or an exchange.
@@ -36,7 +37,30 @@ impl PolicyInfo {
 /// Names to match between two checks of the time.
 const NAMES_PER_TIME_CHECK: usize = 64;
 
+/// Limit for a new trace stream. A policy can change it.
+const TRACE_BYTES: i64 = 1 << 30;
+
 impl Control {
+    /// Returns the declaration of the stream that a new policy with the key `trace` needs.
+    pub(super) fn missing_trace_stream(&self, command: &Command) -> Option<Command> {
+        let Command::SetPolicy { vhost, spec, .. } = command else { return None };
+        let is_traced = spec.definition.inner().get("trace") == Some(&AMQPValue::Boolean(true));
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
+        arguments.insert("x-max-length-bytes".into(), AMQPValue::LongLongInt(TRACE_BYTES));
+        (is_traced && !self.has_queue(vhost, trace::STREAM)).then(|| Command::DeclareQueue {
+            vhost: vhost.clone(),
+            name: trace::STREAM.to_owned(),
+            generated: false,
+            passive: false,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments,
+            owner: 0,
+        })
+    }
+
     /// Checks that a policy's pattern can be matched with all names in its vhost within
     /// `limits.policy_match_ms`. Each declaration and each restart matches it again.
     ///

@@ -195,6 +195,7 @@ impl Control {
     /// Fails if the queue does not exist or is exclusive to a connection.
     pub async fn purge_queue(&self, vhost: &str, name: &str) -> Result<u64, ControlError> {
         let queue = self.accessible_queue(vhost, name)?;
+        queue.check_not_stream("queue.purge")?;
         let purged = self.shared.request(queue.target(), |reply| ShardInput::Purge(queue.id, reply)).await;
         purged.ok_or_else(|| self.shared.unavailable_error(&queue))?.ok_or_else(|| no_queue(vhost, name))
     }

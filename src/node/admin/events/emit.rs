@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use amq_protocol::types::AMQPValue;
 
 use crate::broker::batch::{Batch, Message};
+use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST, RouteQuery};
+use crate::broker::trace;
 use crate::node::inputs::{ReplyTo, ShardInput};
 use crate::node::shared::Shared;
 use crate::protocol::properties::{Properties, encode_header};
@@ -41,6 +43,13 @@ impl Shared {
         if self.has_event_listeners() {
             self.send_event(name, &fields());
         }
+    }
+
+    /// Returns the stream for the trace entries of a vhost, if it can take more.
+    pub(crate) fn trace_stream(&self, vhost: &str) -> Option<TargetQueue> {
+        let target =
+            self.topology().queue(vhost, trace::STREAM).filter(|queue| queue.settings.is_stream())?.target();
+        self.accepts_dead_letters(target).then_some(target)
     }
 
     fn send_event(&self, name: &str, fields: &EventFields) {

@@ -6,7 +6,8 @@ use amq_protocol::types::AMQPValue;
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::batch::Message;
+use crate::broker::arguments::MessageKey;
+use crate::broker::batch::{Message, Role};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
 
@@ -44,6 +45,21 @@ pub struct MessageFilter {
     /// The message arrived at this time or later, Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
+    /// The lowest offset in a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from_offset: Option<u64>,
+    /// The offset after the highest one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before_offset: Option<u64>,
+    /// The tenant in a fair queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Whether a half message is in doubt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_doubt: Option<bool>,
+    /// Set by the leader of the queue.
+    #[serde(skip)]
+    pub tenant_key: Option<MessageKey>,
 }
 
 impl MessageFilter {
@@ -77,7 +93,10 @@ impl MessageFilter {
     }
 
     fn text_bytes(&self) -> usize {
-        let single = [&self.exchange, &self.routing_key, &self.text].into_iter().flatten().map(String::len);
+        let single = [&self.exchange, &self.routing_key, &self.text, &self.tenant]
+            .into_iter()
+            .flatten()
+            .map(String::len);
         let pairs = self.headers.iter().chain(&self.properties).map(|(name, value)| name.len() + value.len());
         single.chain(pairs).sum()
     }
@@ -97,6 +116,10 @@ impl MessageFilter {
             && is(&self.routing_key, message.routing_key)
             && self.before_ms.is_none_or(|before_ms| message.enqueued_ms < before_ms)
             && self.since_ms.is_none_or(|since_ms| message.enqueued_ms >= since_ms)
+            && self.in_doubt.is_none_or(|in_doubt| in_doubt == (message.role == Role::InDoubt))
+            && self.tenant.as_ref().is_none_or(|tenant| {
+                self.tenant_key.as_ref().is_some_and(|key| key.name(message) == tenant.as_bytes())
+            })
             && self.matches_header(message.header)
             && self.text.as_ref().is_none_or(|text| find(message.body, text.as_bytes()).is_some())
     }

@@ -12,7 +12,7 @@ use crate::node::admin::control::MessageProperties;
 pub struct FoundMessage {
     /// ID of the message in its queue, for filters.
     pub number: u64,
-    /// `ready`, `unacknowledged`, `delayed` or `dead_lettering`.
+    /// `ready`, `unacknowledged`, `delayed` or `dead_lettering`; of a half message `pending` or `in_doubt`.
     pub state: String,
     /// Whether it was delivered before and returned. Of an unacknowledged message, this is only known if the queue
     /// counts requeues.
@@ -24,7 +24,8 @@ pub struct FoundMessage {
     pub routing_key: String,
     /// Time of arrival, Unix milliseconds.
     pub arrived_ms: u64,
-    /// Expiry time from the message's `expiration` property, Unix milliseconds.
+    /// Expiry time from the message's `expiration` property, Unix milliseconds. In an exchange: the end of the
+    /// delay, or the next check.
     pub expires_at_ms: Option<u64>,
     /// The encoded AMQP content header.
     #[serde(serialize_with = "encode_bytes", deserialize_with = "decode_bytes")]
@@ -34,6 +35,9 @@ pub struct FoundMessage {
     pub body: Vec<u8>,
     /// Size of the whole body.
     pub body_bytes: u64,
+    /// Number of checks, if this is a half message.
+    #[serde(default)]
+    pub checks: Option<u32>,
 }
 
 impl FoundMessage {

@@ -11,9 +11,11 @@ use super::pages::{MessagePages, PageMessage};
 use super::queue_access::QueueAccess;
 use super::transfer_publisher::{TransferOutcome, TransferPublisher};
 use super::transfers::{PreparedTransfer, prepare_transfer};
-use super::{PAGE_BYTES, PAGE_MESSAGES, Yielding, interrupted, is_ready, read_message};
-use crate::broker::batch;
-use crate::broker::queue::{BrowseRequest, QueueCommand, is_before_ends};
+use super::{PAGE_BYTES, PAGE_MESSAGES, Yielding, interrupted, read_message};
+use crate::broker::queue::{
+    BrowseRequest, MessageState, Operation, OperationResult, QueueCommand, is_before_ends,
+};
+use crate::broker::{batch, delay};
 use crate::node::admin::message_jobs::job_request::{JobAction, JobState, TransferDestination};
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::inputs::ShardInput;
@@ -21,6 +23,9 @@ use crate::node::shared::Shared;
 
 /// The job is aborted after this number of messages that could not be moved.
 const FAILED_MAX: u64 = 1000;
+/// Maximum number of released messages in flight.
+const RELEASED_MAX: u64 = 32 * 1024;
+
 /// A rate limit is applied in steps of this frequency.
 const RATE_STEPS_PER_SECOND: u64 = 20;
 /// How often a job that is stopped by a resource alarm checks whether the alarm is over.
@@ -81,6 +86,7 @@ impl JobRun<'_> {
         let request =
             BrowseRequest { from: 0, skip: 0, messages_max: self.page_messages(), bytes_max: PAGE_BYTES };
         let mut pages = MessagePages::new(self.queue.clone(), request);
+        pages.narrow(&self.job.spec.filter, &self.shared.clock).await?;
         let started = tokio::time::Instant::now();
         while self.may_continue().await
             && let Some(page) = pages.next(self.job.spec.filter.ids()).await?
@@ -122,13 +128,16 @@ impl JobRun<'_> {
     /// a consumer may take some of the selected ones first.
     async fn choose(&self, page: Vec<PageMessage>, pages: &mut MessagePages) -> Vec<PageMessage> {
         let limit = self.remaining();
+        let ends_retries =
+            self.job.spec.action == JobAction::Release && self.queue.entry.delay_queue_of.is_none();
+        let state = if ends_retries { MessageState::Delayed } else { MessageState::Ready };
         let mut yielding = Yielding::new(&self.shared.clock);
         let (mut page, mut selected) = (page.into_iter(), Vec::new());
         while (selected.len() as u64) < limit
             && let Some(message) = page.next()
         {
             self.job.progress().scanned += 1;
-            if !is_ready(&message) || !is_before_ends(message.seq, pages.end_seqs()) {
+            if message.state != state || !is_before_ends(message.seq, pages.end_seqs()) {
                 continue;
             }
             yielding.yield_if_due().await;
@@ -166,6 +175,7 @@ impl JobRun<'_> {
         let job = Arc::clone(self.job);
         match &job.spec.action {
             JobAction::Delete => self.delete(&selected).await,
+            JobAction::Release => self.release(&selected).await,
             JobAction::Move(to) => self.move_to(selected, to).await,
             JobAction::Copy(to) => self.copy_to(&selected, to).await,
         }
@@ -175,6 +185,19 @@ impl JobRun<'_> {
         let claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         self.job.progress().done += claimed.seqs.len() as u64;
         claimed.settle();
+        Ok(())
+    }
+
+    async fn release(&self, selected: &[PageMessage]) -> Result<(), String> {
+        let operation = Operation::Release(selected.iter().map(|message| message.seq).collect());
+        if let OperationResult::Done(count) = self.queue.operate(operation, Vec::new()).await? {
+            self.job.progress().done += count;
+        }
+        // Released messages need memory until their targets have them.
+        let counts = || self.queue.request(|reply| ShardInput::Counts(self.queue.id, reply));
+        while counts().await?.dead_lettering > RELEASED_MAX && self.may_continue().await {
+            tokio::time::sleep(ALARM_CHECK_INTERVAL).await;
+        }
         Ok(())
     }
 
@@ -214,6 +237,11 @@ impl JobRun<'_> {
         let mut failure_reason = None;
         for message in selected {
             let Some((content, _)) = batch::read(&message.record) else { continue };
+            // A delayed message arrives as if its delay had ended.
+            let header =
+                self.queue.entry.delay_queue_of.as_ref().and_then(|_| delay::released_header(content.header));
+            let content =
+                header.as_ref().map_or(content, |header| delay::release_message(&content, header, now_ms));
             match prepare_transfer(self.shared, vhost, to, &content, now_ms) {
                 Ok(transfer) => {
                     seqs.push(message.seq);

@@ -1,14 +1,60 @@
 //! Requests and responses for searches and jobs.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
+use crate::broker::queue::{Operation, OperationResult};
+use crate::broker::topology::{QueueEntry, Topology};
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct QueueName {
     pub vhost: String,
+    /// The name of the queue or exchange.
     pub queue: String,
+    #[serde(default)]
+    pub source: MessageSource,
+}
+
+/// The messages that a name refers to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub enum MessageSource {
+    #[default]
+    Queue,
+    /// The delayed messages of an exchange.
+    Delayed,
+    /// The half messages of an exchange.
+    Transactions,
+}
+
+impl QueueName {
+    #[must_use]
+    pub fn of(entry: &QueueEntry) -> Self {
+        let source = match (&entry.delay_queue_of, &entry.settings.features().transactions) {
+            (None, _) => MessageSource::Queue,
+            (Some(_), None) => MessageSource::Delayed,
+            (Some(_), Some(_)) => MessageSource::Transactions,
+        };
+        Self { vhost: entry.vhost.to_string(), queue: entry.name.to_string(), source }
+    }
+
+    /// Returns the queue, or the text for a missing one.
+    pub(crate) fn find(&self, topology: &Topology) -> Result<Arc<QueueEntry>, String> {
+        let Self { vhost, queue: name, source } = self;
+        let exchange = topology.exchange(vhost, name);
+        let (entry, kind) = match source {
+            MessageSource::Queue => (topology.queue(vhost, name), "queue"),
+            MessageSource::Delayed => {
+                (exchange.and_then(|exchange| exchange.delay_queue.as_ref()), "delayed exchange")
+            }
+            MessageSource::Transactions => {
+                (exchange.and_then(|exchange| exchange.half_queue.as_ref()), "transactional exchange")
+            }
+        };
+        entry.cloned().ok_or_else(|| format!("no {kind} '{name}' in vhost '{vhost}'"))
+    }
 }
 
 /// A search for messages in a queue.
@@ -77,6 +123,8 @@ pub enum JobAction {
     Delete,
     Move(TransferDestination),
     Copy(TransferDestination),
+    /// Ends delays and retry delays.
+    Release,
 }
 
 impl JobAction {
@@ -85,6 +133,7 @@ impl JobAction {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Delete => "delete",
+            Self::Release => "release",
             Self::Move(TransferDestination::FirstDeathQueue | TransferDestination::FirstDeathExchange) => {
                 "redrive"
             }
@@ -96,7 +145,7 @@ impl JobAction {
     #[must_use]
     pub fn destination(&self) -> Option<&TransferDestination> {
         match self {
-            Self::Delete => None,
+            Self::Delete | Self::Release => None,
             Self::Move(to) | Self::Copy(to) => Some(to),
         }
     }
@@ -159,16 +208,16 @@ pub struct JobStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum JobRequest {
     Search(QueueName, MessageSearch),
-    /// Searches the delayed messages of the exchange with this name.
-    SearchDelayed(QueueName, MessageSearch),
+    Operate(QueueName, Operation),
     Begin(JobSpec),
     Jobs,
     Cancel(String),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) enum JobResponse {
     Findings(SearchResult),
+    Operated(OperationResult),
     Job(Box<JobStatus>),
     Jobs(Vec<JobStatus>),
     NotFound(String),

@@ -3,6 +3,7 @@
 //!
 //! - `queue_access`: access to a queue, or the node that leads it
 //! - `pages`: reads messages page by page, including those in the cold store
+//! - `operations`: requests for the features of a queue
 //! - `job`: runs a job
 //! - `transfer_publisher`: publishes moved and copied messages and waits for confirms
 //! - `transfers`: prepares messages for their destination
@@ -12,6 +13,7 @@ pub(crate) mod found_message;
 mod job;
 pub(crate) mod job_request;
 pub(crate) mod jobs;
+mod operations;
 mod pages;
 pub(crate) mod queue_access;
 #[cfg(test)]
@@ -24,9 +26,8 @@ use std::sync::Arc;
 use pages::MessagePages;
 use queue_access::{QueueAccess, locate};
 
-use crate::broker::batch;
+use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
-use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs::found_message::{FoundMessage, state_name};
 use crate::node::admin::message_jobs::job_request::{
     JobRequest, JobResponse, JobSpec, JobState, JobStatus, MessageSearch, QueueName, SearchResult,
@@ -44,15 +45,20 @@ const YIELD_INTERVAL_US: u64 = 1000;
 /// Handles a request if this node leads the queue.
 pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) -> JobResponse {
     let node = shared.node_name(shared.own_node());
-    let find_queue = |name: &QueueName| shared.topology().queue(&name.vhost, &name.queue).cloned();
-    let find_delay_queue =
-        |name: &QueueName| shared.topology().exchange(&name.vhost, &name.queue)?.delay_queue.clone();
     match request {
-        JobRequest::Search(name, search) => search_queue(shared, &name, find_queue(&name), search).await,
-        JobRequest::SearchDelayed(name, search) => {
-            search_queue(shared, &name, find_delay_queue(&name), search).await
-        }
-        JobRequest::Begin(spec) => match own_queue(shared, &spec.name, find_queue(&spec.name)).await {
+        JobRequest::Search(name, search) => match own_queue(shared, &name).await {
+            Ok(queue) => search_messages(shared, queue, search)
+                .await
+                .map_or_else(JobResponse::Rejected, JobResponse::Findings),
+            Err(response) => response,
+        },
+        JobRequest::Operate(name, operation) => match own_queue(shared, &name).await {
+            Ok(queue) => operations::run(shared, queue, operation)
+                .await
+                .map_or_else(JobResponse::Rejected, JobResponse::Operated),
+            Err(response) => response,
+        },
+        JobRequest::Begin(spec) => match own_queue(shared, &spec.name).await {
             Ok(queue) => start_job(shared, queue, spec),
             Err(response) => response,
         },
@@ -69,28 +75,9 @@ pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) ->
     }
 }
 
-async fn search_queue(
-    shared: &Arc<Shared>,
-    name: &QueueName,
-    entry: Option<Arc<QueueEntry>>,
-    search: MessageSearch,
-) -> JobResponse {
-    match own_queue(shared, name, entry).await {
-        Ok(queue) => search_messages(shared, queue, search)
-            .await
-            .map_or_else(JobResponse::Rejected, JobResponse::Findings),
-        Err(response) => response,
-    }
-}
-
 /// Returns access to a queue that this node leads.
-async fn own_queue(
-    shared: &Arc<Shared>,
-    name: &QueueName,
-    entry: Option<Arc<QueueEntry>>,
-) -> Result<QueueAccess, JobResponse> {
-    let missing = || JobResponse::NotFound(format!("no queue '{}' in vhost '{}'", name.queue, name.vhost));
-    let entry = entry.ok_or_else(missing)?;
+async fn own_queue(shared: &Arc<Shared>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
+    let entry = name.find(&shared.topology()).map_err(JobResponse::NotFound)?;
     match locate(shared, &entry).await.map_err(JobResponse::Rejected)? {
         queue_access::QueueLocation::Here(access) => Ok(access),
         queue_access::QueueLocation::Node(node) => {
@@ -100,6 +87,11 @@ async fn own_queue(
             Err(JobResponse::Rejected(text))
         }
     }
+}
+
+fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), String> {
+    filter.tenant_key = queue.entry.settings.features().tenants.as_ref().map(|tenants| tenants.key.clone());
+    filter.prepare()
 }
 
 /// Lets other tasks run during long work. Also ends work whose requester has left.
@@ -127,7 +119,8 @@ async fn search_messages(
     queue: QueueAccess,
     mut search: MessageSearch,
 ) -> Result<SearchResult, String> {
-    search.filter.prepare()?;
+    prepare_filter(&mut search.filter, &queue)?;
+    let is_exchange = queue.entry.delay_queue_of.is_some();
     let until_ms = shared.clock.now_ms() + search.timeout_ms;
     let mut yielding = Yielding::new(&shared.clock);
     let request = BrowseRequest {
@@ -137,6 +130,7 @@ async fn search_messages(
         bytes_max: PAGE_BYTES,
     };
     let mut pages = MessagePages::new(queue, request);
+    pages.narrow(&search.filter, &shared.clock).await?;
     let (mut result, mut bytes) = (SearchResult::default(), 0);
     while let Some(page) = pages.next(search.filter.ids()).await? {
         for found in page {
@@ -155,7 +149,7 @@ async fn search_messages(
             if search.filter.matches(found.seq, &message) {
                 let body_bytes = search.body_bytes_max.min(message.body.len());
                 bytes += body_bytes + message.header.len();
-                result.messages.push(found_message(&found, &message, body_bytes));
+                result.messages.push(found_message(&found, &message, body_bytes, is_exchange));
             }
         }
     }
@@ -183,16 +177,25 @@ fn found_message(
     found: &pages::PageMessage,
     message: &batch::Message<'_>,
     shown_bytes: usize,
+    is_exchange: bool,
 ) -> FoundMessage {
+    let state = match message.role {
+        Role::Half | Role::InDoubt if found.state != MessageState::Ready => "committed",
+        Role::Half => "pending",
+        Role::InDoubt => "in_doubt",
+        _ if is_exchange => state_name(MessageState::Delayed),
+        _ => state_name(found.state),
+    };
     FoundMessage {
         number: found.seq,
-        state: state_name(found.state).to_owned(),
+        state: state.to_owned(),
+        checks: message.role.is_transactional().then(|| batch::copies(&found.record)),
         redelivered: found.redelivered || message.may_be_duplicate,
         requeues: found.requeues,
         exchange: String::from_utf8_lossy(message.exchange).into_owned(),
         routing_key: String::from_utf8_lossy(message.routing_key).into_owned(),
         arrived_ms: message.enqueued_ms,
-        expires_at_ms: message.due_at_ms,
+        expires_at_ms: message.due_at_ms.filter(|_| message.role != Role::InDoubt),
         header: message.header.to_vec(),
         body: message.body.get(..shown_bytes).unwrap_or_default().to_vec(),
         body_bytes: message.body.len() as u64,
@@ -201,7 +204,7 @@ fn found_message(
 
 #[expect(clippy::disallowed_methods, reason = "each job runs in its own task")]
 fn start_job(shared: &Arc<Shared>, queue: QueueAccess, mut spec: JobSpec) -> JobResponse {
-    if let Err(reason) = spec.filter.prepare() {
+    if let Err(reason) = prepare_filter(&mut spec.filter, &queue) {
         return JobResponse::Rejected(reason);
     }
     if let Err(reason) = transfers::check_destination(shared, &spec) {
@@ -242,9 +245,4 @@ async fn interrupted(shared: &Shared, job: &MessageJob) {
         () = job.cancelled() => {}
         () = shared.stopped() => {}
     }
-}
-
-/// Whether a message may be deleted or moved.
-fn is_ready(message: &pages::PageMessage) -> bool {
-    message.state == MessageState::Ready
 }

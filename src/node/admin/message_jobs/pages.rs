@@ -5,8 +5,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::filter::MessageFilter;
 use super::queue_access::QueueAccess;
-use crate::broker::queue::{BrowseRequest, BrowsedMessage, MessageState, RecordLocation, records_in_chunk};
+use crate::broker::queue::{
+    BrowseRequest, BrowsedMessage, MessageState, Operation, OperationResult, RecordLocation, records_in_chunk,
+};
+use crate::node::clock::Clock;
 use crate::node::inputs::ShardInput;
 
 /// A message with its record.
@@ -22,6 +26,8 @@ pub(super) struct PageMessage {
 pub(super) struct MessagePages {
     queue: QueueAccess,
     request: BrowseRequest,
+    /// Messages from this number on are not read.
+    before: u64,
     is_over: bool,
     /// For each lane, the next sequence number at the time of the first page.
     end_seqs: Option<Vec<u64>>,
@@ -35,7 +41,33 @@ pub(super) struct MessagePages {
 
 impl MessagePages {
     pub(super) fn new(queue: QueueAccess, request: BrowseRequest) -> Self {
-        Self { queue, request, is_over: false, end_seqs: None, chunk: None, bytes: 0, remaining_ids: None }
+        Self {
+            queue,
+            request,
+            before: u64::MAX,
+            is_over: false,
+            end_seqs: None,
+            chunk: None,
+            bytes: 0,
+            remaining_ids: None,
+        }
+    }
+
+    /// Skips the messages that cannot match because of their position.
+    pub(super) async fn narrow(&mut self, filter: &MessageFilter, clock: &Clock) -> Result<(), String> {
+        let since_ms = filter
+            .since_ms
+            .filter(|_| self.queue.entry.settings.is_stream())
+            .map(|at_ms| clock.node_ms_of(at_ms));
+        let mut range = filter.from_offset.unwrap_or(0)..filter.before_offset.unwrap_or(u64::MAX);
+        let locate = Operation::Locate { since_ms, tenant: filter.tenant.clone() };
+        if (since_ms.is_some() || filter.tenant.is_some())
+            && let OperationResult::Range(found) = self.queue.operate(locate, Vec::new()).await?
+        {
+            range = range.start.max(found.start)..range.end.min(found.end);
+        }
+        (self.request.from, self.before) = (self.request.from.max(range.start), range.end);
+        Ok(())
     }
 
     /// For each lane, the next sequence number at the time of the first page.
@@ -48,13 +80,14 @@ impl MessagePages {
     /// # Errors
     /// When the queue can no longer be reached.
     pub(super) async fn next(&mut self, ids: Option<&[u64]>) -> Result<Option<Vec<PageMessage>>, String> {
-        if self.is_over {
+        if self.is_over || self.request.from >= self.before {
             return Ok(None);
         }
-        let browsed = match ids {
+        let mut browsed = match ids {
             Some(ids) => self.next_by_id(ids).await?,
             None => self.next_in_order().await?,
         };
+        browsed.retain(|message| message.seq < self.before);
         let (mut page, mut browsed) = (Vec::new(), browsed.into_iter());
         self.bytes = 0;
         // The queue has limited only the bytes that it has in memory.

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::inputs::ShardInput;
@@ -23,6 +25,7 @@ pub(crate) enum QueueLocation {
 #[derive(Clone)]
 pub(crate) struct QueueAccess {
     pub(crate) id: QueueId,
+    pub(crate) entry: Arc<QueueEntry>,
     mailbox: QueueMailbox,
 }
 
@@ -33,6 +36,15 @@ enum QueueMailbox {
 }
 
 impl QueueAccess {
+    /// Executes an operation with the records that it needs.
+    pub(super) async fn operate(
+        &self,
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+    ) -> Result<OperationResult, String> {
+        self.request(|reply| ShardInput::Operate(self.id, Box::new((operation, records)), reply)).await
+    }
+
     /// Sends an input to the queue's shard. A group that this node no longer leads drops it.
     pub(crate) fn push(&self, input: ShardInput) {
         match &self.mailbox {
@@ -64,7 +76,9 @@ impl QueueAccess {
 /// # Errors
 /// When there is no leader, as far as this node knows.
 pub(crate) async fn locate(shared: &Shared, entry: &QueueEntry) -> Result<QueueLocation, String> {
-    let here = |mailbox| Ok(QueueLocation::Here(QueueAccess { id: entry.id, mailbox }));
+    let here = |mailbox| {
+        Ok(QueueLocation::Here(QueueAccess { id: entry.id, entry: Arc::new(entry.clone()), mailbox }))
+    };
     let Some(cluster) = &shared.cluster else {
         return here(QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))));
     };

@@ -299,7 +299,7 @@ pub(crate) async fn node_stats(shared: &Shared) -> NodeStats {
 }
 
 /// Returns the statistics of this node, with queue totals that the caller has just collected.
-pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum]: TotalsByType) -> NodeStats {
+pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: TotalsByType) -> NodeStats {
     let statistics = &shared.statistics;
     let (client_counts, usage) = (statistics.client_counts(), statistics.resource_usage());
     let (mut channels, mut publishers) = (0, 0);
@@ -342,6 +342,7 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum]: TotalsBy
         traffic: client_counts.traffic,
         classic,
         quorum,
+        stream,
         storage: statistics.storage_stats(),
         sizes: cumulative_counts(&client_counts.sizes),
         size_sum: client_counts.size_sum,

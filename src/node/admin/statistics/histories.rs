@@ -80,8 +80,8 @@ fn concatenate<const N: usize>(
 impl Histories {
     /// Records a sample of the node.
     pub(crate) fn record_node(&mut self, node: &NodeStats, now_ms: u64) {
-        let ready = node.classic.ready + node.quorum.ready;
-        let unacked = node.classic.unacked + node.quorum.unacked;
+        let ready = node.queues().ready;
+        let unacked = node.queues().unacked;
         let churn = &node.churn;
         let own = [
             ready,

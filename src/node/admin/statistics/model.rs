@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
 use crate::broker::ids::{ConnectionId, NodeId};
-use crate::broker::queue::ConsumerId;
+use crate::broker::queue::{ConsumerId, FeatureStats};
 
 /// Properties of a connection that do not change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -273,6 +273,8 @@ pub struct QueueStats {
     /// Current message rates per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rates: Option<Box<[f32; MessageCounts::COUNT]>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub features: Option<Box<FeatureStats>>,
 }
 
 impl QueueStats {
@@ -452,10 +454,23 @@ pub struct NodeStats {
     pub classic: QueueTotals,
     /// Quorum queues led by this node.
     pub quorum: QueueTotals,
+    /// Streams led by this node.
+    pub stream: QueueTotals,
     /// Disk activity.
     pub storage: StorageStats,
     /// Groups, as seen by this node.
     pub groups: Vec<GroupStats>,
+}
+
+impl NodeStats {
+    /// Returns the totals of all types of queues.
+    #[must_use]
+    pub fn queues(&self) -> QueueTotals {
+        let mut totals = self.classic;
+        totals.merge(&self.quorum);
+        totals.merge(&self.stream);
+        totals
+    }
 }
 
 /// Disk use and activity of a node.

@@ -324,7 +324,7 @@ pub(crate) struct Statistics {
     churn: AtomicCounts<7>,
     deaths: AtomicCounts<{ DeadLetterCounts::COUNT }>,
     /// Counts of queues that were deleted or moved to another node: classic, quorum.
-    deleted_queues: Mutex<[MessageCounts; 2]>,
+    deleted_queues: Mutex<[MessageCounts; QueueType::ALL.len()]>,
     resource_usage: Mutex<ResourceUsage>,
     histories: Mutex<Histories>,
 }
@@ -470,7 +470,7 @@ impl Statistics {
     }
 
     /// Returns the counts of queues that were deleted or moved to another node: classic, quorum.
-    pub(crate) fn deleted_queue_counts(&self) -> [MessageCounts; 2] {
+    pub(crate) fn deleted_queue_counts(&self) -> [MessageCounts; QueueType::ALL.len()] {
         *lock(&self.deleted_queues)
     }
 
@@ -491,11 +491,11 @@ impl Statistics {
 
 /// Index of a queue type in [`TotalsByType`].
 pub(crate) fn type_index(queue_type: QueueType) -> usize {
-    usize::from(queue_type == QueueType::Quorum)
+    queue_type as usize
 }
 
-/// Totals of classic and quorum queues, in this order; see [`type_index`].
-pub(crate) type TotalsByType = [QueueTotals; 2];
+/// Totals of classic queues, quorum queues and streams, in this order; see [`type_index`].
+pub(crate) type TotalsByType = [QueueTotals; QueueType::ALL.len()];
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::declare::{generate_name, unimplemented};
 use super::release::channel_consumers;
 use super::session::Session;
-use crate::broker::arguments::{QueueType, describe_object, integer, type_name};
+use crate::broker::arguments::{QueueType, StreamConsumer, StreamStart, describe_object, integer, type_name};
 use crate::broker::batch;
 use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::unacked::DeliverySource;
@@ -122,6 +122,7 @@ impl Session {
             tag: Bytes::from(tag.clone()),
             target: entry.target(),
             no_ack: consume.no_ack,
+            is_stream: spec.stream.is_some(),
             uncredited_bytes: 0,
             window_bytes,
             timeout_ms,
@@ -144,6 +145,8 @@ impl Session {
         let priority = priority(&consume.arguments, entry)?;
         let is_limited = self.channel(number)?.shared_prefetch.is_limited();
         check_global_limit(entry, is_limited)?;
+        let stream =
+            entry.settings.is_stream().then(|| self.stream_consumer(number, consume, entry)).transpose()?;
         let window = self.shared.config.limits.outbox_bytes / (self.consumers.len() + 1);
         let id = self.shared.next_id();
         let channel = self.channel(number)?;
@@ -157,7 +160,32 @@ impl Session {
             shared: Arc::clone(&channel.shared_prefetch),
             is_recovered: false,
             was_active: false,
+            stream,
         })
+    }
+
+    fn stream_consumer(
+        &mut self,
+        number: u16,
+        consume: &basic::Consume,
+        entry: &QueueEntry,
+    ) -> Result<Box<StreamConsumer>, AmqpError> {
+        let queue = describe_object("queue", &entry.name, &entry.vhost);
+        if consume.no_ack {
+            let text = format!("automatic acknowledgement not supported by stream {queue}");
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
+        }
+        if self.channel(number)?.prefetch == 0 {
+            let text = format!("consumer prefetch count is not set for stream {queue}");
+            return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
+        }
+        let (clock, tag) = (&self.shared.clock, consume.consumer_tag.as_str());
+        let mut stream =
+            StreamConsumer::parse(&consume.arguments, tag, &queue, clock.to_unix_ms(self.now_ms))?;
+        if let StreamStart::TimeMs(at_ms) = &mut stream.start {
+            *at_ms = clock.node_ms_of(*at_ms);
+        }
+        Ok(Box::new(stream))
     }
 
     async fn cancel(&mut self, number: u16, cancel: basic::Cancel) -> Result<(), AmqpError> {
@@ -196,6 +224,7 @@ impl Session {
         let name = self.queue_name(number, get.queue.as_str())?;
         self.check_read(ObjectKind::Queue, &name)?;
         let entry = self.find_queue(name)?;
+        entry.check_not_stream("basic.get")?;
         check_get(&entry)?;
         let target = entry.target();
         let no_ack = get.no_ack;
@@ -261,6 +290,7 @@ impl Session {
         let name = self.queue_name(number, purge.queue.as_str())?;
         self.check_read(ObjectKind::Queue, &name)?;
         let entry = self.find_queue(name)?;
+        entry.check_not_stream("queue.purge")?;
         let purged = self.shared.request(entry.target(), |reply| ShardInput::Purge(entry.id, reply)).await;
         let purged = purged
             .ok_or_else(|| self.shared.unavailable_error(&entry))?
@@ -286,6 +316,9 @@ impl Session {
 fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
     match reason {
         ConsumeError::QueueGone => queue_not_found(entry),
+        ConsumeError::TooManyNames => {
+            invalid_argument("x-stream-consumer-name", entry, "too many stored offsets; delete unused ones")
+        }
         ConsumeError::Exclusive => {
             let text = format!("queue '{}' in vhost '{}' in exclusive use", entry.name, entry.vhost);
             AmqpError::channel(ReplyCode::AccessRefused, text)
@@ -296,8 +329,9 @@ fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
 /// The leader of a replicated queue does not know how many messages the channel's other consumers hold.
 /// RabbitMQ has the same restriction.
 fn check_global_limit(entry: &QueueEntry, is_limited: bool) -> Result<(), AmqpError> {
-    let is_replicated = matches!(entry.home, Home::Group(_));
-    if !is_limited || !is_replicated || entry.settings.queue_type != QueueType::Quorum {
+    let is_replicated =
+        matches!(entry.home, Home::Group(_)) && entry.settings.queue_type == QueueType::Quorum;
+    if !is_limited || !is_replicated && !entry.settings.is_stream() {
         return Ok(());
     }
     let queue = describe_object("queue", &entry.name, &entry.vhost);

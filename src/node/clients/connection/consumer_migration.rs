@@ -78,6 +78,7 @@ impl Session {
             shared: Arc::clone(shared_prefetch),
             is_recovered: false,
             was_active: false,
+            stream: None,
         });
         let (target, link) = (successor.target(), Arc::clone(&self.link));
         let result =

@@ -1,6 +1,8 @@
 //! Input from shards: deliveries, confirms and cancelled consumers.
 
+use super::named_publish::REQUEST_CHANNEL;
 use super::session::Session;
+use crate::broker::arguments::OFFSET;
 use crate::broker::batch;
 use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::outgoing::PendingConfirms;
@@ -10,6 +12,7 @@ use crate::broker::delivery_templates::{DeliveryTemplate, DeliveryTemplates};
 use crate::broker::queue::{ConsumerId, Delivery};
 use crate::node::inputs::ClientInput;
 use crate::protocol::inbound::LARGE_BODY_BYTES;
+use crate::protocol::properties;
 
 impl Session {
     /// Handles everything in the mailbox. Returns false if it was empty.
@@ -25,6 +28,9 @@ impl Session {
                         self.trace_delivery(&delivery);
                     }
                 }
+                ClientInput::Confirmed(confirm, accepted) if confirm.channel == REQUEST_CHANNEL => {
+                    self.on_request_result(&confirm, accepted)
+                }
                 ClientInput::Confirmed(confirm, accepted) => self.on_confirmed(&confirm, accepted),
                 ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
                 ClientInput::QueueMigrated(queue) if self.uses_queue(queue) => {
@@ -38,6 +44,7 @@ impl Session {
                 }
                 ClientInput::MajorityMissing => self.block_for_missing_majority(),
                 ClientInput::Close(error) => self.forced_close = Some(error),
+                ClientInput::StreamPosition(..) => {}
                 // These only wake the task, whose loop checks the state itself.
                 ClientInput::QueueMigrated(_)
                 | ClientInput::MetadataSynced
@@ -54,7 +61,7 @@ impl Session {
         let Some(number) = self.consumers.get(&delivery.consumer).copied() else { return };
         let Some(channel) = self.channels.get_mut(number) else { return };
         let Some(consumer) = channel.consumers.get_mut(delivery.consumer) else { return };
-        let ChannelConsumer { target, id, timeout_ms, .. } = *consumer;
+        let ChannelConsumer { target, id, timeout_ms, is_stream, .. } = *consumer;
         // Messages without acknowledgement need no source, because they are never settled.
         let source = (!consumer.no_ack)
             .then(|| channel.unacked.source(DeliverySource { target, consumer: id, timeout_ms }));
@@ -63,6 +70,7 @@ impl Session {
         let queued_before = self.out.length();
         let (mut bytes, mut redelivered) = (0, 0);
         let mut templates = DeliveryTemplates::default();
+        let mut stream_header = Vec::new();
         for entry in &delivery.entries {
             let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
             let record = record.unwrap_or_default();
@@ -72,10 +80,13 @@ impl Session {
             };
             let is_first = !entry.redelivered && entry.requeues == 0;
             if is_first
-                && let Some((template, body, length)) = templates.find(record)
+                && let Some(((template, after_offset), body, length)) = templates.find(record)
                 && body.len() < LARGE_BODY_BYTES
                 && self.out.copy_delivery(template, tag, body)
             {
+                if is_stream {
+                    self.out.overwrite_in_header(after_offset, body, entry.seq);
+                }
                 bytes += length as u64;
                 continue;
             }
@@ -84,6 +95,15 @@ impl Session {
                 continue;
             };
             let header = delivery_count::header_with_count(message.header, entry.requeues.into());
+            let with_offset = || {
+                properties::with_integer_header(
+                    message.header,
+                    OFFSET.as_bytes(),
+                    entry.seq,
+                    &mut stream_header,
+                )
+            };
+            let after_offset = is_stream.then(with_offset).flatten();
             let is_redelivered = entry.redelivered || message.may_be_duplicate;
             let is_large = message.body.len() >= LARGE_BODY_BYTES;
             let written = self.out.deliver(
@@ -93,7 +113,11 @@ impl Session {
                 is_redelivered,
                 message.exchange,
                 message.routing_key,
-                header.as_deref().unwrap_or(message.header),
+                if after_offset.is_some() {
+                    &stream_header
+                } else {
+                    header.as_deref().unwrap_or(message.header)
+                },
                 if is_large { &[] } else { message.body },
             );
             if is_large {
@@ -102,7 +126,7 @@ impl Session {
             } else if let (true, Some(written), Some(template)) =
                 (is_first && !is_redelivered, written, DeliveryTemplate::new(record, &message))
             {
-                templates.insert(template, written);
+                templates.insert(template, (written, after_offset.unwrap_or(0)));
             }
             bytes += length as u64;
             redelivered += u64::from(is_redelivered);
@@ -122,7 +146,7 @@ impl Session {
         }
     }
 
-    fn on_confirmed(&mut self, confirm: &PendingConfirms, accepted: bool) {
+    pub(super) fn on_confirmed(&mut self, confirm: &PendingConfirms, accepted: bool) {
         let Some(channel) = self.channels.get_mut(confirm.channel) else { return };
         if channel.epoch != confirm.epoch {
             return;

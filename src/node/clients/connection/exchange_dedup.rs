@@ -42,7 +42,7 @@ impl Session {
         let copies = copies.map(|(message, targets)| RoutedMessage::of(message, targets));
         let bytes = copies.iter().map(|copy| copy.record.len()).sum();
         let request = DedupRequest {
-            id: check.deduplication.message_id(headers),
+            id: check.deduplication.message_id(headers).filter(|_| !route.waiting.is_only_request()),
             id_expires_at_ms: check.deduplication.expires_at_ms(headers, self.now_ms),
             routed: copies.into_iter().filter(|copy| !copy.targets.is_empty()).collect(),
             publisher,

@@ -82,7 +82,7 @@ impl Session {
             let confirm =
                 publish.number.map(|number| PendingConfirms { channel, epoch, ranges: vec![(number, 1)] });
             let persistent = u32::from(publish.persistent);
-            let batch = Batch { records: records.clone(), count: 1, persistent, has_excess_capacity: false };
+            let batch = Batch { records: records.clone(), count: 1, persistent, ..Batch::default() };
             send_batch(
                 &self.shared,
                 &self.link,

@@ -6,6 +6,7 @@
 //! - `login`: authentication, opening a vhost, connection limits
 //! - `permissions`: permission checks
 //! - `publish`, `publish_cache`, `settle`: fast path for input
+//! - `named_publish`: delayed messages with an ID, and transactional messages
 //! - `exchange_dedup`: publishes to exchanges with deduplication
 //! - `large_publish`: publishes whose body is not copied
 //! - `deliver`, `flush`: fast path for output
@@ -40,9 +41,11 @@ mod flush;
 pub(crate) mod internal_publisher;
 mod large_publish;
 mod login;
+mod named_publish;
 mod permissions;
 mod publish;
 mod publish_cache;
+mod publish_headers;
 mod release;
 mod session;
 mod settle;
@@ -60,6 +63,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::broker::named;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::clients::connection_slots::ConnectionSlot;
 use crate::node::shared::{Shared, shutdown_error};
@@ -290,7 +294,13 @@ impl Client {
                 self.consumed += self.session.publish_cached(bytes);
             }
             let Some(bytes) = self.read.get(self.consumed..).filter(|bytes| !bytes.is_empty()) else { break };
-            if respects_alarms && self.inbound.continues_with_publish(bytes) && self.session.block() {
+            // Commits and rollbacks of transactional messages free space, so they pass.
+            let mut must_wait = || {
+                self.inbound
+                    .continues_with_header(bytes, named::is_resolution)
+                    .is_none_or(|passes| !passes && self.session.block())
+            };
+            if respects_alarms && self.inbound.continues_with_publish(bytes) && must_wait() {
                 break;
             }
             match self.inbound.next(bytes) {

@@ -5,6 +5,7 @@ use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::session::Session;
+use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::rights::Right;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
 use crate::node::clients::auth::{Identity, ObjectKind, VhostAccess, access_refused};
@@ -87,6 +88,12 @@ impl Session {
             return self.check_any(ObjectKind::Exchange, &name);
         }
         self.check_configure(ObjectKind::Exchange, &name)?;
+        if declare.arguments.contains_key(CHECK_QUEUE)
+            && self.shared.topology().exchange(&self.vhost, &name).is_none()
+        {
+            // Checks are published through the default exchange.
+            self.check_write(ObjectKind::Exchange, "")?;
+        }
         let alternate_exchange = exchange_argument(&declare.arguments, "alternate-exchange");
         let Some(alternate_exchange) =
             alternate_exchange.filter(|_| self.shared.topology().exchange(&self.vhost, &name).is_none())

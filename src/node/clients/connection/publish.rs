@@ -7,23 +7,23 @@ use bytes::Bytes;
 use super::backpressure::FullReceivers;
 use super::direct_reply::{is_reply_name, send_replies};
 use super::large_publish::{LargePublishState, PreparedPublish};
+use super::named_publish::Waiting;
+use super::publish_headers::{RoutingHeaders, due_at_ms, rewrite_header, routing_headers};
 use super::session::{Session, channel_not_open};
-use crate::broker::arguments::type_name;
-use crate::broker::batch::Message;
+use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::channel::outgoing::ClosedBatch;
 use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
-use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{self, DedupCheck, RouteError, RouteQuery, remove_repeated_keys};
+use crate::broker::trace::{Entry, Event};
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::ReplyRoute;
 use crate::node::inputs::{ClientLink, ReplyTo, ShardInput};
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
-use crate::protocol::properties::{self, Edit, Properties};
+use crate::protocol::properties::Properties;
 use crate::protocol::reply_code::ReplyCode;
-use crate::protocol::table;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 /// Open batches are sent when they reach this size, even in the middle of a read.
@@ -53,6 +53,10 @@ pub(super) struct RouteParts<'a> {
 }
 
 impl PublishRoute {
+    fn is_only_request(&self) -> bool {
+        matches!(self, Self::Uncached(route) if route.waiting.is_only_request())
+    }
+
     pub(super) fn parts<'a>(&'a self, routes: &'a RouteCache) -> RouteParts<'a> {
         match self {
             Self::Cached(_) => {
@@ -74,10 +78,6 @@ impl PublishRoute {
             Self::Uncached(route) => Some(&route.targets),
         }
     }
-
-    fn is_delayed(&self) -> bool {
-        matches!(self, Self::Uncached(route) if !route.delay_queues.is_empty())
-    }
 }
 
 /// Route of a single publish.
@@ -91,12 +91,17 @@ pub(super) struct UncachedRoute {
     history_queues: usize,
     /// Deduplication check that the message must pass first.
     pub(super) dedup_check: Option<DedupCheck>,
+    /// The meaning of the message for its delay queues.
+    pub(super) waiting: Waiting,
+    is_traced: bool,
 }
 
 impl UncachedRoute {
     /// Whether the message reaches no queue and no reply consumer.
     pub(super) fn is_unroutable(&self) -> bool {
-        self.targets.len() == self.history_queues && self.replies.is_empty() && self.delay_queues.is_empty()
+        self.targets.len() == self.history_queues
+            && self.replies.is_empty()
+            && (self.delay_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
     }
 }
 
@@ -106,7 +111,7 @@ impl Session {
             return Err(AmqpError::connection(ReplyCode::NotImplemented, "immediate=true"));
         }
         let properties = Properties::parse(publish.header).map_err(|error| error.to_amqp_error())?;
-        let keys = properties.headers.map(sender_selected_keys).transpose();
+        let keys = properties.headers.map(routing_headers).transpose();
         let (keys, header_error) = keys.map_or_else(|error| (None, Some(error)), |keys| (keys, None));
         let keys = keys.unwrap_or_default();
         let route = self.route(publish, &properties, &keys)?;
@@ -126,13 +131,22 @@ impl Session {
             priority: properties.priority,
             persistent: properties.delivery_mode == Some(2),
             may_be_duplicate: false,
+            role: Role::Message,
         };
-        if route.is_delayed() {
+        if let PublishRoute::Uncached(uncached) = &route
+            && uncached.is_traced
+        {
+            self.trace_published(&message);
+        }
+        if let PublishRoute::Uncached(uncached) = &route
+            && !uncached.delay_queues.is_empty()
+        {
             // The delay queue needs the BCC keys for routing after the delay.
             let delayed_header = rewrite_header(publish.header, &properties, false, reply_name.as_deref())?;
             let header = delayed_header.as_deref().unwrap_or(publish.header);
-            let delay_ms = properties.headers.and_then(delay::delay_ms).unwrap_or(0);
-            let delayed = delay::delay_message(&Message { header, ..message }, delay_ms);
+            let delayed = uncached.waiting.record(&Message { header, ..message });
+            let header = uncached.waiting.routed_header(message.header);
+            let message = Message { header: header.as_deref().unwrap_or(message.header), ..message };
             self.send_or_deduplicate(publish, &message, &delayed, &route)?;
         } else {
             self.send_or_deduplicate(publish, &message, &message, &route)?;
@@ -150,6 +164,17 @@ impl Session {
             PublishRoute::Cached(_) | PublishRoute::Uncached(_) => {}
         }
         Ok(())
+    }
+
+    /// Writes the first entry of a message's trace.
+    fn trace_published(&mut self, message: &Message<'_>) {
+        let Some(target) = self.shared.trace_stream(&self.vhost) else { return };
+        let entry =
+            Entry::new(Event::Published, None, Some(*message), self.shared.clock.to_unix_ms(self.now_ms));
+        entry.send(self.now_ms, |entry| {
+            let batch = ClosedBatch { target, batch: Batch::of([*entry]), confirm: None };
+            send_batch(&self.shared, &self.link, &mut self.full_receivers, batch);
+        });
     }
 
     fn check_user_id(&self, properties: &Properties<'_>) -> Result<(), AmqpError> {
@@ -171,7 +196,7 @@ impl Session {
         &mut self,
         publish: &Publish<'_>,
         properties: &Properties<'_>,
-        extra_keys: &SenderSelectedKeys<'_>,
+        extra_keys: &RoutingHeaders<'_>,
     ) -> Result<PublishRoute, AmqpError> {
         if !extra_keys.is_empty() {
             let (route, _) = self.find_route(publish, properties, extra_keys)?;
@@ -193,7 +218,7 @@ impl Session {
         &mut self,
         publish: &Publish<'_>,
         properties: &Properties<'_>,
-        extra_keys: &SenderSelectedKeys<'_>,
+        extra_keys: &RoutingHeaders<'_>,
     ) -> Result<(UncachedRoute, bool), AmqpError> {
         let mut keys = vec![text(publish.routing_key)];
         keys.extend(extra_keys.cc.iter().chain(&extra_keys.bcc));
@@ -212,15 +237,14 @@ impl Session {
         let routed = self.shared.topology().route(&query, &mut self.targets);
         self.routing_steps += routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
         let mut routed = routed.map_err(|error| self.route_error(error, query.exchange))?;
-        for key in &keys {
+        let waiting = self.waiting(publish, properties, extra_keys.has_action, &routed)?;
+        for key in keys.iter().filter(|_| !waiting.is_only_request()) {
             self.permissions.check_write_key(&self.shared, (&self.vhost, query.exchange), key)?;
         }
-        if publish.mandatory
+        let is_returned = publish.mandatory
             && self.targets.len() == routed.history_targets
-            && !self.would_be_routed(&query, &routed)
-        {
-            routed.delay_queues.clear();
-        }
+            && !self.would_be_routed(&query, &routed);
+        waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
         let mut replies = Vec::new();
         let mut cacheable = routed.is_cacheable;
         if publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key)) {
@@ -229,9 +253,17 @@ impl Session {
             cacheable = false;
         }
         let targets = Arc::from(self.targets.as_slice());
-        let topology::RouteInfo { delay_queues, history_targets, dedup_check, .. } = routed;
+        let topology::RouteInfo { delay_queues, history_targets, dedup_check, is_traced, .. } = routed;
         Ok((
-            UncachedRoute { targets, replies, delay_queues, history_queues: history_targets, dedup_check },
+            UncachedRoute {
+                targets,
+                replies,
+                delay_queues,
+                history_queues: history_targets,
+                dedup_check,
+                waiting,
+                is_traced,
+            },
             cacheable,
         ))
     }
@@ -317,6 +349,11 @@ impl Session {
         if is_unchanged && matches!(self.large_publish, LargePublishState::Expected) {
             self.large_publish =
                 LargePublishState::Prepared(PreparedPublish::of(message, channel_epoch, targets, number));
+        } else if let ([target], true) = (delay_queues, publish.mandatory && route.is_only_request()) {
+            let request = self.mandatory_requests.begin(*target, delayed, channel_epoch, number);
+            self.send_batches();
+            send_batch(&self.shared, &self.link, &mut self.full_receivers, request);
+            return Ok(());
         } else {
             for target in delay_queues {
                 self.outgoing.append(channel_epoch, *target, delayed.persistent, number, |records| {
@@ -407,8 +444,10 @@ pub(super) fn send_batch(
     shared: &Shared,
     link: &Arc<ClientLink>,
     full: &mut FullReceivers,
-    batch: ClosedBatch,
+    mut batch: ClosedBatch,
 ) {
+    // The upper half of a connection's ID names its node.
+    batch.batch.publisher = u32::try_from((link.id ^ link.id >> 32) & 0xffff_ffff).unwrap_or(0);
     let shard = shared.shard(batch.target);
     let reply_to = match batch.confirm {
         Some(confirm) => ReplyTo::Publisher(Arc::clone(link), confirm),
@@ -427,112 +466,11 @@ fn not_transactional(publish: &Publish<'_>) -> AmqpError {
     ))
 }
 
-/// Additional routing keys from the `CC` and `BCC` headers (RabbitMQ: Sender-selected Distribution).
-#[derive(Default)]
-struct SenderSelectedKeys<'a> {
-    cc: Vec<&'a str>,
-    bcc: Vec<&'a str>,
-    has_bcc: bool,
-}
-
-impl SenderSelectedKeys<'_> {
-    fn is_empty(&self) -> bool {
-        self.cc.is_empty() && self.bcc.is_empty()
-    }
-}
-
-fn sender_selected_keys(headers: &[u8]) -> Result<SenderSelectedKeys<'_>, AmqpError> {
-    let (cc, bcc) = (table::find(headers, b"CC"), table::find(headers, b"BCC"));
-    let mut keys = SenderSelectedKeys { has_bcc: bcc.is_some(), ..SenderSelectedKeys::default() };
-    for (name, field, list) in [("CC", cc, &mut keys.cc), ("BCC", bcc, &mut keys.bcc)] {
-        let Some(field) = field else { continue };
-        if field.kind != b'A' {
-            let kind = field.to_value().map_or("void", |value| type_name(&value));
-            return Err(precondition_failed(format!(
-                "invalid message: {{unacceptable_type_in_header,\"{name}\",{kind}}}"
-            )));
-        }
-        let strings = field.items().filter(|(kind, _)| *kind == b'S');
-        list.extend(strings.filter_map(|(_, item)| std::str::from_utf8(item.get(4..)?).ok()));
-    }
-    Ok(keys)
-}
-
-/// Returns a changed header if necessary: without `BCC`, which receivers must not see, and with the generated
-/// reply-to name.
-fn rewrite_header(
-    header: &[u8],
-    properties: &Properties<'_>,
-    drops_bcc: bool,
-    reply_name: Option<&str>,
-) -> Result<Option<Vec<u8>>, AmqpError> {
-    if !drops_bcc && reply_name.is_none() {
-        return Ok(None);
-    }
-    let headers = drops_bcc.then(|| without_bcc(properties.headers.unwrap_or_default()));
-    let reply_to = reply_name.map(str::as_bytes);
-    let edit = Edit { headers: headers.as_deref(), reply_to, ..Edit::default() };
-    properties::rewrite(header, &edit).map(Some).map_err(|error| error.to_amqp_error())
-}
-
-fn without_bcc(headers: &[u8]) -> Vec<u8> {
-    let mut remaining = Vec::new();
-    table::put_without(&mut remaining, headers, b"BCC");
-    remaining
-}
-
-/// Returns the expiry time of the message. Adds a millisecond, because arrival times are rounded down. An
-/// expiration of zero expires the message immediately (RabbitMQ: Time-To-Live).
-fn due_at_ms(properties: &Properties<'_>, now_ms: u64) -> Result<Option<u64>, AmqpError> {
-    let Some(expiration) = properties.expiration else { return Ok(None) };
-    let text = String::from_utf8_lossy(expiration);
-    let expiration_ms = parse_expiration(&text)
-        .map_err(|reason| precondition_failed(format!("invalid expiration '{text}': {reason}")))?;
-    Ok(Some(now_ms.saturating_add(expiration_ms).saturating_add(u64::from(expiration_ms > 0))))
-}
-
-/// Parses an expiration. Errors use RabbitMQ's wording.
-fn parse_expiration(text: &str) -> Result<u64, String> {
-    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
-    let length = digits.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, rest) = digits.split_at(length);
-    if number.is_empty() {
-        return Err("no_integer".to_owned());
-    }
-    if !rest.is_empty() {
-        return Err(format!("{{leftover_string,\"{rest}\"}}"));
-    }
-    if text.starts_with('-') && number.bytes().any(|digit| digit != b'0') {
-        return Err(format!("{{value_negative,-{}}}", number.trim_start_matches('0')));
-    }
-    Ok(number.parse().unwrap_or(u64::MAX))
-}
-
 pub(super) fn precondition_failed(text: String) -> AmqpError {
     AmqpError::channel(ReplyCode::PreconditionFailed, text)
 }
 
 /// The protocol layer has validated that names are UTF-8.
-fn text(bytes: &[u8]) -> &str {
+pub(super) fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_expiration;
-
-    #[test]
-    fn expiration_must_be_a_non_negative_integer() {
-        for (text, expected) in [
-            ("0", Ok(0)),
-            ("5000", Ok(5000)),
-            ("4294967296", Ok(1 << 32)),
-            ("soon", Err("no_integer")),
-            ("", Err("no_integer")),
-            ("-1", Err("{value_negative,-1}")),
-            ("1.5", Err("{leftover_string,\".5\"}")),
-        ] {
-            assert_eq!(parse_expiration(text), expected.map_err(str::to_owned), "{text}");
-        }
-    }
 }

@@ -8,6 +8,7 @@ use super::backpressure::FullReceivers;
 use super::block::BlockState;
 use super::counters::SessionCounters;
 use super::large_publish::LargePublishState;
+use super::named_publish::MandatoryRequests;
 use super::permissions::UserPermissions;
 use super::publish_cache::PublishCache;
 use super::transaction::OpenTransactions;
@@ -74,6 +75,7 @@ pub(super) struct Session {
     /// Steps for routing messages since other tasks last had their turn.
     pub(super) routing_steps: usize,
     pub(super) publish_cache: PublishCache,
+    pub(super) mandatory_requests: MandatoryRequests,
     pub(super) unverified: UnverifiedPublishes,
     pub(super) counters: SessionCounters,
     /// Receivers over their limit. Reading waits for them.
@@ -160,6 +162,7 @@ impl Session {
             targets: Vec::new(),
             routing_steps: 0,
             publish_cache: PublishCache::default(),
+            mandatory_requests: MandatoryRequests::default(),
             unverified: UnverifiedPublishes::default(),
             counters: SessionCounters::default(),
             full_receivers: FullReceivers::default(),

@@ -12,7 +12,6 @@ use super::entry;
 use super::pending_responses::{NodeResponses, PendingResponses};
 use super::replica::HandedOverReplica;
 use super::row::GroupRow;
-use crate::broker::batch;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
@@ -388,11 +387,8 @@ fn adapt_input(input: ShardInput) -> ShardInput {
         ShardInput::Delete(id, condition, reply) => {
             ShardInput::Delete(id, DeleteCondition { check_only: true, ..condition }, reply)
         }
-        ShardInput::Publish(id, mut messages, waiter) if messages.persistent < messages.count => {
-            let mut records = messages.records.to_vec();
-            batch::make_persistent(&mut records);
-            (messages.records, messages.persistent) = (records.into(), messages.count);
-            ShardInput::Publish(id, messages, waiter)
+        ShardInput::Publish(id, batch, reply_to) => {
+            ShardInput::Publish(id, batch.into_persistent(), reply_to)
         }
         input => input,
     }

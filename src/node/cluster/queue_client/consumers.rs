@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use crate::broker::arguments::{StreamConsumer, StreamStart};
 use crate::broker::batch;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange, SharedPrefetch};
-use crate::node::cluster::queue_requests::RemoteConsumer;
+use crate::node::cluster::queue_requests::{Operation, RemoteConsumer};
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
 use crate::node::inputs::{ClientInput, ClientLink};
 
@@ -17,6 +18,7 @@ pub(super) struct AttachedConsumer {
     pub(super) queue: QueueId,
     /// The values that the server knows.
     spec: RemoteConsumer,
+    stream: Option<Box<StreamConsumer>>,
     pub(super) client: Arc<ClientLink>,
     /// Prefetch limit of the consumer itself.
     own_prefetch: u16,
@@ -71,7 +73,8 @@ impl AttachedConsumer {
         };
         let (consumer, entries) = (delivery.consumer, delivery.entries.split_off(allowed));
         let rest = (!entries.is_empty()).then(|| Delivery { consumer, data: delivery.data.clone(), entries });
-        if !delivery.entries.is_empty() {
+        if let Some(last) = delivery.entries.last() {
+            self.continue_at(last.seq.saturating_add(1));
             self.count_bytes(&delivery);
             self.client.mailbox.push(ClientInput::Deliver(delivery));
         }
@@ -128,10 +131,22 @@ impl AttachedConsumer {
         }
     }
 
-    /// Returns the consumer as sent to a new server. Unwritten bytes reduce its window.
-    pub(super) fn to_remote(&self, is_recovered: bool) -> RemoteConsumer {
+    /// Returns the request that starts the consumer on a server. Unwritten bytes reduce its window.
+    pub(super) fn to_request(&self, is_recovered: bool) -> Operation {
         let window_bytes = self.spec.window_bytes.saturating_sub(self.unsent_bytes);
-        RemoteConsumer { window_bytes, is_recovered, was_active: self.was_active, ..self.spec.clone() }
+        let consumer =
+            RemoteConsumer { window_bytes, is_recovered, was_active: self.was_active, ..self.spec.clone() };
+        match self.stream.clone() {
+            Some(stream) => Operation::ConsumeStream(consumer, stream),
+            None => Operation::Consume(consumer),
+        }
+    }
+
+    /// Sets the offset at which the next leader of a stream continues, unless it has stored one.
+    pub(super) fn continue_at(&mut self, offset: u64) {
+        if let Some(stream) = &mut self.stream {
+            stream.start = StreamStart::Offset(offset);
+        }
     }
 }
 
@@ -152,13 +167,8 @@ pub(super) struct AttachedConsumers {
 }
 
 impl AttachedConsumers {
-    /// Adds a consumer and returns the values for the server.
-    pub(super) fn add(
-        &mut self,
-        queue: QueueId,
-        spec: &ConsumerSpec,
-        client: Arc<ClientLink>,
-    ) -> RemoteConsumer {
+    /// Adds a consumer and returns the request for the server.
+    pub(super) fn add(&mut self, queue: QueueId, spec: &ConsumerSpec, client: Arc<ClientLink>) -> Operation {
         let consumer = RemoteConsumer {
             id: spec.id,
             no_ack: spec.no_ack,
@@ -171,7 +181,8 @@ impl AttachedConsumers {
         };
         let attached = AttachedConsumer {
             queue,
-            spec: consumer.clone(),
+            spec: consumer,
+            stream: spec.stream.clone(),
             client,
             own_prefetch: spec.prefetch,
             shared: Arc::clone(&spec.shared),
@@ -182,8 +193,7 @@ impl AttachedConsumers {
         };
         self.arrivals += 1;
         self.by_id.insert(spec.id, self.arrivals);
-        self.by_arrival.insert(self.arrivals, attached);
-        consumer
+        self.by_arrival.entry(self.arrivals).or_insert(attached).to_request(false)
     }
 
     pub(super) fn get_mut(&mut self, id: ConsumerId) -> Option<&mut AttachedConsumer> {

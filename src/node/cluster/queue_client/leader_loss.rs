@@ -317,6 +317,10 @@ fn expects_reply(pending: &PendingRequest) -> bool {
 fn needs_reply_handling(pending: &PendingRequest) -> bool {
     matches!(
         pending.request.operation,
-        Operation::Get { .. } | Operation::Consume(_) | Operation::Suspend(_) | Operation::Cancel(_)
+        Operation::Get { .. }
+            | Operation::Consume(_)
+            | Operation::ConsumeStream(..)
+            | Operation::Suspend(_)
+            | Operation::Cancel(_)
     )
 }

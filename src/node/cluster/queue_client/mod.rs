@@ -97,6 +97,8 @@ pub(crate) struct QueueClient {
     /// Requests of the current batching round are unanswered.
     is_in_round: bool,
     server_accepts_messages: bool,
+    /// All nodes know [`super::queue_requests::PublishSource::Connection`].
+    names_publishers: bool,
     bytes_max: usize,
     leader_timeout_ms: u64,
     minority: Minority,
@@ -141,6 +143,7 @@ impl QueueClient {
             busy_until_ms: None,
             is_in_round: false,
             server_accepts_messages: true,
+            names_publishers: false,
             bytes_max: shared.config.limits.mailbox_bytes,
             leader_timeout_ms: config.map_or(DEFAULT_LEADER_TIMEOUT_MS, |config| config.leader_timeout_ms),
             minority: config.map_or(Minority::Block, |config| config.minority),
@@ -280,7 +283,7 @@ impl QueueClient {
         self.consumers.clear_withheld(&mut self.unacked);
         let repeated = self.in_flight.rewind();
         for (id, attached) in self.consumers.active() {
-            let operation = Operation::Consume(attached.to_remote(true));
+            let operation = attached.to_request(true);
             self.in_flight.push(PendingRequest::new(attached.queue, operation, ReplyHandle::Recover(id)));
         }
         for ((queue, consumer), ranges) in self.unacked.all() {

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use super::consumers::ConsumerState;
 use super::in_flight::{PendingRequest, ReplyHandle};
 use super::{Operation, QueueClient};
-use crate::broker::batch::{self, Batch};
+use crate::broker::batch::Batch;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, QueueCommand, SeqRange};
+use crate::broker::versions;
 use crate::node::cluster::queue_client::request_batching::Urgency;
-use crate::node::cluster::queue_requests::{PublishSource, QueueHome, SettleKind};
+use crate::node::cluster::queue_requests::{PublishSource, SettleKind};
 use crate::node::inputs::{ClientInput, CommitPart, CommitResponder, ReplyTo, ShardInput, TransactionInput};
 use crate::node::queues::exchange_dedup::Publisher;
 
@@ -27,8 +28,8 @@ impl QueueClient {
                 self.submit(queue, Operation::Counts, ReplyHandle::Counts(reply));
             }
             ShardInput::Consume(queue, spec, client, reply) => {
-                let consumer = self.consumers.add(queue, &spec, client);
-                self.submit(queue, Operation::Consume(consumer), ReplyHandle::Consume(reply, spec.id));
+                let operation = self.consumers.add(queue, &spec, client);
+                self.submit(queue, operation, ReplyHandle::Consume(reply, spec.id));
             }
             ShardInput::Suspend(queue, consumer, reply) => {
                 if let Some(attached) = self.consumers.get_mut(consumer) {
@@ -78,7 +79,13 @@ impl QueueClient {
     }
 
     fn publish(&mut self, queue: QueueId, batch: Batch, reply_to: ReplyTo) {
-        let (count, source) = (batch.count, source_of(&reply_to));
+        self.names_publishers =
+            self.names_publishers || self.shared.topology().cluster_version() >= versions::QUEUE_TABLES;
+        let is_named = batch.publisher != 0 && self.names_publishers;
+        let (count, source) = (
+            batch.count,
+            if is_named { PublishSource::Connection(batch.publisher) } else { source_of(&reply_to) },
+        );
         let batch = self.with_home_durability(batch);
         let is_stream = self.in_flight.is_stream(&reply_to);
         let handle = ReplyHandle::Publish(reply_to, count, Vec::new());
@@ -92,12 +99,7 @@ impl QueueClient {
 
     /// Marks all messages for a group as persistent, because groups store every message.
     fn with_home_durability(&self, batch: Batch) -> Batch {
-        if batch.persistent == batch.count || matches!(self.home, QueueHome::Node(_)) {
-            return batch;
-        }
-        let mut records = Vec::from(batch.records);
-        batch::make_persistent(&mut records);
-        Batch::new(records, batch.count, batch.count)
+        if self.is_replicated() { batch.into_persistent() } else { batch }
     }
 
     fn command(&mut self, queue: QueueId, command: QueueCommand, commit: Option<&Arc<CommitResponder>>) {
@@ -209,10 +211,8 @@ impl QueueClient {
         if self.has_leader() {
             return self.in_flight.push(pending);
         }
-        let is_consume = |pending: &PendingRequest| match &pending.request.operation {
-            Operation::Consume(started) => started.id == consumer,
-            _ => false,
-        };
+        let is_consume =
+            |pending: &PendingRequest| pending.request.operation.started_consumer() == Some(consumer);
         self.in_flight.take_if(is_consume).into_iter().for_each(|pending| self.fail(pending));
         self.fail(pending);
     }
@@ -238,9 +238,11 @@ impl QueueClient {
             | Operation::SetPrefetch(..)
             | Operation::RecoverDeliveries { .. } => {}
             Operation::Suspend(_) | Operation::Cancel(_) => self.fail(pending),
-            Operation::Consume(_) if matches!(pending.reply, ReplyHandle::Recover(_)) => {}
+            _ if matches!(pending.reply, ReplyHandle::Recover(_)) => {}
             // The consumer was cancelled before the server replied.
-            Operation::Consume(consumer) if !self.consumers.is_requested(consumer.id) => self.fail(pending),
+            operation if operation.started_consumer().is_some_and(|id| !self.consumers.is_requested(id)) => {
+                self.fail(pending)
+            }
             _ if pending.is_abandoned() => self.fail(pending),
             _ => self.in_flight.push(pending),
         }

@@ -44,6 +44,11 @@ impl QueueClient {
             }
             Response::Reply(number, reply) => self.handle_reply(number, reply),
             Response::Deliver(delivery) => self.deliver(delivery),
+            Response::StreamPosition(id, offset) => {
+                if let Some(attached) = self.consumers.get_mut(id) {
+                    attached.continue_at(offset);
+                }
+            }
             Response::ConsumerCancelled(id) => {
                 self.requeue_withheld(id);
                 if let Some(attached) = self.consumers.remove(id) {

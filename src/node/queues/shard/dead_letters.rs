@@ -13,16 +13,12 @@ use bytes::Bytes;
 use super::Shard;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::dead_letter::{Death, dead_letter_header, queues_since_rejection};
-use crate::broker::delay;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::queue::{DeathReason, QueueCommand};
-use crate::broker::topology::{QueueEntry, RouteError, RouteQuery, remove_repeated_keys};
+use crate::broker::topology::QueueEntry;
 use crate::node::inputs::{DeadLetterTicket, ReplyTo, ShardInput};
 use crate::node::shared::Shared;
-use crate::protocol::properties::Properties;
-use crate::protocol::table;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 /// A batch is closed at this size. Also the number of bytes a source may send to a full shard, so that queues
@@ -85,6 +81,10 @@ struct TransferBatch {
 }
 
 impl Transfers {
+    pub(super) fn count_routing_steps(&mut self, steps: usize) {
+        self.round_work += steps / STEPS_PER_UNIT;
+    }
+
     pub(super) fn stored(&mut self, index: u64, tickets: Vec<Option<Arc<DeadLetterTicket>>>) {
         self.awaiting_sync.extend(tickets.into_iter().flatten().map(|ticket| (index, ticket)));
     }
@@ -264,11 +264,8 @@ impl Shard {
         }
         let mut targets = std::mem::take(&mut self.transfers.targets);
         targets.clear();
-        let transfer = match &source.delay_queue_of {
-            Some(exchange) => self.delayed_transfer(source, exchange, record, &mut targets),
-            None => self.dead_letter_transfer(source, *reason, record, now_ms, &mut targets),
-        };
-        let delay_queues = transfer.iter().flat_map(|transfer| &transfer.delay_queues);
+        let transfer = self.prepare_transfer(source, *reason, record, now_ms, &mut targets);
+        let delay_queues = transfer.iter().flat_map(|transfer| transfer.delay_queues());
         let all: Vec<_> = targets.iter().chain(delay_queues).copied().collect();
         self.transfers.round_work += TRANSFER_WORK + all.len() * (1 + record.len() / BYTES_PER_UNIT);
         let blocked_by = || {
@@ -287,12 +284,7 @@ impl Shard {
         match (transfer, copies) {
             (Some(transfer), Ok(copies)) if !all.is_empty() => {
                 ticket.iter().for_each(|ticket| ticket.split_target(all.len()));
-                let message = transfer.message(now_ms);
-                self.transfers.add(&targets, &message, copies, ticket.as_ref());
-                if !transfer.delay_queues.is_empty() {
-                    let delayed = transfer.delayed_message(&message);
-                    self.transfers.add(&transfer.delay_queues, &delayed, copies, ticket.as_ref());
-                }
+                transfer.add_to(&mut self.transfers, &targets, copies, ticket.as_ref(), now_ms);
             }
             (_, copies) => {
                 ticket.iter().for_each(|ticket| ticket.target_done());
@@ -332,6 +324,7 @@ impl Shard {
     ) -> Result<u32, &'static str> {
         let before = match message.reason {
             DeathReason::Rejected => 1,
+            _ if message.source.settings.features().transactions.is_some() => 0,
             _ if message.source.delay_queue_of.is_some() => batch::copies(&message.record),
             _ => batch::copies(&message.record).max(1),
         };
@@ -346,108 +339,19 @@ impl Shard {
     }
 
     /// Counts a dropped dead letter and logs the reason.
-    fn report_dropped(&self, source: &QueueEntry, reason: &str) {
+    pub(super) fn report_dropped(&self, source: &QueueEntry, reason: &str) {
         self.shared.statistics.count_dropped_dead_letters(1);
         tracing::warn!(vhost = &*source.vhost, source_queue = &*source.name, "dead letter dropped: {reason}");
-    }
-
-    /// Prepares a message whose delay has passed, and finds its targets.
-    fn delayed_transfer<'a>(
-        &mut self,
-        entry: &QueueEntry,
-        exchange: &str,
-        record: &'a [u8],
-        targets: &mut Vec<TargetQueue>,
-    ) -> Option<Transfer<'a>> {
-        let (original, _) = batch::read(record)?;
-        let header = delay::released_header(original.header)?;
-        // Keys in `BCC` are used for routing, but are not in the new header.
-        let delay_queues =
-            self.route_transfer(entry, exchange, original.routing_key, original.header, true, targets);
-        Some(Transfer {
-            exchange: original.exchange,
-            key: original.routing_key,
-            original,
-            header,
-            delay_queues,
-            is_delay_over: true,
-        })
-    }
-
-    /// Prepares a dead letter, and finds its targets.
-    fn dead_letter_transfer<'a>(
-        &mut self,
-        entry: &'a QueueEntry,
-        reason: DeathReason,
-        record: &'a [u8],
-        now_ms: u64,
-        targets: &mut Vec<TargetQueue>,
-    ) -> Option<Transfer<'a>> {
-        let exchange = entry.settings.dead_letter_exchange.as_deref()?;
-        let routing_key = entry.settings.dead_letter_routing_key.as_deref();
-        let (original, _) = batch::read(record)?;
-        let death =
-            Death { queue: &entry.name, reason, at_ms: self.shared.clock.to_unix_ms(now_ms), routing_key };
-        let header = dead_letter_header(&original, &death)?;
-        let key = routing_key.map_or(original.routing_key, str::as_bytes);
-        let delay_queues = self.route_transfer(entry, exchange, key, &header, false, targets);
-        if reason != DeathReason::Rejected {
-            let headers = Properties::parse(&header).ok()?.headers.unwrap_or_default();
-            let visited = queues_since_rejection(headers);
-            let is_visited = |queue: &QueueEntry| visited.binary_search(&queue.name.as_bytes()).is_ok();
-            let topology = self.shared.topology();
-            targets.retain(|target| topology.queue_by_id(target.id).is_some_and(|queue| !is_visited(queue)));
-        }
-        Some(Transfer {
-            exchange: exchange.as_bytes(),
-            key,
-            original,
-            header,
-            delay_queues,
-            is_delay_over: false,
-        })
-    }
-
-    fn route_transfer(
-        &mut self,
-        entry: &QueueEntry,
-        exchange: &str,
-        key: &[u8],
-        header: &[u8],
-        is_delay_over: bool,
-        targets: &mut Vec<TargetQueue>,
-    ) -> Vec<TargetQueue> {
-        let properties = Properties::parse(header).unwrap_or_default();
-        let mut keys = vec![std::str::from_utf8(key).unwrap_or_default()];
-        let lists = [&b"CC"[..], b"BCC"].map(|name| table::find(properties.headers?, name));
-        for (kind, item) in lists.iter().flatten().flat_map(|list| list.items()) {
-            keys.extend(item.get(4..).filter(|_| kind == b'S').and_then(|key| std::str::from_utf8(key).ok()));
-        }
-        remove_repeated_keys(&mut keys);
-        let properties = Some(&properties);
-        let query = RouteQuery {
-            vhost: &entry.vhost,
-            exchange,
-            keys: &keys,
-            properties,
-            allow_internal: true,
-            is_delay_over,
-            steps_max: self.shared.config.limits.routing_steps_max,
-        };
-        let routed = self.shared.topology().route_dead_letter(&query, targets);
-        let steps = routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
-        self.transfers.round_work += steps / STEPS_PER_UNIT;
-        if routed == Err(RouteError::TooManySteps) {
-            self.report_dropped(entry, &self.shared.too_many_steps(&entry.vhost, exchange));
-        }
-        // If the exchange is missing, there are no targets.
-        routed.unwrap_or_default().delay_queues
     }
 
     pub(super) fn send_transfers(&mut self) {
         self.transfers.last_batches.clear();
         if self.record_sink.is_group() {
             return self.send_committed_transfers();
+        }
+        if self.is_sync_urgent && !self.transfers.open_batches.is_empty() {
+            // The outcome of a transaction must precede its message in the log.
+            self.flush_appends();
         }
         for batch in std::mem::take(&mut self.transfers.open_batches) {
             self.send_transfer_batch(batch);
@@ -513,37 +417,5 @@ impl TransferBatch {
         let bytes = batch.records.len();
         let input = ShardInput::Publish(self.target.id, batch, ReplyTo::DeadLetters(self.tickets));
         shared.shard(self.target).push_counted(input, bytes);
-    }
-}
-
-struct Transfer<'a> {
-    exchange: &'a [u8],
-    key: &'a [u8],
-    original: Message<'a>,
-    header: Vec<u8>,
-    /// Delay queues, if the message asks for a delay.
-    delay_queues: Vec<TargetQueue>,
-    /// The message was not dead-lettered; its delay has passed.
-    is_delay_over: bool,
-}
-
-impl Transfer<'_> {
-    fn message(&self, now_ms: u64) -> Message<'_> {
-        if self.is_delay_over {
-            return delay::release_message(&self.original, &self.header, now_ms);
-        }
-        Message {
-            exchange: self.exchange,
-            routing_key: self.key,
-            header: &self.header,
-            enqueued_ms: now_ms,
-            due_at_ms: None,
-            ..self.original
-        }
-    }
-
-    fn delayed_message<'a>(&self, message: &Message<'a>) -> Message<'a> {
-        let headers = Properties::parse(&self.header).unwrap_or_default().headers;
-        delay::delay_message(message, headers.and_then(delay::delay_ms).unwrap_or(0))
     }
 }

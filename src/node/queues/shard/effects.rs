@@ -1,11 +1,13 @@
 //! Effects that queues request from their shard.
 
+use std::sync::Arc;
+
 use super::inputs::send_reply;
 use super::overflow::RejectedRun;
 use super::{Shard, record};
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{Effect, GetReply};
-use crate::node::inputs::{ClientInput, MetadataInput};
+use crate::broker::queue::{ConsumerId, Effect, GetReply, QueueCommand};
+use crate::node::inputs::{ClientInput, MetadataInput, ShardInput};
 
 impl Shard {
     /// Executes effects in order. Returns the log index of messages that were made durable, or 0.
@@ -15,10 +17,24 @@ impl Shard {
             match effect {
                 Effect::Deliver(delivery) => {
                     self.memory.delivered(delivery.data.len());
-                    if let Some(client) = self.consumers.get(&delivery.consumer) {
-                        client.mailbox.push(ClientInput::Deliver(delivery));
-                    }
+                    self.send_to_consumer(delivery.consumer, ClientInput::Deliver(delivery));
                 }
+                Effect::DeliverCopies(delivery) => {
+                    self.send_to_consumer(delivery.consumer, ClientInput::Deliver(delivery))
+                }
+                Effect::StreamPosition(consumer, offset) => {
+                    self.send_to_consumer(consumer, ClientInput::StreamPosition(consumer, offset))
+                }
+                Effect::AwaitSync => {
+                    let mailbox = Arc::clone(&self.mailbox);
+                    self.when_synced(move || mailbox.push(ShardInput::Command(id, QueueCommand::Synced)));
+                }
+                Effect::SyncNow => self.is_sync_urgent = true,
+                Effect::AwaitTransfer(seq) => self.commit_confirms.add(seq),
+                Effect::Check(record, count) => drop(self.send_check(id, &record, count, now_ms)),
+                Effect::Notify(notice) => self.report(id, *notice),
+                // Written before, together with those of deliveries.
+                Effect::Trace(..) => {}
                 Effect::ReplyToGet(reply) => self.answer_get(id, reply),
                 Effect::LogEnqueue { first, records, ids, .. } if ids.is_empty() => {
                     index = self.append(record::ENQUEUE, record::enqueue(id, first), records);
@@ -58,6 +74,13 @@ impl Shard {
         }
         self.keep_dead_letters(id);
         index
+    }
+
+    #[inline]
+    fn send_to_consumer(&self, consumer: ConsumerId, input: ClientInput) {
+        if let Some(client) = self.consumers.get(&consumer) {
+            client.mailbox.push(input);
+        }
     }
 
     fn answer_get(&mut self, id: QueueId, reply: GetReply) {

@@ -10,7 +10,8 @@ use crate::broker::arguments::QueueType;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::{
-    ConsumerSpec, MigrationState, Options, Priorities, Queue, QueueCommand, QueueCounts,
+    ConsumerSpec, Effect, MigrationState, Operation, OperationResult, Options, Priorities, Queue,
+    QueueCommand, QueueCounts,
 };
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions;
@@ -86,6 +87,11 @@ impl Shard {
                 send_reply(reply, self.slots.get_mut(&id).map(|slot| slot.queue.claim(&seqs)));
                 self.update_slot(id);
             }
+            ShardInput::Operate(id, request, reply) => {
+                let result = self.operate(id, *request, now_ms);
+                self.is_sync_urgent = true;
+                self.when_synced(move || send_reply(reply, result));
+            }
             ShardInput::ReadChunk(id, first, reply) => self.cold.read_chunk(id, first, reply),
             ShardInput::Purge(id, reply) => send_reply(reply, self.purge(id, now_ms)),
             ShardInput::Delete(id, condition, reply) => send_reply(reply, self.delete(id, condition)),
@@ -112,7 +118,7 @@ impl Shard {
         let index = self.apply(id, command, now_ms).unwrap_or(0);
         let reply_to =
             if self.rejected.is_empty() { reply_to } else { self.reject(id, reply_to, count, now_ms) };
-        match reply_to {
+        match self.commit_confirms.hold(id, reply_to) {
             ReplyTo::None => {}
             ReplyTo::Publisher(client, confirm) | ReplyTo::Transfer(client, confirm)
                 if index > self.synced =>
@@ -137,9 +143,28 @@ impl Shard {
                 self.confirmed.push((client, confirm, true));
             }
         }
-        while self.commits.front().is_some_and(|(index, _)| *index <= self.synced) {
-            self.commits.pop_front();
+        while self.after_sync.front().is_some_and(|(index, _)| *index <= self.synced)
+            && let Some((_, then)) = self.after_sync.pop_front()
+        {
+            then();
         }
+    }
+
+    fn operate(
+        &mut self,
+        id: QueueId,
+        request: (Operation, Vec<(u64, bytes::Bytes)>),
+        now_ms: u64,
+    ) -> Option<OperationResult> {
+        self.apply(id, QueueCommand::Tick, now_ms)?;
+        let mut effects = Vec::new();
+        let to_unix_ms = |at_ms| self.shared.clock.to_unix_ms(at_ms);
+        let result = self.slots.get_mut(&id)?.queue.operate(request, now_ms, &to_unix_ms, &mut effects);
+        // An operator's commit is answered when its outcome is durable.
+        effects.retain(|effect| !matches!(effect, Effect::AwaitTransfer(_)));
+        self.execute_effects(id, &mut effects, now_ms);
+        self.apply(id, QueueCommand::Tick, now_ms)?;
+        Some(result)
     }
 
     fn counts(&mut self, id: QueueId, now_ms: u64) -> Option<QueueCounts> {
@@ -157,6 +182,10 @@ impl Shard {
         let slot = self.slots.get(&id).ok_or(ConsumeError::QueueGone)?;
         if !slot.queue.may_consume(spec.exclusive) {
             return Err(ConsumeError::Exclusive);
+        }
+        let name = spec.stream.as_ref().and_then(|stream| stream.name.as_deref());
+        if name.is_some_and(|name| !slot.queue.accepts_consumer_name(name)) {
+            return Err(ConsumeError::TooManyNames);
         }
         self.consumers.insert(spec.id, client);
         self.apply(id, QueueCommand::Consume(spec), now_ms);
@@ -190,6 +219,10 @@ impl Shard {
     fn check_delete(&self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
         let Some(slot) = self.slots.get(&id) else { return Ok(0) };
         let counts = slot.queue.counts();
+        // As in RabbitMQ, the conditions do not apply to streams.
+        if slot.entry.settings.is_stream() {
+            return Ok(counts.ready);
+        }
         let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
         if was_used || condition.if_unused && counts.consumers > 0 {
             return Err(DeleteError::InUse);
@@ -256,6 +289,7 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         deduplication: entry.settings.deduplication.clone(),
         id_cache_size: entry.settings.id_cache_size,
         paused: entry.paused,
+        features: entry.settings.features.clone(),
         migration: match entry.migration {
             None => MigrationState::None,
             Some(migration) if migration.is_complete => MigrationState::Complete,

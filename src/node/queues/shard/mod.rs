@@ -3,12 +3,15 @@
 //! - `inputs`: requests to the shard
 //! - `effects`: effects that queues request
 //! - `dead_letters`: dead letters and other transfers between queues
+//! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
 //! - `reconfigure`: changed queue settings
 //! - `overflow`: messages rejected by full queues
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
+//! - `half_messages`: checks and commits of transactional messages
+//! - `reports`: traces and notices for operators
 //! - `statistics`: queue statistics
 //! - `transactions`: reservations for transactional messages
 //! - `memory`: spilling to the cold store, and checkpoints
@@ -18,6 +21,7 @@
 mod dead_letters;
 mod effects;
 mod exchange_dedup;
+mod half_messages;
 mod history_replay;
 mod inputs;
 mod memory;
@@ -27,10 +31,12 @@ mod pending_transfers;
 mod reconfigure;
 pub(crate) mod record;
 mod record_sink;
+mod reports;
 mod statistics;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod transfer_routing;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -45,7 +51,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, GetReply, Queue, QueueCommand};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::{ClientInput, ClientLink, CommitResponder, ShardInput};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
@@ -70,6 +76,8 @@ const DELAYED_APPEND_BYTES_MAX: usize = 1024 * 1024;
 const ROUND_MESSAGES_MAX: usize = 32 * 1024;
 const INPUT_COST_MESSAGES: usize = 16;
 
+const WARNING_INTERVAL_MS: u64 = 60_000;
+
 /// A queue and the shard's data about it.
 struct Slot {
     entry: Arc<QueueEntry>,
@@ -83,6 +91,8 @@ struct Slot {
     pending_gets: VecDeque<oneshot::Sender<Option<GetReply>>>,
     /// The queue's row as last written to the cold store.
     written_row: Vec<u8>,
+    /// No warning about a missing queue for checks or traces is logged before this time.
+    warn_at_ms: u64,
 }
 
 /// A shard.
@@ -111,8 +121,9 @@ pub(crate) struct Shard {
     is_sync_urgent: bool,
     /// Publishers whose batches wait for the log, ordered by index.
     unsynced: VecDeque<(u64, Arc<ClientLink>, PendingConfirms)>,
-    /// Commits that wait for the log, ordered by index.
-    commits: VecDeque<(u64, Arc<CommitResponder>)>,
+    /// Other replies that wait for the log, ordered by index.
+    after_sync: VecDeque<(u64, Box<dyn FnOnce() + Send>)>,
+    commit_confirms: half_messages::CommitConfirms,
     /// Confirms to send; false means that the messages were rejected.
     confirmed: Vec<(Arc<ClientLink>, PendingConfirms, bool)>,
     /// Messages rejected by the current command.
@@ -169,7 +180,8 @@ impl Shard {
             appends_since_ms: None,
             is_sync_urgent: false,
             unsynced: VecDeque::new(),
-            commits: VecDeque::new(),
+            after_sync: VecDeque::new(),
+            commit_confirms: half_messages::CommitConfirms::default(),
             confirmed: Vec::new(),
             rejected: Vec::new(),
             lease_until_ms: 0,
@@ -200,6 +212,7 @@ impl Shard {
             hot_bytes: 0,
             id_bytes: 0,
             is_full: false,
+            warn_at_ms: 0,
             pending_gets,
             written_row,
         };
@@ -297,6 +310,9 @@ impl Shard {
         let slot = self.slots.get_mut(&id)?;
         let mut effects = std::mem::take(&mut self.effects);
         slot.queue.apply(command, now_ms, &mut effects);
+        if slot.entry.settings.features().is_traced {
+            self.trace(id, &effects, now_ms);
+        }
         let index = self.execute_effects(id, &mut effects, now_ms);
         self.effects = effects;
         self.update_slot(id);
@@ -339,6 +355,7 @@ impl Shard {
         self.transfer_pending(now_ms);
         self.send_transfers();
         self.send_dedup_batches();
+        self.confirm_transferred_commits();
         self.send_due_appends(now_ms);
         self.transfers.notify_sources(self.synced);
         self.exchange_dedup.notify_synced(self.synced);
@@ -353,6 +370,15 @@ impl Shard {
     pub(crate) fn notify_publishers(&mut self) {
         for (client, confirm, accepted) in self.confirmed.drain(..) {
             client.mailbox.push(ClientInput::Confirmed(confirm, accepted));
+        }
+    }
+
+    /// Calls `then` when all records so far are synced.
+    fn when_synced(&mut self, then: impl FnOnce() + Send + 'static) {
+        if self.index > self.synced {
+            self.after_sync.push_back((self.index, Box::new(then)));
+        } else {
+            then();
         }
     }
 
@@ -380,9 +406,10 @@ impl Shard {
         }
     }
 
-    /// Writes delayed records if they contain messages. Settlements alone stay delayed.
+    /// Writes delayed records if they contain messages or tables. Settlements alone stay delayed.
     fn send_delayed_enqueues(&mut self) {
-        let is_message = |append: &Append| [record::ENQUEUE, record::ENQUEUE_WITH_IDS].contains(&append.kind);
+        let is_message =
+            |append: &Append| [record::ENQUEUE, record::ENQUEUE_WITH_IDS, record::IDS].contains(&append.kind);
         if self.appends.iter().any(is_message) {
             self.send_appends();
         }

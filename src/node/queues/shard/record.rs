@@ -3,7 +3,7 @@
 //! - enqueue: queue u64, first sequence number u64, both little-endian; the body holds the messages
 //! - enqueue with IDs: queue u64, first sequence number u64, length u32, the IDs (`broker::deduplication`);
 //!   the body holds the messages
-//! - IDs: queue u64, then changes of its ID cache
+//! - IDs: queue u64, then changes of its tables and its ID cache
 //! - settle: queue u64, then (first u64, count u64) for each range, all little-endian
 //! - requeued, retry, delivered: see [`changes`]
 //! - transaction: [`TransactionHead`]; the body holds all messages, queue by queue. One record makes the
@@ -42,7 +42,7 @@ pub(crate) const TRANSACTION: u8 = 16;
 
 /// Messages with their deduplication IDs, so that a crash cannot separate them.
 pub(crate) const ENQUEUE_WITH_IDS: u8 = 20;
-/// Changes of a queue's ID cache.
+/// Changes of a queue's tables and ID cache.
 pub(crate) const IDS: u8 = 21;
 
 /// State of remote sessions that a group must remember (`cluster::remote_sessions::table`).

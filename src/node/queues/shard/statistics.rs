@@ -47,6 +47,8 @@ impl Shard {
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
             rates: None,
+            features: queue
+                .feature_stats(self.shared.clock.now_ms(), &|at_ms| self.shared.clock.to_unix_ms(at_ms)),
         }
     }
 

@@ -15,11 +15,6 @@ use crate::protocol::reply_code::ReplyCode;
 impl Shard {
     /// Reserves sequence numbers for the messages of a transaction, or rejects all of them.
     pub(super) fn reserve(&mut self, request: &ReservationRequest, now_ms: u64) {
-        if !request.settlements.is_empty() {
-            // The settled messages must precede their settlement in the log. Otherwise a replay would restore
-            // them.
-            self.send_delayed_enqueues();
-        }
         let reservation = self.reserve_all(&request.publishes, now_ms).map(|publishes| {
             let logged_settlements =
                 request.settlements.iter().map(|(id, settlement)| self.is_final(*id, *settlement)).collect();
@@ -27,16 +22,20 @@ impl Shard {
             let logs_dedup_ids = targets.any(|slot| slot.queue.drops_duplicates());
             ReservationReply { publishes, logged_settlements, logs_dedup_ids }
         });
+        // Settled messages must precede their settlement in the log, or a replay would restore them. A replay also
+        // needs the tables for the new messages.
+        let mut targets = request.publishes.iter().filter_map(|(id, ..)| self.slots.get(id));
+        if !request.settlements.is_empty() || targets.any(|slot| slot.entry.settings.features.is_some()) {
+            self.send_delayed_enqueues();
+        }
         let reply = TransactionInput::Reserved(request.transaction, request.part, reservation);
         self.shared.transactions.push(reply);
     }
 
     /// The commands applied last belong to a commit. Answers its client when they are synced.
     pub(super) fn answer_commit_when_synced(&mut self, responder: Arc<CommitResponder>) {
-        if self.index > self.synced {
-            self.is_sync_urgent = true;
-            self.commits.push_back((self.index, responder));
-        }
+        self.is_sync_urgent = true;
+        self.when_synced(move || drop(responder));
     }
 
     /// A deleted queue needs no sequence numbers, because its messages are gone.
@@ -79,10 +78,12 @@ impl Shard {
 
     /// Whether a settlement removes messages immediately and must therefore be logged.
     fn is_final(&self, id: QueueId, settlement: Settlement) -> bool {
-        self.slots.get(&id).filter(|slot| slot.entry.durable).is_some_and(|slot| match settlement {
-            Settlement::Ack => true,
-            Settlement::Requeue | Settlement::Fail => false,
-            Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
-        })
+        self.slots.get(&id).filter(|slot| slot.entry.durable && !slot.entry.settings.is_stream()).is_some_and(
+            |slot| match settlement {
+                Settlement::Ack => true,
+                Settlement::Requeue | Settlement::Fail => false,
+                Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
+            },
+        )
     }
 }

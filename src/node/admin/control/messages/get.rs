@@ -88,6 +88,7 @@ impl Control {
     ) -> Result<Vec<FetchedMessage>, ControlError> {
         let entry = self.queue_for_messages(vhost, queue)?;
         self.check_read(vhost, queue)?;
+        entry.check_not_stream("basic.get")?;
         self.get_detached(entry, count, mode, truncate).await
     }
 

@@ -4,9 +4,14 @@ use tokio::sync::oneshot;
 
 use super::{Control, ControlError};
 use crate::broker::ids::NodeId;
+use crate::broker::queue::{Operation, OperationResult};
+use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
+use crate::broker::versions;
 use crate::node::admin::message_jobs;
-use crate::node::admin::message_jobs::job_request::{JobRequest, JobResponse, JobSpec, JobStatus};
+use crate::node::admin::message_jobs::job_request::{
+    JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName,
+};
 use crate::node::admin::message_jobs::queue_access;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
@@ -19,9 +24,30 @@ impl Control {
     /// running.
     pub async fn start_job(&self, spec: JobSpec) -> Result<JobStatus, ControlError> {
         self.check_job(&spec)?;
-        let entry = self.queue_for_messages(&spec.name.vhost, &spec.name.queue)?;
+        let entry = self.source_of_messages(&spec.name)?;
+        if !matches!(spec.action, JobAction::Copy(_)) {
+            entry.check_not_stream(spec.action.name())?;
+        }
         match self.send_to_leader(&entry, JobRequest::Begin(spec)).await? {
             JobResponse::Job(job) => Ok(*job),
+            other => Err(job_error(other)),
+        }
+    }
+
+    /// Executes an operation on the features of a queue or exchange, if the user has this right for it.
+    ///
+    /// # Errors
+    /// Fails if the queue does not exist or has no leader.
+    pub async fn operate(
+        &self,
+        name: QueueName,
+        right: Option<Right>,
+        operation: Operation,
+    ) -> Result<OperationResult, ControlError> {
+        right.map_or(Ok(()), |right| self.check_source(&name, right))?;
+        let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
+        match self.send_to_leader(&entry, JobRequest::Operate(name, operation)).await? {
+            JobResponse::Operated(result) => Ok(result),
             other => Err(job_error(other)),
         }
     }
@@ -70,6 +96,14 @@ impl Control {
         entry: &QueueEntry,
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
+        if entry.delay_queue_of.is_some() {
+            // An older node would take the name for that of a queue.
+            versions::require(
+                self.shared.topology().cluster_version(),
+                versions::QUEUE_TABLES,
+                "access to delayed messages",
+            )?;
+        }
         let owner = queue_access::locate(&self.shared, entry).await.map_err(ControlError::Invalid)?;
         let node = match owner {
             queue_access::QueueLocation::Here(_) => self.shared.own_node(),

@@ -23,6 +23,7 @@ pub use search::VhostSearchResult;
 
 use super::{Control, ControlError};
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
 use crate::node::clients::connection::internal_publisher;
 use crate::node::clients::connection::internal_publisher::PublishOutcome;
 use crate::protocol::error::AmqpError;
@@ -88,6 +89,16 @@ impl Control {
         let missing = || ControlError::NotFound(format!("no queue '{queue}' in vhost '{vhost}'"));
         let check = self.shared.topology().check_queue(vhost, queue.to_owned(), 0);
         check.map_err(|error| control_error(&error))?.queue.ok_or_else(missing)
+    }
+
+    /// Returns a queue, or the internal queue of an exchange.
+    fn source_of_messages(&self, name: &QueueName) -> Result<Arc<QueueEntry>, ControlError> {
+        match name.source {
+            MessageSource::Queue => self.queue_for_messages(&name.vhost, &name.queue),
+            MessageSource::Delayed | MessageSource::Transactions => {
+                name.find(&self.shared.topology()).map_err(ControlError::NotFound)
+            }
+        }
     }
 
     /// Unwraps a queue's answer: the outer `None` means no response, the inner one that the queue was

@@ -3,7 +3,9 @@
 
 use super::{Control, ControlError};
 use crate::broker::rights::Right;
-use crate::node::admin::message_jobs::job_request::{JobAction, JobSpec, TransferDestination};
+use crate::node::admin::message_jobs::job_request::{
+    JobAction, JobSpec, MessageSource, QueueName, TransferDestination,
+};
 use crate::node::clients::auth::{ObjectKind, VhostAccess};
 
 /// Users with this tag can grant themselves all permissions, so they pass the stricter checks.
@@ -15,13 +17,26 @@ impl Control {
         self.authorize(Right::Read, ObjectKind::Queue, vhost, queue)
     }
 
+    /// Checks a right for the queue or exchange that has the messages.
+    pub(super) fn check_source(&self, name: &QueueName, right: Right) -> Result<(), ControlError> {
+        let kind = if name.source == MessageSource::Queue { ObjectKind::Queue } else { ObjectKind::Exchange };
+        self.authorize(right, kind, &name.vhost, &name.queue)
+    }
+
     /// Checks that the user may read the job's queue and publish to its destination.
     pub(super) fn check_job(&self, spec: &JobSpec) -> Result<(), ControlError> {
         let vhost = &spec.name.vhost;
-        self.check_read(vhost, &spec.name.queue)?;
+        match spec.name.source {
+            MessageSource::Queue => self.check_source(&spec.name, Right::Read)?,
+            MessageSource::Delayed | MessageSource::Transactions => {
+                self.check_source(&spec.name, Right::Write)?
+            }
+        }
         match &spec.action {
-            JobAction::Delete => Ok(()),
+            JobAction::Delete | JobAction::Release => Ok(()),
             JobAction::Move(destination) | JobAction::Copy(destination) => {
+                // The user could read the messages at their destination.
+                self.check_source(&spec.name, Right::Read)?;
                 self.check_publish(vhost, destination)
             }
         }

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use super::jobs::job_error;
 use super::{Control, ControlError};
-use crate::broker::queue::MessageState;
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::message_jobs::found_message::{FoundMessage, state_name};
+use crate::node::admin::message_jobs::found_message::FoundMessage;
 use crate::node::admin::message_jobs::job_request::{
     JobRequest, JobResponse, MessageSearch, QueueName, SearchResult,
 };
@@ -40,8 +39,8 @@ impl Control {
         name: &QueueName,
         search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        self.check_read(&name.vhost, &name.queue)?;
-        let entry = self.queue_for_messages(&name.vhost, &name.queue)?;
+        self.check_source(name, Right::Read)?;
+        let entry = self.source_of_messages(name)?;
         self.search_queue(&entry, search).await
     }
 
@@ -80,10 +79,15 @@ impl Control {
     /// Returns delay queues first: a message whose delay ends during the search is then found in its target.
     fn readable_queues(&self, vhost: &str) -> Vec<Arc<QueueEntry>> {
         let topology = self.shared.topology();
-        let delay_queues =
-            topology.exchanges(vhost).into_iter().filter_map(|exchange| exchange.delay_queue.clone());
+        let delay_queues = topology
+            .exchanges(vhost)
+            .into_iter()
+            .flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue))
+            .cloned();
         let mut queues: Vec<_> = delay_queues.chain(topology.queues(vhost)).collect();
         drop(topology);
+        // Streams can be far larger than all queues together.
+        queues.sort_by_key(|queue| queue.settings.is_stream());
         queues.retain(|queue| {
             let kind = if queue.delay_queue_of.is_some() { ObjectKind::Exchange } else { ObjectKind::Queue };
             queue.exclusive.is_none() && self.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
@@ -96,18 +100,17 @@ impl Control {
         entry: &QueueEntry,
         mut search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        let name = QueueName { vhost: entry.vhost.to_string(), queue: entry.name.to_string() };
-        let request =
-            if entry.delay_queue_of.is_some() { JobRequest::SearchDelayed } else { JobRequest::Search };
+        let name = QueueName::of(entry);
         let until_ms = self.shared.clock.now_ms() + search.timeout_ms.min(SEARCH_TIME_MAX_MS);
         let mut result = SearchResult::default();
         loop {
             let remaining_ms = until_ms.saturating_sub(self.shared.clock.now_ms());
             search.timeout_ms = remaining_ms.min(SEARCH_STEP_MS);
-            let step = match self.send_to_leader(entry, request(name.clone(), search.clone())).await? {
-                JobResponse::Findings(step) => step,
-                other => return Err(job_error(other)),
-            };
+            let step =
+                match self.send_to_leader(entry, JobRequest::Search(name.clone(), search.clone())).await? {
+                    JobResponse::Findings(step) => step,
+                    other => return Err(job_error(other)),
+                };
             search.subtract(&step);
             result.messages.extend(step.messages);
             result.scanned += step.scanned;
@@ -126,12 +129,7 @@ impl VhostSearchResult {
     fn add(&mut self, queue: Arc<QueueEntry>, found: SearchResult) {
         self.scanned += found.scanned;
         self.timed_out |= found.timed_out;
-        for mut message in found.messages {
-            if queue.delay_queue_of.is_some() {
-                state_name(MessageState::Delayed).clone_into(&mut message.state);
-            }
-            self.messages.push((Arc::clone(&queue), message));
-        }
+        self.messages.extend(found.messages.into_iter().map(|message| (Arc::clone(&queue), message)));
         let reason = if found.timed_out {
             "the time for the search is over"
         } else if found.next.is_some() {

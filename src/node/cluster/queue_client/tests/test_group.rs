@@ -156,6 +156,7 @@ pub(in crate::node::cluster) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
         shared: Arc::default(),
         is_recovered: false,
         was_active: false,
+        stream: None,
     }
 }
 

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self, Receiver};
 
+use crate::broker::arguments::StreamConsumer;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCommand, QueueCounts, SeqRange};
 use crate::node::cluster::queue_requests::{Operation, OperationReply, RemoteConsumer, SettleKind};
@@ -151,7 +152,7 @@ pub(super) fn settle_command(consumer: ConsumerId, how: SettleKind, ranges: Vec<
 }
 
 /// Converts a consumer to its specification for the queue.
-pub(super) fn consumer_spec(consumer: &RemoteConsumer) -> ConsumerSpec {
+pub(super) fn consumer_spec(consumer: &RemoteConsumer, stream: Option<Box<StreamConsumer>>) -> ConsumerSpec {
     ConsumerSpec {
         id: consumer.id,
         no_ack: consumer.no_ack,
@@ -162,5 +163,6 @@ pub(super) fn consumer_spec(consumer: &RemoteConsumer) -> ConsumerSpec {
         shared: Arc::default(),
         is_recovered: consumer.is_recovered,
         was_active: consumer.was_active,
+        stream,
     }
 }

@@ -4,7 +4,7 @@ use super::reader::FrameReader;
 use super::writer::FrameBuffer;
 use crate::broker::batch::Batch;
 use crate::broker::codec::DecodeError;
-use crate::node::cluster::queue_requests::{Operation, QueueRequest};
+use crate::node::cluster::queue_requests::{Operation, PublishSource, QueueRequest};
 
 pub(super) fn encode_requests(out: &mut FrameBuffer, requests: &[QueueRequest]) {
     out.count(requests.len());
@@ -20,6 +20,9 @@ pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<QueueReq
     from.list(|from| {
         let mut request: QueueRequest = from.value()?;
         match &mut request.operation {
+            Operation::Publish { batch, source: PublishSource::Connection(publisher) } => {
+                *batch = Batch { publisher: *publisher, ..decode_batch(from)? }
+            }
             Operation::Publish { batch, .. } => *batch = decode_batch(from)?,
             Operation::Settle { ranges, .. } | Operation::RecoverDeliveries { ranges, .. } => {
                 let is_valid = ranges.iter().all(|(first, count)| first.checked_add(*count).is_some());

@@ -1,5 +1,7 @@
 //! A single session on the server side.
 
+mod execute;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,20 +11,17 @@ use tokio::sync::oneshot;
 use super::attempt_shutdown::AttemptShutdown;
 use super::dead_letters::{self, SessionDeadLetters};
 use super::session_publishes::{SessionPublishes, report_runs};
-use super::shard_requests::{
-    ReplyReceiver, ShardRequest, ToShard, consumer_spec, request_from_shard, settle_command,
-};
+use super::shard_requests::{ReplyReceiver, ShardRequest, ToShard};
 use super::table::{BatchRanges, SessionRecord};
 use super::unacked::UnackedDeliveries;
 use crate::broker::batch::Batch;
-use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::{NodeId, QueueId};
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, GetReply, QueueCommand, SeqRange};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, GetReply, QueueCommand};
 use crate::node::cluster::queue_requests::{
     Operation, OperationReply, PublishSource, QueueHome, QueueRequest, RequestBatch, Response, ResponseBatch,
-    SessionId, SettleKind,
+    SessionId,
 };
-use crate::node::inputs::{ClientInput, ClientLink, ReplyTo, ShardInput};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
 
 /// Limit for the messages passed on in one round. Their effects become one log entry, which must fit into one
@@ -298,100 +297,6 @@ impl RemoteSession {
             || self.shard_requests.iter().any(|request| request.number == number)
     }
 
-    fn apply(&mut self, number: u64, request: QueueRequest, send: ToShard<'_>) {
-        let QueueRequest { queue, operation } = request;
-        match operation {
-            Operation::Publish { batch, source } => self.publish(number, queue, batch, source, send),
-            Operation::Settle { consumer, kind, ranges } => {
-                self.settle(queue, (consumer, kind, ranges), send);
-                self.needs_mark = true;
-                self.unlogged.push(number);
-            }
-            Operation::Consume(consumer) => {
-                self.consumers.insert(consumer.id, (queue, consumer.no_ack));
-                let (id, link) = (consumer.id, Arc::clone(&self.link));
-                let (reply, answer) = oneshot::channel();
-                send(ShardInput::Consume(queue, Box::new(consumer_spec(&consumer)), link, reply));
-                self.await_reply(number, queue, ReplyReceiver::Consume(answer, id));
-            }
-            Operation::RecoverDeliveries { consumer, ranges } => {
-                // Later the messages have been delivered again, possibly to others.
-                if self.recovers_deliveries {
-                    self.unacked.add_ranges(queue, consumer, &ranges);
-                    let command = QueueCommand::RecoverDeliveries(consumer, ranges);
-                    send(ShardInput::Command(queue, command));
-                }
-                self.completed.push(number);
-            }
-            Operation::Credit(consumer, bytes) => {
-                send(ShardInput::Command(queue, QueueCommand::Credit(consumer, bytes)));
-                self.completed.push(number);
-            }
-            Operation::SetPrefetch(consumer, prefetch) => {
-                send(ShardInput::Command(queue, QueueCommand::SetPrefetch(consumer, prefetch)));
-                self.completed.push(number);
-            }
-            Operation::Noop => self.completed.push(number),
-            Operation::Suspend(_)
-            | Operation::Cancel(_)
-            | Operation::Get { .. }
-            | Operation::Purge
-            | Operation::Delete(_)
-            | Operation::Counts => {
-                if let Some(receiver) = request_from_shard(queue, operation, send) {
-                    self.await_reply(number, queue, receiver);
-                }
-            }
-        }
-    }
-
-    /// Settles deliveries. Messages that the consumer does not hold were delivered before the last change of
-    /// the leader or link, and were requeued then. The next leader of a group still accepts their ack or
-    /// reject, without changing a consumer's prefetch count. A home node ignores it, like the ack of a
-    /// cancelled consumer.
-    fn settle(
-        &mut self,
-        queue: QueueId,
-        (consumer, kind, ranges): (ConsumerId, SettleKind, Vec<SeqRange>),
-        send: ToShard<'_>,
-    ) {
-        let (held, others) = self.unacked.remove(queue, consumer, ranges);
-        if !held.is_empty() {
-            send(ShardInput::Command(queue, settle_command(consumer, kind, held)));
-        }
-        if !others.is_empty() && matches!(kind, SettleKind::Ack | SettleKind::Reject) && !self.is_stateless()
-        {
-            send(ShardInput::Command(queue, settle_command(BASIC_GET_CONSUMER, kind, others)));
-        }
-    }
-
-    fn await_reply(&mut self, number: u64, queue: QueueId, receiver: ReplyReceiver) {
-        self.shard_requests.push(ShardRequest::new(number, queue, receiver));
-    }
-
-    fn publish(
-        &mut self,
-        number: u64,
-        queue: QueueId,
-        batch: Batch,
-        source: PublishSource,
-        send: ToShard<'_>,
-    ) {
-        let first = self.publishes.begin(number, batch.count);
-        if batch.count == 0 {
-            return;
-        }
-        let count = u64::from(batch.count);
-        self.needs_mark = true;
-        let confirm = || PendingConfirms { channel: 0, epoch: 0, ranges: vec![(first, count)] };
-        let reply_to = match source {
-            PublishSource::Publisher => ReplyTo::Publisher(Arc::clone(&self.link), confirm()),
-            PublishSource::DeadLetters => self.dead_letters.begin(number, queue, first, 0..batch.count),
-            PublishSource::Transfer => ReplyTo::Transfer(Arc::clone(&self.link), confirm()),
-        };
-        send(ShardInput::Publish(queue, batch, reply_to));
-    }
-
     /// Requeues messages received by gets of earlier attempts.
     fn return_orphaned_gets(&mut self, send: ToShard<'_>) {
         for request in self.orphaned_gets.extract_if(.., |request| request.is_answered()) {
@@ -495,6 +400,9 @@ impl RemoteSession {
         for input in inputs.drain(..) {
             match input {
                 ClientInput::Deliver(delivery) => self.deliver(delivery),
+                ClientInput::StreamPosition(id, offset) => {
+                    self.responses.push(Response::StreamPosition(id, offset))
+                }
                 ClientInput::Confirmed(confirm, accepted) => {
                     for (first, count) in confirm.ranges {
                         self.publishes.resolve(first, count, accepted);

@@ -1,0 +1,145 @@
+//! Headers of messages that wait in an exchange under an ID: delayed messages that can be cancelled or replaced, and
+//! the half messages of transactions. See `docs/delayed-messages.md` and `docs/transactional-messages.md`.
+
+use amq_protocol::types::AMQPValue;
+
+use super::arguments::{ArgumentCheck, unacceptable};
+use super::batch::{Message, Role};
+use crate::protocol::properties;
+use crate::protocol::table;
+
+const DELAY_ID: &[u8] = b"x-delay-id";
+pub(super) const DELAY_REPLACE: &[u8] = b"x-delay-replace";
+pub(super) const DELAY_CANCEL: &[u8] = b"x-delay-cancel";
+const TRANSACTION_ID: &[u8] = b"x-transaction-id";
+const ACTION: &[u8] = b"x-transaction-action";
+const CHECK_COUNT: &[u8] = b"x-transaction-check-count";
+
+/// A header that closes the channel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InvalidHeader {
+    pub name: &'static [u8],
+    /// In the words for invalid arguments.
+    pub reason: String,
+}
+
+/// Reason why a request had no effect.
+///
+/// A queue can only accept or reject each record, and a cluster replicates this result. So a mandatory request is
+/// followed by one record with [`Role::Reason`] for each variant, and the queue rejects the one that applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// No message waits under the ID.
+    NotFound = 1,
+    /// The transaction has the opposite outcome.
+    Conflict = 2,
+}
+
+impl Failure {
+    /// In the order of their records.
+    pub const ALL: [Self; 2] = [Self::NotFound, Self::Conflict];
+
+    /// Returns the text for `basic.return`.
+    #[must_use]
+    pub fn reply_text(self, request: Role) -> &'static str {
+        match (self, request) {
+            (Self::NotFound, Role::Cancel) => "NO_ROUTE",
+            (Self::NotFound, _) => "NO_HALF_MESSAGE",
+            (Self::Conflict, Role::Commit) => "ALREADY_ROLLED_BACK",
+            (Self::Conflict, _) => "ALREADY_COMMITTED",
+        }
+    }
+}
+
+/// Returns the role of a publish to a delayed exchange.
+///
+/// # Errors
+/// If a header has the wrong type, or the ID is missing or invalid.
+pub fn delay_role(headers: &[u8]) -> Result<Role, InvalidHeader> {
+    let role = match (flag(headers, DELAY_CANCEL)?, flag(headers, DELAY_REPLACE)?) {
+        (true, _) => Role::Cancel,
+        (false, true) => Role::Replacement,
+        (false, false) if table::find(headers, DELAY_ID).is_some() => Role::Named,
+        (false, false) => return Ok(Role::Message),
+    };
+    check_id(headers, DELAY_ID).map(|()| role)
+}
+
+/// Whether a header has this name and makes a publish transactional.
+#[inline]
+#[must_use]
+pub fn is_action(name: &[u8]) -> bool {
+    name == ACTION
+}
+
+/// Returns the role of a publish in a transaction. A check that a client forwards is an ordinary message.
+///
+/// # Errors
+/// If the action is unknown, or the ID is missing or invalid.
+pub fn transaction_role(headers: &[u8]) -> Result<Role, InvalidHeader> {
+    let role = match table::find(headers, ACTION).map(|action| action.as_str()) {
+        None | Some(Some("check")) => return Ok(Role::Message),
+        Some(Some("prepare")) => Role::Half,
+        Some(Some("commit")) => Role::Commit,
+        Some(Some("rollback")) => Role::Rollback,
+        Some(_) => {
+            return Err(InvalidHeader { name: ACTION, reason: "invalid_transaction_action".to_owned() });
+        }
+    };
+    check_id(headers, TRANSACTION_ID).map(|()| role)
+}
+
+/// Whether this content header payload belongs to a commit or a rollback.
+#[must_use]
+pub fn is_resolution(header: &[u8]) -> bool {
+    transaction_role(properties::headers(header)).is_ok_and(Role::is_request)
+}
+
+fn flag(headers: &[u8], name: &'static [u8]) -> Result<bool, InvalidHeader> {
+    match table::find(headers, name).and_then(|field| field.to_value()) {
+        None => Ok(false),
+        Some(AMQPValue::Boolean(flag)) => Ok(flag),
+        Some(other) => Err(InvalidHeader { name, reason: unacceptable(&other) }),
+    }
+}
+
+fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
+    let reason = match table::find(headers, name).and_then(|field| field.to_value()) {
+        Some(id) => ArgumentCheck::Identifier.error(&id, &Default::default()),
+        None => Some("missing".to_owned()),
+    };
+    reason.map_or(Ok(()), |reason| Err(InvalidHeader { name, reason }))
+}
+
+/// Returns the ID of a named message, a half message or a request.
+#[must_use]
+pub fn id_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    let name = match message.role {
+        Role::Message | Role::Reason | Role::Committed => return None,
+        role if role.is_transactional() => TRANSACTION_ID,
+        _ => DELAY_ID,
+    };
+    table::find(properties::headers(message.header), name)?.as_bytes()
+}
+
+/// Returns the content header payload of a replacement that is routed without a delay.
+#[must_use]
+pub fn undelayed_header(header: &[u8]) -> Option<Vec<u8>> {
+    properties::replace_headers(header, |name| [DELAY_REPLACE, DELAY_CANCEL].contains(&name), &[])
+}
+
+/// Returns the content header payload of a half message after its commit. `BCC` is needed until it is routed.
+#[must_use]
+pub fn committed_header(header: &[u8], keeps_bcc: bool) -> Option<Vec<u8>> {
+    let is_dropped = |name: &[u8]| name.starts_with(b"x-transaction-") || name == b"BCC" && !keeps_bcc;
+    properties::replace_headers(header, is_dropped, &[])
+}
+
+/// Returns the content header payload for a check of a half message. `count` begins with 1.
+#[must_use]
+pub fn check_header(header: &[u8], count: u32) -> Option<Vec<u8>> {
+    let mut added = Vec::new();
+    table::put_field(&mut added, ACTION, &AMQPValue::LongString("check".into()));
+    table::put_field(&mut added, CHECK_COUNT, &AMQPValue::LongLongInt(count.into()));
+    properties::replace_headers(header, |name| [ACTION, CHECK_COUNT, b"BCC"].contains(&name), &added)
+}

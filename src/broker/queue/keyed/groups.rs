@@ -1,0 +1,321 @@
+//! Message groups: keeps the order of messages with the same key.
+//!
+//! Only groups with unacknowledged or waiting messages are known. Nothing is logged: after a restart the groups follow
+//! from the messages again.
+
+use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, VecDeque};
+use std::hash::BuildHasher;
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::arguments::KeySettings;
+use crate::broker::maps::{Map, Set};
+use crate::broker::queue::lanes::SegmentPosition;
+use crate::broker::queue::operations::first_by_key;
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Queue};
+
+/// A hash of the key. Groups with the same one would only wait for each other.
+type GroupId = u64;
+
+#[derive(Debug)]
+pub(super) struct Groups {
+    settings: KeySettings,
+    groups: Map<GroupId, Group>,
+    unacked: Map<u64, GroupId>,
+    /// The first waiting message of each group.
+    heads: Map<u64, GroupId>,
+    /// Messages whose state may have changed since the last update.
+    changed: Vec<u64>,
+    /// Messages that wait only until the consumer of their group has capacity.
+    deferred: Map<ConsumerId, Set<u64>>,
+    /// Time of the current command.
+    now_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    unacked: u32,
+    /// The consumer with the unacknowledged messages, and since when it has some, Unix milliseconds.
+    consumer: ConsumerId,
+    since_ms: u64,
+    /// A message was returned. No new one is delivered until the later ones are settled or returned too.
+    is_draining: bool,
+    waiting: Option<Box<Waiting>>,
+}
+
+/// Messages of a group that are parked, returned, in a retry delay or claimed.
+#[derive(Debug, Default)]
+struct Waiting {
+    /// Ascending. Those after the first one may have left.
+    seqs: VecDeque<u64>,
+    /// The key for operators.
+    name: Vec<u8>,
+}
+
+/// Permission to deliver a message.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Admission {
+    group: Option<GroupId>,
+    consumer: Option<ConsumerId>,
+}
+
+impl Admission {
+    /// Returns the consumer that must receive the message, if it is not free to choose.
+    pub(super) fn consumer(self) -> Option<ConsumerId> {
+        self.consumer
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupStats {
+    /// Groups whose next message must wait.
+    pub blocked: u64,
+    /// Ready messages that were skipped or returned.
+    pub parked: u64,
+    /// No more messages can be parked.
+    pub stalled: bool,
+    /// While stalled: the group with most parked messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_by: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupInfo {
+    pub group: String,
+    pub parked: u64,
+    pub consumer: Option<ConsumerId>,
+    /// Unix milliseconds.
+    pub unacked_since_ms: Option<u64>,
+}
+
+impl Group {
+    fn head(&self) -> Option<u64> {
+        self.waiting.as_ref()?.seqs.front().copied()
+    }
+
+    /// Adds a waiting message, and updates `heads`.
+    fn add_waiting(
+        &mut self,
+        id: GroupId,
+        seq: u64,
+        queue: &Queue,
+        heads: &mut Map<u64, GroupId>,
+    ) -> &mut Waiting {
+        let waiting = self.waiting.get_or_insert_default();
+        let seqs = &mut waiting.seqs;
+        if seqs.len() == seqs.capacity()
+            && let Some(head) = seqs.front().copied()
+        {
+            seqs.retain(|seq| *seq == head || queue.messages.is_alive(*seq));
+            seqs.reserve(seqs.len() / 2);
+        }
+        let place = if seqs.back().is_none_or(|last| *last < seq) {
+            Err(seqs.len())
+        } else {
+            seqs.binary_search(&seq)
+        };
+        if let Err(at) = place {
+            seqs.insert(at, seq);
+        }
+        if place == Err(0) {
+            heads.insert(seq, id);
+            if let Some(old) = seqs.get(1) {
+                heads.remove(old);
+            }
+        }
+        waiting
+    }
+
+    fn add_unacked(&mut self, consumer: ConsumerId, now_ms: u64) {
+        if self.unacked == 0 {
+            (self.consumer, self.since_ms) = (consumer, now_ms);
+        }
+        self.unacked += 1;
+    }
+}
+
+impl Groups {
+    /// Keeps the groups unless the key has changed.
+    pub(super) fn configure(old: Option<Self>, settings: KeySettings) -> Self {
+        if let Some(old) = old.filter(|old| old.settings.key == settings.key) {
+            return Self { settings, ..old };
+        }
+        let (groups, unacked, heads, changed, deferred) = Default::default();
+        Self { settings, groups, unacked, heads, changed, deferred, now_ms: 0 }
+    }
+
+    /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
+    pub(super) fn admit(
+        &mut self,
+        queue: &Queue,
+        (at, seq): (SegmentPosition, u64),
+        is_ready: bool,
+        is_get: bool,
+    ) -> Option<Admission> {
+        let message = queue.messages.get(at)?.message(seq)?;
+        let Some(key) = self.settings.key.value(&message) else { return is_ready.then(Admission::default) };
+        let id = self.groups.hasher().hash_one(key);
+        let group = match self.groups.entry(id) {
+            Entry::Vacant(_) if is_ready => return Some(Admission { group: Some(id), consumer: None }),
+            entry => entry.or_default(),
+        };
+        if !is_ready && queue.is_unacked(seq) {
+            // The previous leader has delivered it. No consumer gets more of the group until it is settled.
+            if self.unacked.insert(seq, id).is_none() {
+                group.add_unacked(BASIC_GET_CONSUMER, self.now_ms);
+            }
+            return None;
+        }
+        let was_returned = || queue.requeued.contains(&seq) && !queue.late_arrivals.contains(&seq);
+        let is_next = is_ready && group.head().is_none_or(|head| seq <= head);
+        if is_next && group.unacked < self.settings.unacked_max && (!group.is_draining || was_returned()) {
+            let consumer = (group.unacked > 0).then_some(group.consumer);
+            if consumer.is_none_or(|consumer| !is_get && queue.consumers.can_receive(consumer) == Some(true))
+            {
+                return Some(Admission { group: Some(id), consumer });
+            }
+            self.deferred.entry(group.consumer).or_default().insert(seq);
+        }
+        let waiting = group.add_waiting(id, seq, queue, &mut self.heads);
+        if waiting.name.is_empty() {
+            waiting.name = self.settings.key.name(&message).into_owned();
+        }
+        None
+    }
+
+    /// `holder` is `None` if the message needs no acknowledgement.
+    pub(super) fn delivered(
+        &mut self,
+        queue: &Queue,
+        seq: u64,
+        admission: Admission,
+        holder: Option<ConsumerId>,
+        candidates: &mut BTreeSet<u64>,
+    ) {
+        let Some(id) = admission.group else { return };
+        let group = self.groups.entry(id).or_default();
+        if let Some(consumer) = holder {
+            group.add_unacked(consumer, self.now_ms);
+            self.unacked.insert(seq, id);
+        }
+        if let Some(waiting) = group.waiting.as_mut().filter(|waiting| waiting.seqs.front() == Some(&seq)) {
+            waiting.seqs.pop_front();
+            self.heads.remove(&seq);
+        }
+        if group.waiting.is_some() || group.unacked == 0 {
+            self.advance(queue, id, candidates);
+        }
+    }
+
+    pub(super) fn set_time(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+    }
+
+    pub(super) fn state_changed(&mut self, seq: u64) {
+        self.changed.push(seq);
+    }
+
+    pub(super) fn all_states_changed(&mut self) {
+        self.changed.extend(self.heads.keys());
+    }
+
+    /// Follows the changed states of messages. Returns whether there were any.
+    pub(super) fn update(&mut self, queue: &Queue, candidates: &mut BTreeSet<u64>) -> bool {
+        let has_changes = !self.changed.is_empty();
+        while let Some(seq) = self.changed.pop() {
+            let has_left = queue.has_left(seq);
+            if !has_left && queue.is_unacked(seq) {
+                continue;
+            }
+            if let Some(id) = self.unacked.remove(&seq) {
+                let group = self.groups.entry(id).or_default();
+                group.unacked = group.unacked.saturating_sub(1);
+                group.is_draining = group.unacked > 0 && (group.is_draining || !has_left);
+                if !has_left {
+                    group.add_waiting(id, seq, queue, &mut self.heads);
+                }
+                self.advance(queue, id, candidates);
+            } else if let Some(id) = self.heads.get(&seq).copied() {
+                self.advance(queue, id, candidates);
+            }
+        }
+        has_changes
+    }
+
+    /// Makes the first waiting message of a group a candidate if it may have its turn. Forgets an idle group.
+    fn advance(&mut self, queue: &Queue, id: GroupId, candidates: &mut BTreeSet<u64>) {
+        let Entry::Occupied(mut entry) = self.groups.entry(id) else { return };
+        let group = entry.get_mut();
+        while let Some(head) = group.head().filter(|head| queue.has_left(*head)) {
+            self.heads.remove(&head);
+            group.waiting.as_mut().and_then(|waiting| waiting.seqs.pop_front());
+        }
+        match group.head() {
+            Some(head) => {
+                self.heads.insert(head, id);
+                candidates.extend((group.unacked < self.settings.unacked_max).then_some(head));
+            }
+            None if group.unacked == 0 => drop(entry.remove()),
+            None => group.waiting = None,
+        }
+    }
+
+    /// Makes messages candidates whose consumer has capacity again.
+    pub(super) fn resume_consumers(&mut self, queue: &Queue, candidates: &mut BTreeSet<u64>) {
+        self.deferred.retain(|consumer, seqs| {
+            let can_receive = queue.consumers.can_receive(*consumer);
+            if can_receive == Some(true) {
+                candidates.extend(seqs.iter());
+            }
+            can_receive == Some(false)
+        });
+    }
+
+    fn list(&self, count: usize, to_unix_ms: &dyn Fn(u64) -> u64) -> Vec<GroupInfo> {
+        let waiting = self.groups.values().filter_map(|group| Some((group, group.waiting.as_deref()?)));
+        let describe = |(group, waiting): (&Group, &Waiting)| GroupInfo {
+            group: String::from_utf8_lossy(&waiting.name).into_owned(),
+            parked: waiting.seqs.len() as u64,
+            consumer: (group.unacked > 0).then_some(group.consumer),
+            unacked_since_ms: (group.unacked > 0).then(|| to_unix_ms(group.since_ms)),
+        };
+        first_by_key(waiting, count, |(_, waiting)| Reverse(waiting.seqs.len()))
+            .into_iter()
+            .map(describe)
+            .collect()
+    }
+}
+
+impl Queue {
+    fn groups(&self) -> Option<&Groups> {
+        self.features.keyed.as_ref()?.groups.as_ref()
+    }
+
+    pub(in crate::broker::queue) fn list_groups(
+        &self,
+        count: usize,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Option<Vec<GroupInfo>> {
+        Some(self.groups()?.list(count, to_unix_ms))
+    }
+
+    pub(in crate::broker::queue) fn group_stats(&self) -> Option<GroupStats> {
+        let (groups, stalled) = (self.groups()?, self.is_stalled());
+        let is_blocked = |group: &&Group| {
+            group.unacked >= groups.settings.unacked_max
+                || group.is_draining
+                || group.head().is_some_and(|head| self.withheld.contains(&head))
+        };
+        Some(GroupStats {
+            blocked: groups.groups.values().filter(is_blocked).count() as u64,
+            parked: self.requeued.len() as u64,
+            stalled,
+            stalled_by: stalled
+                .then(|| groups.list(1, &|at_ms| at_ms).pop())
+                .flatten()
+                .map(|info| info.group),
+        })
+    }
+}

@@ -1,0 +1,405 @@
+//! Producer sequences: drops messages whose sequence number was received before, and reports missing numbers.
+//!
+//! A batch is divided into runs of one producer that are all new, all duplicates or all refused. Numbers are
+//! recorded only when their messages are added, because a length limit may still reject them.
+
+mod numbers;
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+pub use numbers::ProducerInfo;
+pub(super) use numbers::Producers;
+
+use super::operations::first_by_key;
+use super::tables::Change;
+use super::{Effect, Notice, Queue, SeqRange};
+use crate::broker::batch::{self, Batch, Message};
+use crate::broker::maps::Set;
+use crate::protocol::{properties, table};
+use numbers::Producer;
+
+/// A range is reported when it has been missing for this time.
+const GAP_AGE_MS: u64 = 10_000;
+const GAP_CHECK_INTERVAL_MS: u64 = 1000;
+/// A producer may be forgotten for a new one after this time without a message.
+const UNSEEN_MS_MIN: u64 = 24 * 3_600_000;
+/// Number of such producers that are searched at once.
+const UNSEEN_SEARCHED: usize = 4096;
+const REFUSAL_REPORT_INTERVAL_MS: u64 = 60_000;
+const TOO_MANY_PRODUCERS: &str = "the queue has reached x-max-producers";
+const TOO_MANY_GAPS: &str = "too many ranges of its numbers are missing";
+
+/// The leader's state. Times are Unix milliseconds.
+#[derive(Debug, Default)]
+pub(super) struct SequenceChecker {
+    /// The run that is being enqueued.
+    run: Option<Run>,
+    /// Producers whose gaps are not all reported.
+    with_new_gaps: BTreeSet<Vec<u8>>,
+    gaps_checked_ms: u64,
+    /// Producers that may be forgotten, the oldest last.
+    unseen: Vec<Vec<u8>>,
+    /// There are no others before this time.
+    search_at_ms: u64,
+    report_at_ms: u64,
+    stats: ProducerStats,
+}
+
+#[derive(Debug)]
+struct Run {
+    producer: Vec<u8>,
+    numbers: Vec<SeqRange>,
+    count: u32,
+}
+
+/// The counters begin when the leader takes over.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProducerStats {
+    pub count: u64,
+    /// Numbers that have not arrived; 0 without `detect-gaps`.
+    pub missing: u64,
+    pub duplicates: u64,
+    /// Messages with only one of the two headers, or with a wrong type.
+    pub invalid: u64,
+    pub refused: u64,
+    /// Reason for the last refusal.
+    pub refused_reason: Option<String>,
+}
+
+impl SequenceChecker {
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
+        (!self.with_new_gaps.is_empty()).then_some(self.gaps_checked_ms + GAP_CHECK_INTERVAL_MS)
+    }
+}
+
+/// Returns the producer and the number of a message. The error says whether it has one of their headers.
+#[inline]
+fn sequence_of<'a>(message: &Message<'a>) -> Result<(&'a [u8], u64), bool> {
+    let (mut name, mut number) = (None, None);
+    for field in table::fields(properties::headers(message.header)).flatten() {
+        match field.name {
+            b"x-producer-name" => {
+                name = Some(field.as_bytes().filter(|name| (1..=255).contains(&name.len())))
+            }
+            b"x-sequence-number" => {
+                number = Some(field.as_i64().and_then(|number| u64::try_from(number).ok()))
+            }
+            _ => {}
+        }
+    }
+    name.flatten().zip(number.flatten()).ok_or(name.is_some() || number.is_some())
+}
+
+/// Returns the message numbers, producers and sequence numbers of records that begin with the number `first`.
+fn sequences(first: u64, records: &[u8]) -> impl Iterator<Item = (u64, &[u8], u64)> {
+    (first..)
+        .zip(batch::messages(records))
+        .filter_map(|(seq, message)| sequence_of(&message).ok().map(|(name, number)| (seq, name, number)))
+}
+
+/// Removes the new messages of one producer from the start of `rest`, as long as their numbers increase and it may
+/// have more gaps. Returns their numbers too.
+fn split_new(rest: &mut Batch, name: &[u8], known: Option<&Producer>, now_ms: u64) -> (Batch, Vec<SeqRange>) {
+    let mut free_ranges = known.unwrap_or(&Producer::default()).free_ranges(now_ms);
+    let (mut numbers, end) = (Vec::<SeqRange>::new(), known.map_or(0, Producer::end));
+    let run = rest.split_while(|message| {
+        let Some((_, number)) = sequence_of(message).ok().filter(|(other, _)| *other == name) else {
+            return false;
+        };
+        let opens_range = match numbers.last_mut() {
+            None => known.is_some_and(|known| known.opens_range(number)),
+            Some((first, count)) if *first < end || number < *first + *count => return false,
+            Some((first, count)) if number == *first + *count => {
+                *count += 1;
+                return true;
+            }
+            Some(_) => true,
+        };
+        let Some(left) = free_ranges.checked_sub(opens_range.into()) else { return false };
+        free_ranges = left;
+        numbers.push((number, 1));
+        true
+    });
+    (run, numbers)
+}
+
+impl Queue {
+    pub(super) fn producers(&self) -> Option<&Producers> {
+        self.tables.as_ref()?.producers()
+    }
+
+    fn producer(&self, name: &[u8]) -> Option<&Producer> {
+        self.producers()?.get(name)
+    }
+
+    fn producer_mut(&mut self, name: &[u8]) -> Option<&mut Producer> {
+        self.tables.as_mut()?.producers_mut()?.get_mut(name)
+    }
+
+    fn checker(&mut self) -> &mut SequenceChecker {
+        self.features.sequences.get_or_insert_default()
+    }
+
+    pub(super) fn detects_gaps(&self) -> bool {
+        self.settings().producers.is_some_and(|settings| settings.detects_gaps)
+    }
+
+    pub(super) fn configure_sequences(&mut self, now_ms: u64) {
+        let is_on = self.settings().producers.is_some();
+        if is_on != self.producers().is_some() {
+            self.change_tables(Change::TrackProducers(is_on));
+        }
+        let Some(producers) = self.producers() else {
+            self.features.sequences = None;
+            return;
+        };
+        let with_gaps =
+            producers.iter().filter(|(_, producer)| self.detects_gaps() && producer.missing_count() > 0);
+        let with_gaps = with_gaps.map(|(name, _)| name.to_vec()).collect();
+        let checker = self.checker();
+        checker.with_new_gaps = with_gaps;
+        // The previous leader may not have reported the last ones.
+        checker.gaps_checked_ms = checker.gaps_checked_ms.max(now_ms.saturating_sub(GAP_AGE_MS));
+    }
+
+    pub(super) fn enqueue_in_sequence(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let (records, count, mut rest) = (batch.records.clone(), batch.count, batch);
+        while let Some((next, _)) = batch::read(&records[records.len() - rest.records.len()..]) {
+            let position = count - rest.count;
+            let Ok((name, number)) = sequence_of(&next) else {
+                let invalid = &mut self.checker().stats.invalid;
+                let run = rest.split_while(|message| {
+                    sequence_of(message).inspect_err(|is_invalid| *invalid += u64::from(*is_invalid)).is_err()
+                });
+                self.enqueue_without_duplicates(&run, position, now_ms, effects);
+                continue;
+            };
+            if let Some(known) = self.producer(name).filter(|known| known.has_received(number)) {
+                let run = rest.split_while(|message| {
+                    sequence_of(message)
+                        .is_ok_and(|(other, number)| other == name && known.has_received(number))
+                });
+                self.count_duplicates(name, run.count.into());
+                effects.push(Effect::DuplicatesDropped);
+            } else if let Err(reason) = self.enqueue_new(&mut rest, position, name, now_ms, effects) {
+                let mut is_first = true;
+                let run = rest.split_while(|_| std::mem::take(&mut is_first));
+                effects.push(Effect::PublishRejected { position, count: 1, records: run.records });
+                self.report_refusal(name, reason, now_ms, effects);
+            }
+        }
+    }
+
+    /// Enqueues new messages of a producer from the start of `rest`, or returns why the first one is refused.
+    fn enqueue_new(
+        &mut self,
+        rest: &mut Batch,
+        position: u32,
+        name: &[u8],
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), &'static str> {
+        let previous_ms = self.producer(name).map(Producer::last_seen_ms);
+        if previous_ms.is_none() && !self.make_room_for_producers(1, now_ms) {
+            return Err(TOO_MANY_PRODUCERS);
+        }
+        let (run, numbers) = split_new(rest, name, self.producer(name), now_ms);
+        if run.count == 0 {
+            return Err(TOO_MANY_GAPS);
+        }
+        let before = effects.len();
+        self.checker().run = Some(Run { producer: name.to_vec(), numbers, count: run.count });
+        self.enqueue_without_duplicates(&run, position, now_ms, effects);
+        if self.checker().run.take().is_some() && self.options.deduplication.is_some() {
+            self.record_dropped(name, &run, &effects[before..], now_ms);
+        }
+        let is_shared = |producer: &mut Producer| {
+            producer.set_connection(run.publisher, previous_ms.unwrap_or(0), now_ms)
+        };
+        if self.producer_mut(name).is_some_and(is_shared) {
+            let name = String::from_utf8_lossy(name).into_owned();
+            effects.push(Effect::Notify(Box::new(Notice::SharedProducerName(name))));
+        }
+        Ok(())
+    }
+
+    /// Records the numbers of messages that deduplication by ID has dropped, because they are not missing.
+    fn record_dropped(&mut self, name: &[u8], run: &Batch, effects: &[Effect], now_ms: u64) {
+        let rejected = effects.iter().filter_map(|effect| match effect {
+            Effect::PublishRejected { records, .. } => Some(sequences(0, records).map(|(.., number)| number)),
+            _ => None,
+        });
+        let rejected: Set<_> = rejected.flatten().collect();
+        let others = sequences(0, &run.records).filter(|(.., number)| !rejected.contains(number));
+        self.record_numbers(name, &others.map(|(.., number)| (number, 1)).collect::<Vec<_>>(), now_ms);
+    }
+
+    /// Records the numbers of messages that were added, if they belong to the current run.
+    pub(super) fn record_sequences(&mut self, batch: &Batch, now_ms: u64) {
+        let Some(run) = self.features.sequences.as_mut().and_then(|checker| checker.run.take()) else {
+            return;
+        };
+        if batch.count == run.count {
+            return self.record_numbers(&run.producer, &run.numbers, now_ms);
+        }
+        let numbers: Vec<_> = sequences(0, &batch.records).map(|(.., number)| (number, 1)).collect();
+        self.record_numbers(&run.producer, &numbers, now_ms);
+        self.checker().run = Some(run);
+    }
+
+    fn record_numbers(&mut self, name: &[u8], numbers: &[SeqRange], now_ms: u64) {
+        if numbers.is_empty() {
+            return;
+        }
+        self.change_tables(Change::Sequences(name.into(), numbers.into(), now_ms));
+        let newest_gap = || self.producer(name)?.gaps().next_back();
+        if self.detects_gaps() && newest_gap().is_some_and(|(.., since_ms)| since_ms == now_ms) {
+            self.checker().with_new_gaps.insert(name.to_vec());
+        }
+    }
+
+    fn count_duplicates(&mut self, name: &[u8], count: u64) {
+        self.checker().stats.duplicates += count;
+        if let Some(producer) = self.producer_mut(name) {
+            producer.count_duplicates(count);
+        }
+    }
+
+    /// Whether a transaction must fail because of a limit for producers.
+    pub(super) fn refuses_producers(&mut self, batch: &Batch) -> bool {
+        let Some((producers, (first, _))) = self.producers().zip(batch::read(&batch.records)) else {
+            return false;
+        };
+        // The messages of a transaction arrive with its commit.
+        let (now_ms, mut new) = (first.enqueued_ms, Set::default());
+        for (_, name, number) in sequences(0, &batch.records) {
+            match producers.get(name) {
+                Some(known) if known.free_ranges(now_ms) == 0 && known.opens_range(number) => return true,
+                Some(_) => {}
+                None => drop(new.insert(name)),
+            }
+        }
+        !new.is_empty() && !self.make_room_for_producers(new.len() as u64, now_ms)
+    }
+
+    /// Records the numbers in a transaction. Returns the message numbers of duplicates.
+    pub(super) fn record_committed_sequences(&mut self, first: u64, batch: &Batch, now_ms: u64) -> Vec<u64> {
+        let mut duplicates = Vec::new();
+        if self.producers().is_none() {
+            return duplicates;
+        }
+        for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
+            match sequence_of(&message) {
+                Ok((name, number)) if self.producer(name).is_some_and(|known| known.has_received(number)) => {
+                    self.count_duplicates(name, 1);
+                    duplicates.push(seq);
+                }
+                Ok((name, number)) => self.record_numbers(name, &[(number, 1)], now_ms),
+                Err(is_invalid) => self.checker().stats.invalid += u64::from(is_invalid),
+            }
+        }
+        duplicates
+    }
+
+    /// Replays the messages of a transaction. Its log record was written before the queue checked them, and a crash
+    /// may have followed at once. So the replay records their numbers and drops duplicates itself.
+    pub fn replay_transaction(&mut self, first: u64, batch: &Batch) {
+        let before = self.ready;
+        self.replay_enqueue(first, batch);
+        // Otherwise the cold store has the result of the check.
+        let is_unchecked = self.ready > before;
+        let Some(producers) = self.tables.as_mut().and_then(|tables| tables.producers_mut()) else { return };
+        let at_ms = batch::read(&batch.records).map_or(0, |(message, _)| message.enqueued_ms);
+        for (seq, name, number) in sequences(first, &batch.records) {
+            if is_unchecked && producers.get(name).is_some_and(|known| known.has_received(number)) {
+                self.ready -= self.messages.settle(seq, seq + 1);
+            }
+            producers.record(name, &[(number, 1)], at_ms);
+        }
+    }
+
+    /// Forgets the producers that were unseen for longest. Returns false if there are too few of them.
+    fn make_room_for_producers(&mut self, count: u64, now_ms: u64) -> bool {
+        let count_max = self.settings().producers.map_or(0, |settings| settings.producers_max);
+        let excess = (self.producers().map_or(0, Producers::count) + count).saturating_sub(count_max);
+        (0..excess.min(count))
+            .all(|_| self.next_unseen(now_ms).is_some_and(|name| self.forget_producer(name)))
+    }
+
+    fn next_unseen(&mut self, now_ms: u64) -> Option<Vec<u8>> {
+        let (producers, checker) = (self.tables.as_ref()?.producers()?, self.features.sequences.as_mut()?);
+        let free_at_ms = |producer: &Producer| producer.last_seen_ms() + UNSEEN_MS_MIN;
+        loop {
+            if checker.unseen.is_empty() && now_ms >= checker.search_at_ms {
+                let mut oldest =
+                    first_by_key(producers.iter(), UNSEEN_SEARCHED, |(_, producer)| free_at_ms(producer));
+                let free = oldest.partition_point(|(_, producer)| free_at_ms(producer) <= now_ms);
+                checker.search_at_ms =
+                    oldest.get(free).map_or(0, |(_, producer)| free_at_ms(producer).max(now_ms + 1000));
+                checker.unseen = oldest.drain(..free).rev().map(|(name, _)| name.to_vec()).collect();
+            }
+            let name = checker.unseen.pop()?;
+            if producers.get(&name).is_some_and(|producer| free_at_ms(producer) <= now_ms) {
+                return Some(name);
+            }
+        }
+    }
+
+    /// Returns false if the producer is unknown.
+    pub(super) fn forget_producer(&mut self, name: Vec<u8>) -> bool {
+        let is_known = self.producer(&name).is_some();
+        if is_known {
+            self.change_tables(Change::ForgetProducer(name));
+        }
+        is_known
+    }
+
+    fn report_refusal(&mut self, name: &[u8], reason: &'static str, now_ms: u64, effects: &mut Vec<Effect>) {
+        let checker = self.checker();
+        checker.stats.refused += 1;
+        if now_ms >= checker.report_at_ms {
+            checker.report_at_ms = now_ms + REFUSAL_REPORT_INTERVAL_MS;
+            checker.stats.refused_reason = Some(reason.to_owned());
+            effects.push(Effect::Notify(Box::new(Notice::ProducerRefused(
+                String::from_utf8_lossy(name).into_owned(),
+                reason,
+            ))));
+        }
+    }
+
+    /// Reports the gaps that have reached [`GAP_AGE_MS`] since the last check, once for each producer.
+    pub(super) fn report_gaps(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let checker = self
+            .features
+            .sequences
+            .as_mut()
+            .filter(|checker| checker.due_at_ms().is_some_and(|at_ms| at_ms <= now_ms));
+        let Some((checker, producers)) =
+            checker.zip(self.tables.as_ref().and_then(|tables| tables.producers()))
+        else {
+            return;
+        };
+        let checked_ms = std::mem::replace(&mut checker.gaps_checked_ms, now_ms);
+        checker.with_new_gaps.retain(|name| {
+            let gaps = producers.get(name).into_iter().flat_map(|producer| producer.gaps().rev());
+            let unreported = gaps.take_while(|(.., since_ms)| since_ms + GAP_AGE_MS > checked_ms);
+            let (due, young): (Vec<_>, Vec<_>) =
+                unreported.partition(|(.., since_ms)| since_ms + GAP_AGE_MS <= now_ms);
+            if let (Some(&(from, ..)), Some(&(_, to, _))) = (due.last(), due.first()) {
+                let count = due.iter().map(|(from, to, _)| to - from + 1).sum();
+                let producer = String::from_utf8_lossy(name).into_owned();
+                effects.push(Effect::Notify(Box::new(Notice::SequenceGap { producer, from, to, count })));
+            }
+            !young.is_empty()
+        });
+    }
+
+    pub(super) fn producer_stats(&self) -> Option<ProducerStats> {
+        let (producers, checker) = (self.producers()?, self.features.sequences.as_ref()?);
+        let with_gaps = producers.iter().take_while(|_| self.detects_gaps());
+        let missing = with_gaps.map(|(_, producer)| producer.missing_count()).fold(0, u64::saturating_add);
+        Some(ProducerStats { count: producers.count(), missing, ..checker.stats.clone() })
+    }
+}

@@ -1,0 +1,234 @@
+//! The sequence numbers that a queue has received from each producer.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::maps::Map;
+use crate::broker::queue::SeqRange;
+use crate::broker::queue::operations::first_by_key;
+
+/// A missing range is forgotten when it is older than this and more than [`RANGES_KEPT`] are missing.
+const RANGE_AGE_MS: u64 = 60_000;
+const RANGES_KEPT: usize = 64;
+const RANGES_MAX: usize = 10_000;
+/// Two connections share a name if both send new numbers within this time.
+const SHARING_MS: u64 = 10_000;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::broker::queue) struct Producers(Map<Box<[u8]>, Producer>);
+
+/// All numbers in `lowest..end` were received, except the missing ones. Times are Unix milliseconds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Producer {
+    lowest: u64,
+    end: u64,
+    /// The number that arrived first. Lower ones are not expected.
+    first: u64,
+    received: u64,
+    /// Saved in checkpoints only.
+    duplicates: u64,
+    last_seen_ms: u64,
+    missing: Option<Box<Missing>>,
+    #[serde(skip)]
+    connection: u32,
+    #[serde(skip)]
+    shared_until_ms: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Missing {
+    /// By first number: the end of the range, and since when it is missing.
+    ranges: BTreeMap<u64, (u64, u64)>,
+    /// Missing numbers above the first one, including forgotten ones.
+    count: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProducerInfo {
+    pub name: String,
+    pub highest: u64,
+    pub received: u64,
+    pub duplicates: u64,
+    /// First and last number of each range.
+    pub missing: Vec<(u64, u64)>,
+    pub missing_count: u64,
+    /// Connections that have sent new numbers in the last ten seconds; 2 means two or more.
+    pub connections: u8,
+    pub last_seen_ms: u64,
+}
+
+impl Producer {
+    pub(super) fn end(&self) -> u64 {
+        self.end
+    }
+
+    pub(super) fn last_seen_ms(&self) -> u64 {
+        self.last_seen_ms
+    }
+
+    fn missing_range(&self, number: u64) -> Option<(u64, u64, u64)> {
+        let (from, (to, since_ms)) = self.missing.as_ref()?.ranges.range(..=number).next_back()?;
+        (number < *to).then_some((*from, *to, *since_ms))
+    }
+
+    pub(super) fn has_received(&self, number: u64) -> bool {
+        (self.lowest..self.end).contains(&number) && self.missing_range(number).is_none()
+    }
+
+    /// Whether one more range is missing after this new number.
+    pub(super) fn opens_range(&self, number: u64) -> bool {
+        match self.missing_range(number) {
+            Some((from, to, _)) => from < number && number + 1 < to,
+            None => number > self.end || number + 1 < self.lowest,
+        }
+    }
+
+    /// Returns how many more ranges may be opened, at least.
+    pub(super) fn free_ranges(&self, now_ms: u64) -> usize {
+        let Some(missing) = &self.missing else { return RANGES_MAX };
+        RANGES_MAX.saturating_sub(missing.ranges.len()).max(usize::from(missing.can_forget(now_ms)))
+    }
+
+    /// Adds the new numbers `from..to`. Below the highest one they are added one by one.
+    fn record(&mut self, from: u64, to: u64, now_ms: u64) {
+        if self.received == 0 {
+            (self.lowest, self.end, self.first) = (from, from, from);
+        }
+        (from..to.min(self.end)).for_each(|number| self.record_late(number, now_ms));
+        if from > self.end {
+            self.open_range(self.end, from, now_ms);
+            self.missing.get_or_insert_default().count += from - self.end;
+        }
+        self.received += to.saturating_sub(from.max(self.end));
+        self.end = self.end.max(to);
+        self.last_seen_ms = self.last_seen_ms.max(now_ms);
+        while let Some(missing) = self.missing.as_mut().filter(|missing| missing.can_forget(now_ms)) {
+            missing.ranges.pop_first();
+        }
+    }
+
+    fn record_late(&mut self, number: u64, now_ms: u64) {
+        if number < self.lowest {
+            self.open_range(number + 1, self.lowest, now_ms);
+            self.lowest = number;
+        } else if let (Some((from, to, since_ms)), Some(missing)) =
+            (self.missing_range(number), &mut self.missing)
+        {
+            missing.ranges.remove(&from);
+            missing.count -= u64::from(number > self.first);
+            self.open_range(from, number, since_ms);
+            self.open_range(number + 1, to, since_ms);
+        } else {
+            return;
+        }
+        self.received += 1;
+    }
+
+    fn open_range(&mut self, from: u64, to: u64, since_ms: u64) {
+        if from < to {
+            self.missing.get_or_insert_default().ranges.insert(from, (to, since_ms));
+        }
+    }
+
+    /// Returns the first and last number of each gap, and since when it is missing. The oldest comes first.
+    pub(super) fn gaps(&self) -> impl DoubleEndedIterator<Item = (u64, u64, u64)> {
+        let ranges = self.missing.iter().flat_map(|missing| missing.ranges.range(self.first..));
+        ranges.map(|(from, (to, since_ms))| (*from, to - 1, *since_ms))
+    }
+
+    pub(super) fn missing_count(&self) -> u64 {
+        self.missing.as_ref().map_or(0, |missing| missing.count)
+    }
+
+    pub(super) fn count_duplicates(&mut self, count: u64) {
+        self.duplicates += count;
+    }
+
+    /// Notes the connection of new numbers, when the ones before arrived at `previous_ms`. Returns true if the name
+    /// has just turned out to be shared.
+    pub(super) fn set_connection(&mut self, connection: u32, previous_ms: u64, now_ms: u64) -> bool {
+        let previous = std::mem::replace(&mut self.connection, connection);
+        let is_shared =
+            previous != connection && previous != 0 && connection != 0 && now_ms < previous_ms + SHARING_MS;
+        is_shared && std::mem::replace(&mut self.shared_until_ms, now_ms + SHARING_MS) <= now_ms
+    }
+}
+
+impl Missing {
+    fn can_forget(&self, now_ms: u64) -> bool {
+        self.ranges.len() > RANGES_KEPT
+            && self.ranges.values().next().is_some_and(|(_, since_ms)| since_ms + RANGE_AGE_MS < now_ms)
+    }
+}
+
+impl Producers {
+    pub(super) fn count(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    pub(super) fn get(&self, name: &[u8]) -> Option<&Producer> {
+        self.0.get(name)
+    }
+
+    pub(super) fn get_mut(&mut self, name: &[u8]) -> Option<&mut Producer> {
+        self.0.get_mut(name)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &Producer)> {
+        self.0.iter().map(|(name, producer)| (&**name, producer))
+    }
+
+    /// Adds numbers. Those that were received before are ignored.
+    pub(in crate::broker::queue) fn record(&mut self, name: &[u8], ranges: &[SeqRange], now_ms: u64) {
+        let producer = match self.0.get_mut(name) {
+            Some(producer) => producer,
+            None => self.0.entry(name.into()).or_default(),
+        };
+        ranges
+            .iter()
+            .for_each(|(first, count)| producer.record(*first, first.saturating_add(*count), now_ms));
+    }
+
+    pub(in crate::broker::queue) fn forget(&mut self, name: &[u8]) {
+        self.0.remove(name);
+    }
+
+    pub(in crate::broker::queue) fn list(
+        &self,
+        count: usize,
+        detects_gaps: bool,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Vec<ProducerInfo> {
+        let first = first_by_key(self.iter(), count, |(name, producer)| {
+            (Reverse(detects_gaps.then(|| producer.missing_count())), *name)
+        });
+        first
+            .into_iter()
+            .filter_map(|(name, _)| self.describe(name, detects_gaps, now_ms, to_unix_ms))
+            .collect()
+    }
+
+    pub(in crate::broker::queue) fn describe(
+        &self,
+        name: &[u8],
+        detects_gaps: bool,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Option<ProducerInfo> {
+        let producer = self.get(name)?;
+        Some(ProducerInfo {
+            name: String::from_utf8_lossy(name).into_owned(),
+            highest: producer.end.saturating_sub(1),
+            received: producer.received,
+            duplicates: producer.duplicates,
+            missing: producer.gaps().map(|(from, to, _)| (from, to)).collect(),
+            missing_count: if detects_gaps { producer.missing_count() } else { 0 },
+            connections: u8::from(now_ms < producer.last_seen_ms + SHARING_MS)
+                + u8::from(now_ms < producer.shared_until_ms),
+            last_seen_ms: to_unix_ms(producer.last_seen_ms),
+        })
+    }
+}

@@ -1,0 +1,303 @@
+//! Streams: queues whose consumers do not remove messages (RabbitMQ: Streams).
+//!
+//! All messages stay ready until retention settles them, and their numbers are their offsets. The queue's own cursor
+//! never moves; each consumer has one.
+//!
+//! - `reader`: the position of one consumer, and its deliveries
+//! - `names`: named consumers and their stored offsets
+//! - `retention`: deletes old messages, and chooses those that leave memory
+
+mod names;
+mod reader;
+mod retention;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+pub use names::OffsetInfo;
+
+use super::tables::Change;
+use super::{ConsumerId, ConsumerSpec, Effect, GetReply, Queue, QueueCommand, SeqRange};
+use crate::broker::arguments::StreamStart;
+use crate::broker::batch::Batch;
+use names::Names;
+use reader::Reader;
+use retention::Retention;
+
+/// Messages that one command examines for all consumers together, before other queues have their turn.
+const MESSAGES_PER_STEP: u64 = 32 * 1024;
+
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    readers: BTreeMap<ConsumerId, Reader>,
+    /// Consumers that may be able to continue, in the order of their turns.
+    turns: VecDeque<ConsumerId>,
+    /// Consumers that wait for new messages or for a chunk.
+    waiting: Vec<ConsumerId>,
+    names: Names,
+    retention: Retention,
+    /// First offsets of the batches that are not synced. After a crash these offsets would be given to other messages.
+    unsynced: VecDeque<u64>,
+    missed: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamStats {
+    pub first_offset: u64,
+    /// The last offset that consumers can receive; -1 before the first message, as in RabbitMQ.
+    pub committed_offset: i64,
+    /// Arrival time of the oldest message, Unix milliseconds.
+    pub first_timestamp: Option<u64>,
+    pub segments: u64,
+    /// The size that `x-max-length-bytes` limits.
+    pub stream_bytes: u64,
+    /// Messages that retention has deleted before a named consumer received them, since the leader took over.
+    pub missed_messages: u64,
+}
+
+impl Stream {
+    /// Executes the stream's part of a command and returns the rest.
+    pub(super) fn execute(
+        &mut self,
+        queue: &mut Queue,
+        command: QueueCommand,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> QueueCommand {
+        match command {
+            QueueCommand::Consume(spec) => self.add_consumer(queue, spec, now_ms, effects),
+            QueueCommand::Ack(id, ranges) | QueueCommand::Reject(id, ranges) => {
+                self.settle(queue, id, &ranges, false, now_ms)
+            }
+            QueueCommand::Requeue(id, ranges) | QueueCommand::Fail(id, ranges) => {
+                self.settle(queue, id, &ranges, true, now_ms)
+            }
+            QueueCommand::RecoverDeliveries(id, ranges) => {
+                let count = self.readers.get_mut(&id).map_or(0, |reader| reader.recover(&ranges));
+                queue.consumers.recover_unacked(id, count);
+            }
+            QueueCommand::Cancel(id) => {
+                queue.consumers.remove(id);
+                self.cancel(queue, id, now_ms);
+            }
+            QueueCommand::ConsumersRecovered => {
+                queue.consumers.set_recovering(false);
+                self.elect_all(queue, now_ms);
+            }
+            // Clients get an error for these.
+            QueueCommand::Get { .. } => effects.push(Effect::ReplyToGet(GetReply::Empty)),
+            QueueCommand::Purge => {}
+            other => {
+                self.observe(queue, &other);
+                return other;
+            }
+        }
+        QueueCommand::Tick
+    }
+
+    /// Wakes the consumers that a command of the queue may let continue.
+    fn observe(&mut self, queue: &mut Queue, command: &QueueCommand) {
+        match command {
+            QueueCommand::Credit(id, _) | QueueCommand::Resume(id) | QueueCommand::SetPrefetch(id, _) => {
+                return self.wake(*id);
+            }
+            QueueCommand::Synced => drop(self.unsynced.pop_front()),
+            QueueCommand::ChunkLoaded(first, _) => {
+                self.retention.add_loaded(queue, *first, self.readers.len())
+            }
+            QueueCommand::ReleaseReservation(_) => {}
+            _ => return,
+        }
+        self.wake_waiting();
+    }
+
+    fn add_consumer(
+        &mut self,
+        queue: &mut Queue,
+        mut spec: ConsumerSpec,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(arguments) = spec.stream.take() else { return };
+        let (id, offset, name) = (spec.id, queue.offset_of(arguments.start), arguments.name.clone());
+        if !matches!(arguments.start, StreamStart::TimeMs(_)) {
+            effects.push(Effect::StreamPosition(id, offset));
+        }
+        self.readers.insert(id, Reader::new(id, *arguments, offset));
+        if let Some(name) = &name {
+            self.names.join(name, &spec);
+        }
+        queue.consumers.add(spec);
+        if let Some(name) = &name {
+            self.elect(queue, name, now_ms);
+        }
+        self.wake(id);
+    }
+
+    fn settle(
+        &mut self,
+        queue: &mut Queue,
+        id: ConsumerId,
+        ranges: &[SeqRange],
+        requeues: bool,
+        now_ms: u64,
+    ) {
+        let Some(reader) = self.readers.get_mut(&id) else { return };
+        let count = reader.settle(ranges, requeues);
+        queue.consumers.release(id, count);
+        queue.counters.messages.ack += if requeues { 0 } else { count };
+        if let Some(name) = reader.name().filter(|_| reader.is_paused()).map(str::to_owned) {
+            self.elect(queue, &name, now_ms);
+        }
+        self.names.store_soon(now_ms);
+        self.wake(id);
+    }
+
+    fn wake(&mut self, id: ConsumerId) {
+        if self.readers.get_mut(&id).is_some_and(Reader::enter_turns) {
+            self.turns.push_back(id);
+        }
+    }
+
+    fn wake_waiting(&mut self) {
+        while let Some(id) = self.waiting.pop() {
+            self.readers.get_mut(&id).into_iter().for_each(Reader::end_waiting);
+            self.wake(id);
+        }
+    }
+
+    fn remove_reader(&mut self, id: ConsumerId) {
+        self.readers.remove(&id);
+        self.waiting.retain(|other| *other != id);
+    }
+
+    /// Counts new messages.
+    pub(super) fn add(&mut self, first: u64, batch: &Batch) {
+        self.retention.add(first, batch);
+        self.wake_waiting();
+    }
+
+    /// Returns the offset from which consumers must not receive messages yet.
+    fn visible_end(&self, queue: &Queue) -> u64 {
+        let reserved = queue.reservations.iter().map(|reservation| reservation.first);
+        reserved.chain(self.unsynced.front().copied()).fold(queue.offsets().end, u64::min)
+    }
+
+    fn may_deliver(queue: &Queue) -> bool {
+        !queue.options.paused && !queue.are_deliveries_recovering
+    }
+
+    /// Delivers messages, and does everything else that is due.
+    pub(super) fn work(&mut self, queue: &mut Queue, now_ms: u64, effects: &mut Vec<Effect>) {
+        let (end, mut examined) = (self.visible_end(queue), 0);
+        while examined < MESSAGES_PER_STEP
+            && Self::may_deliver(queue)
+            && let Some(id) = self.turns.pop_front()
+        {
+            let Some(reader) = self.readers.get_mut(&id) else { continue };
+            let turn = reader.take_turn(queue, end, effects);
+            self.missed += turn.missed;
+            examined += turn.examined;
+            self.waiting.extend(turn.begins_waiting.then_some(id));
+            if turn.examined + turn.missed > 0 {
+                self.names.store_soon(now_ms);
+                self.wake(id);
+            }
+        }
+        self.store_due_offsets(queue, now_ms);
+        if self.retention.enforce(queue, end, now_ms) {
+            // A consumer may wait for a chunk that no longer exists.
+            self.wake_waiting();
+        }
+    }
+
+    pub(super) fn due_at_ms(&self, queue: &Queue) -> u64 {
+        if !self.turns.is_empty() && Self::may_deliver(queue) {
+            0
+        } else {
+            self.retention.due_at_ms().min(self.names.due_at_ms())
+        }
+    }
+
+    pub(super) fn spill_candidates(
+        &mut self,
+        queue: &Queue,
+        bytes: usize,
+    ) -> Vec<super::lanes::SegmentPosition> {
+        self.retention.spill_candidates(queue, bytes)
+    }
+
+    pub(super) fn stats(&self, queue: &Queue, to_unix_ms: &dyn Fn(u64) -> u64) -> StreamStats {
+        let first_offset = queue.offsets().start;
+        StreamStats {
+            first_offset,
+            committed_offset: i64::try_from(self.visible_end(queue)).unwrap_or(i64::MAX) - 1,
+            first_timestamp: queue.arrival_ms(first_offset).map(to_unix_ms),
+            segments: queue.messages.lanes.get(0).segments.len() as u64,
+            stream_bytes: self.retention.bytes(),
+            missed_messages: self.missed,
+        }
+    }
+}
+
+impl Queue {
+    #[inline]
+    pub(super) fn is_stream(&self) -> bool {
+        self.settings().stream.is_some()
+    }
+
+    /// Returns `None` if the queue is not the leader of a stream.
+    pub(super) fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut Self) -> T) -> Option<T> {
+        let mut stream = self.features.stream.take()?;
+        let result = work(&mut stream, self);
+        self.features.stream = Some(stream);
+        Some(result)
+    }
+
+    pub(super) fn configure_stream(&mut self) {
+        let Some(settings) = self.settings().stream else { return };
+        if self.stored_offsets().is_none() {
+            self.change_tables(Change::BecomeStream);
+        }
+        self.messages.lanes.raise_floor(settings.initial_offset);
+        self.features.stream.get_or_insert_default().retention.check_now();
+    }
+
+    /// Keeps logged messages from the consumers of a stream. A group delivers nothing before its commit anyway.
+    #[inline]
+    pub(super) fn hide_until_synced(&mut self, first: u64, effects: &mut Vec<Effect>) {
+        if let Some(stream) = self.features.stream.as_mut().filter(|_| !self.options.replicated) {
+            stream.unsynced.push_back(first);
+            effects.push(Effect::AwaitSync);
+        }
+    }
+
+    /// Returns the offsets of the retained messages and of those in commits that have not ended.
+    fn offsets(&self) -> std::ops::Range<u64> {
+        let lane = self.messages.lanes.get(0);
+        let first = lane.next_alive(0).map_or(lane.next_seq, |(_, first)| first);
+        self.reservations.iter().map(|reservation| reservation.first).fold(first, u64::min)..lane.next_seq
+    }
+
+    /// Returns the offset for a start. For a time it is the start of a segment, so that no chunk must be read.
+    pub(super) fn offset_of(&self, start: StreamStart) -> u64 {
+        let (all, segments) = (self.offsets(), &self.messages.lanes.get(0).segments);
+        let offset = match start {
+            StreamStart::Offset(offset) => offset,
+            StreamStart::BeforeEnd(count) => all.end.saturating_sub(count),
+            StreamStart::TimeMs(at_ms) => {
+                let earlier =
+                    segments.partition_point(|segment| segment.span > 0 && segment.first_enqueued_ms < at_ms);
+                segments.get(earlier.saturating_sub(1)).map_or(0, |segment| segment.first)
+            }
+        };
+        offset.clamp(all.start, all.end)
+    }
+
+    /// Returns when a message arrived. If it is only on disk, this is the time of its segment.
+    pub(super) fn arrival_ms(&self, seq: u64) -> Option<u64> {
+        let segment = self.segment_of(seq)?;
+        Some(segment.message(seq).map_or(segment.first_enqueued_ms, |message| message.enqueued_ms))
+    }
+}

@@ -1,0 +1,131 @@
+//! Deletes the oldest segments of a stream, and chooses those that leave memory.
+
+use std::collections::VecDeque;
+
+use crate::broker::batch::Batch;
+use crate::broker::queue::Queue;
+use crate::broker::queue::lanes::SegmentPosition;
+use crate::broker::queue::segment::{Segment, StoreState};
+
+const CHECK_INTERVAL_MS: u64 = 10_000;
+/// Maximum number of segments that one command deletes.
+const SEGMENTS_PER_STEP: usize = 256;
+/// Loaded chunks stay in memory for consumers that are a little behind: this many, and more for each consumer.
+const LOADED_CHUNKS: usize = 32;
+const LOADED_CHUNKS_PER_CONSUMER: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// Length of all records.
+    bytes: u64,
+    /// When the length is counted again, and old messages are deleted even without a command.
+    check_at_ms: u64,
+    has_excess: bool,
+    /// Segments below this offset are in memory only if they were loaded.
+    hot_from: u64,
+    /// First offsets of the loaded segments, in the order of loading.
+    loaded: VecDeque<u64>,
+}
+
+impl Retention {
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn check_now(&mut self) {
+        self.check_at_ms = 0;
+    }
+
+    pub(super) fn due_at_ms(&self) -> u64 {
+        if self.has_excess { 0 } else { self.check_at_ms }
+    }
+
+    pub(super) fn add(&mut self, first: u64, batch: &Batch) {
+        self.bytes += batch.records.len() as u64;
+        self.hot_from = self.hot_from.min(first);
+    }
+
+    /// Deletes segments that exceed a limit. The one with the last message before `end` stays. Returns whether it
+    /// has deleted any.
+    pub(super) fn enforce(&mut self, queue: &mut Queue, end: u64, now_ms: u64) -> bool {
+        let Some(settings) = queue.settings().stream else { return false };
+        // The command has dropped duplicates if it has settled messages.
+        if now_ms >= self.check_at_ms || !queue.messages.settled.is_empty() {
+            self.check_at_ms = now_ms + CHECK_INTERVAL_MS;
+            self.bytes = queue.messages.segments().map(|segment| segment.extent().0).sum();
+        }
+        let mut deleted = 0;
+        while deleted < SEGMENTS_PER_STEP
+            && let Some(oldest) =
+                queue.messages.lanes.get(0).segments.front().filter(|oldest| oldest.end() < end)
+        {
+            let (bytes, last_ms) = oldest.extent();
+            let is_too_large = settings.bytes_max.is_some_and(|max| self.bytes > max);
+            let is_too_old =
+                settings.age_max_ms.is_some_and(|max_ms| now_ms.saturating_sub(last_ms) > max_ms);
+            if oldest.alive == 0 || !is_too_large && !is_too_old {
+                break;
+            }
+            queue.ready -= queue.messages.settle(oldest.first, oldest.end());
+            self.bytes = self.bytes.saturating_sub(bytes);
+            deleted += 1;
+        }
+        self.has_excess = deleted == SEGMENTS_PER_STEP;
+        deleted > 0
+    }
+
+    /// Notes a chunk that is about to be loaded, and drops earlier ones.
+    pub(super) fn add_loaded(&mut self, queue: &mut Queue, first: u64, consumers: usize) {
+        let excess = self.loaded.len().saturating_sub(LOADED_CHUNKS + LOADED_CHUNKS_PER_CONSUMER * consumers);
+        for first in self.loaded.drain(..excess) {
+            let is_stored = |at: &SegmentPosition| {
+                queue.messages.get(*at).is_some_and(|segment| segment.store_state == StoreState::Stored)
+            };
+            if let Some(at) = queue.messages.position_of_first(first).filter(is_stored) {
+                queue.drop_bytes(at);
+            }
+        }
+        self.loaded.push_back(first);
+    }
+
+    /// Returns segments of about this size: the oldest published ones, because most consumers read the newest, then
+    /// the loaded ones.
+    pub(super) fn spill_candidates(&mut self, queue: &Queue, mut bytes: usize) -> Vec<SegmentPosition> {
+        let lane = queue.messages.lanes.get(0);
+        let first_hot =
+            lane.segments.range(lane.position_from(self.hot_from)..).find(|segment| segment.is_hot());
+        self.hot_from = first_hot.map_or(lane.next_seq, |segment| segment.first);
+        let published = (lane.position_from(self.hot_from)..lane.segments.len())
+            .map(|index| SegmentPosition { lane: 0, index });
+        let loaded = self.loaded.iter().filter_map(|first| queue.messages.position_of_first(*first));
+        let mut candidates = Vec::new();
+        for at in published.chain(loaded) {
+            let Some(segment) =
+                queue.messages.get(at).filter(|segment| segment.is_hot() && !segment.is_open())
+            else {
+                continue;
+            };
+            candidates.push(at);
+            bytes = bytes.saturating_sub(segment.bytes().len());
+            if bytes == 0 {
+                break;
+            }
+        }
+        candidates
+    }
+}
+
+impl Segment {
+    /// Returns the length of the records, and the arrival time of the last one.
+    fn extent(&self) -> (u64, u64) {
+        self.extras.as_ref().and_then(|extras| extras.extent).unwrap_or_else(|| {
+            let last = (self.first..self.end()).rev().find_map(|seq| self.message(seq));
+            (self.bytes().len() as u64, last.map_or(self.first_enqueued_ms, |message| message.enqueued_ms))
+        })
+    }
+
+    /// Keeps the extent for the time when the records are only on disk.
+    pub(in crate::broker::queue) fn record_extent(&mut self) {
+        self.extras.get_or_insert_default().extent = Some(self.extent());
+    }
+}

@@ -1,0 +1,243 @@
+//! Durable state of a queue besides its messages, since cluster version 2.
+//!
+//! Tables change only through [`Change`], in the same way on a leader, on a follower and at a restart. Changes are
+//! logged together with the next messages, so that a crash cannot separate them. A checkpoint saves the tables in the
+//! queue's row. Changes are numbered, because the row may be newer than the start of the replay.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::Hash;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::named::NameEntry;
+use super::producers::Producers;
+use super::{Effect, Queue, SeqRange};
+use crate::broker::codec;
+use crate::broker::maps::Set;
+
+/// First bytes of a change and of saved tables. Entries of the ID cache, which may follow, begin with lower ones.
+const CHANGE: u8 = 16;
+const SAVED: u8 = 17;
+
+/// Time for which outcomes and committed messages are remembered.
+const REMEMBERED_S: u32 = 24 * 3600;
+const OUTCOMES_MAX: usize = 1_000_000;
+/// Twice the number of messages that an exchange has in flight.
+const COMMITTED_MAX: usize = 32 * 1024;
+
+/// Times are Unix milliseconds. New variants must be added at the end.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Change<'a> {
+    BecomeStream,
+    /// Stores or deletes the offset of a named consumer.
+    Offset(String, Option<StoredOffset>),
+    /// Starts to track producers, or forgets them all.
+    TrackProducers(bool),
+    /// Numbers of a producer have arrived at a time.
+    Sequences(Cow<'a, [u8]>, Cow<'a, [SeqRange]>, u64),
+    ForgetProducer(Vec<u8>),
+    /// Message numbers contain their lane from now on.
+    SplitLanes,
+    /// The lane with this priority belongs to a tenant.
+    LaneTenant(u8, Vec<u8>),
+    /// Removes the message with this number. The next message may replace it.
+    Remove(u64),
+    /// The message with this number leaves its exchange before it is due.
+    Release(u64),
+    /// A transaction was resolved at a time.
+    Outcome(NameEntry, u64),
+    /// A committed message with this key has arrived at a time.
+    Committed(u64, u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredOffset {
+    /// The lowest offset that was not acknowledged.
+    pub(super) offset: u64,
+    pub(super) used_ms: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Tables {
+    /// Number of the last change.
+    stamp: u64,
+    offsets: Option<BTreeMap<String, StoredOffset>>,
+    producers: Option<Producers>,
+    lane_tenants: Option<BTreeMap<u8, Vec<u8>>>,
+    released: BTreeSet<u64>,
+    outcomes: Recent<NameEntry>,
+    committed: Recent<u64>,
+    /// Released messages that were still here at the last restart or leader change.
+    #[serde(skip)]
+    resent: BTreeSet<u64>,
+    #[serde(skip)]
+    unlogged: Vec<u8>,
+    #[serde(skip)]
+    is_unsaved: bool,
+}
+
+impl Tables {
+    /// Present in a stream.
+    pub(super) fn offsets(&self) -> Option<&BTreeMap<String, StoredOffset>> {
+        self.offsets.as_ref()
+    }
+
+    pub(super) fn producers(&self) -> Option<&Producers> {
+        self.producers.as_ref()
+    }
+
+    /// For changes that need no log record: counters, and numbers that are read from a logged transaction.
+    pub(super) fn producers_mut(&mut self) -> Option<&mut Producers> {
+        self.is_unsaved = true;
+        self.producers.as_mut()
+    }
+
+    /// Present if the queue has ever had tenants.
+    pub(super) fn lane_tenants(&self) -> Option<&BTreeMap<u8, Vec<u8>>> {
+        self.lane_tenants.as_ref()
+    }
+
+    pub(super) fn has_outcome(&self, outcome: &NameEntry) -> bool {
+        self.outcomes.keys.contains(outcome)
+    }
+
+    pub(super) fn has_committed(&self, key: u64) -> bool {
+        self.committed.keys.contains(&key)
+    }
+
+    /// Returns the released messages after a recovery. Some of them may be settled.
+    pub(super) fn resend_released(&mut self) -> BTreeSet<u64> {
+        self.resent.clone_from(&self.released);
+        self.released.clone()
+    }
+
+    pub(super) fn is_resent(&self, seq: u64) -> bool {
+        self.resent.contains(&seq)
+    }
+}
+
+/// The most recent keys.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(from = "VecDeque<(K, u32)>")]
+struct Recent<K: Copy + Eq + Hash> {
+    /// With their times in Unix seconds, oldest first.
+    order: VecDeque<(K, u32)>,
+    #[serde(skip)]
+    keys: Set<K>,
+}
+
+impl<K: Copy + Eq + Hash> From<VecDeque<(K, u32)>> for Recent<K> {
+    fn from(order: VecDeque<(K, u32)>) -> Self {
+        Self { keys: order.iter().map(|(key, _)| *key).collect(), order }
+    }
+}
+
+impl<K: Copy + Eq + Hash> Recent<K> {
+    fn insert(&mut self, key: K, now_ms: u64, count_max: usize) {
+        let now_s = u32::try_from(now_ms / 1000).unwrap_or(u32::MAX);
+        while let Some((oldest, at_s)) = self.order.front()
+            && (self.order.len() >= count_max || now_s.saturating_sub(*at_s) > REMEMBERED_S)
+        {
+            self.keys.remove(oldest);
+            self.order.pop_front();
+        }
+        if self.keys.insert(key) {
+            self.order.push_back((key, now_s));
+        }
+    }
+}
+
+impl Queue {
+    /// Applies a change. It is logged with the next messages, or at the end of the command.
+    pub(super) fn change_tables(&mut self, change: Change<'_>) {
+        let tables = self.tables.get_or_insert_default();
+        let stamp = tables.stamp + 1;
+        if self.options.durable {
+            codec::append(&mut tables.unlogged, CHANGE, &(stamp, &change));
+        }
+        self.apply_change(stamp, change);
+    }
+
+    fn apply_change(&mut self, stamp: u64, change: Change<'_>) {
+        let tables = self.tables.get_or_insert_default();
+        if let Change::Remove(seq) = change {
+            // A chunk may still have the message even if the row is newer than this change.
+            self.ready -= self.messages.settle(seq, seq.saturating_add(1));
+        }
+        if stamp <= tables.stamp {
+            return;
+        }
+        (tables.stamp, tables.is_unsaved) = (stamp, true);
+        match change {
+            Change::BecomeStream => tables.offsets = Some(BTreeMap::new()),
+            Change::Offset(name, Some(offset)) => {
+                tables.offsets.get_or_insert_default().insert(name, offset);
+            }
+            Change::Offset(name, None) => drop(tables.offsets.get_or_insert_default().remove(&name)),
+            Change::TrackProducers(is_on) => tables.producers = is_on.then(Producers::default),
+            Change::Sequences(name, ranges, at_ms) => {
+                tables.producers.get_or_insert_default().record(&name, &ranges, at_ms)
+            }
+            Change::ForgetProducer(name) => tables.producers.get_or_insert_default().forget(&name),
+            Change::SplitLanes => {
+                tables.lane_tenants = Some(BTreeMap::new());
+                self.messages.lanes.split();
+            }
+            Change::LaneTenant(lane, name) => {
+                drop(tables.lane_tenants.get_or_insert_default().insert(lane, name))
+            }
+            Change::Remove(_) => {}
+            Change::Release(seq) => {
+                while tables.released.first().is_some_and(|first| !self.messages.is_alive(*first)) {
+                    tables.released.pop_first();
+                }
+                tables.released.insert(seq);
+            }
+            Change::Outcome(outcome, at_ms) => tables.outcomes.insert(outcome, at_ms, OUTCOMES_MAX),
+            Change::Committed(key, at_ms) => tables.committed.insert(key, at_ms, COMMITTED_MAX),
+        }
+    }
+
+    /// Returns the changes that are not logged yet, followed by `ids`.
+    #[inline]
+    pub(super) fn with_table_changes(&mut self, ids: Bytes) -> Bytes {
+        let Some(tables) = self.tables.as_mut().filter(|tables| !tables.unlogged.is_empty()) else {
+            return ids;
+        };
+        tables.unlogged.extend_from_slice(&ids);
+        std::mem::take(&mut tables.unlogged).into()
+    }
+
+    pub(super) fn log_table_changes(&mut self, effects: &mut Vec<Effect>) {
+        let changes = self.with_table_changes(Bytes::new());
+        if !changes.is_empty() {
+            effects.push(Effect::LogIds(changes.into()));
+        }
+    }
+
+    pub(super) fn has_unsaved_tables(&self) -> bool {
+        self.tables.as_ref().is_some_and(|tables| tables.is_unsaved)
+    }
+
+    pub(super) fn save_tables(&mut self, row: &mut Vec<u8>) {
+        if let Some(tables) = &mut self.tables {
+            tables.released.retain(|seq| self.messages.is_alive(*seq));
+            tables.is_unsaved = false;
+            codec::append(row, SAVED, tables);
+        }
+    }
+
+    /// Applies saved tables or changes, and returns the bytes after them. Returns `None` if they are damaged.
+    pub(super) fn replay_tables<'b>(&mut self, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
+        if bytes.first() == Some(&SAVED) {
+            self.tables = Some(codec::decode_first(SAVED, &mut bytes).ok()?);
+        }
+        while bytes.first() == Some(&CHANGE) {
+            let (stamp, change) = codec::decode_first(CHANGE, &mut bytes).ok()?;
+            self.apply_change(stamp, change);
+        }
+        Some(bytes)
+    }
+}

@@ -1,0 +1,103 @@
+//! Internal queues for the half messages of transactional exchanges.
+//!
+//! An exchange gets one with its declaration or with a policy that matches it, even if another policy takes
+//! precedence for now. It keeps the queue until it is deleted, so that no half message is lost with a policy.
+
+use std::sync::Arc;
+
+use amq_protocol::types::FieldTable;
+
+use super::policies::Policies;
+use super::queues::Queues;
+use super::vhost::Vhost;
+use super::{Change, ExchangeEntry, QueueEntry, Row, Topology};
+use crate::broker::arguments::{CHECK_QUEUE, Features, QueueSettings, TransactionSettings};
+use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::policy::{ObjectKind, Policy, PolicyScope};
+
+fn enables_transactions(policy: &Policy, exchange: &ExchangeEntry) -> bool {
+    policy.definition.contains_key("transaction-check-queue")
+        && policy.applies_to(ObjectKind::Exchange, &exchange.name)
+}
+
+impl Policies {
+    pub(super) fn may_need_half_queue(&self, exchange: &ExchangeEntry) -> bool {
+        exchange.arguments.contains_key(CHECK_QUEUE)
+            || self.in_scope(PolicyScope::User).iter().any(|policy| enables_transactions(policy, exchange))
+    }
+}
+
+impl Vhost {
+    /// Creates and returns the queues that a new policy needs.
+    pub(super) fn create_half_queues(
+        &mut self,
+        policy: &Policy,
+        node: NodeId,
+        queues: &mut Queues,
+        changes: &mut Vec<Change>,
+    ) -> Vec<Arc<QueueEntry>> {
+        let needs_one = |exchange: &&mut ExchangeEntry| {
+            exchange.half_queue.is_none() && enables_transactions(policy, exchange)
+        };
+        let mut exchanges: Vec<_> = self.exchanges.iter_mut().filter(needs_one).collect();
+        // All nodes must assign the same IDs, but their slots differ after a restart.
+        exchanges.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        let create = |exchange: &mut ExchangeEntry| {
+            exchange.create_half_queue(&self.name, node, queues, changes);
+            changes.extend(exchange.half_queue_row(&self.name, queues).map(Change::Put));
+            exchange.half_queue.clone()
+        };
+        exchanges.into_iter().filter_map(create).collect()
+    }
+}
+
+impl ExchangeEntry {
+    pub(super) fn create_half_queue(
+        &mut self,
+        vhost: &Arc<str>,
+        node: NodeId,
+        queues: &mut Queues,
+        changes: &mut Vec<Change>,
+    ) {
+        let id = queues.reserve_next_id(changes);
+        let home = queues.assign_home(id, self.durable, node);
+        self.half_queue = Some(queues.add_delay_queue(id, vhost, &self.name, (self.durable, home)));
+        self.update_half_queue(queues);
+    }
+
+    /// Passes the exchange's arguments and policy on to its queue, and returns the queue.
+    pub(super) fn update_half_queue(&mut self, queues: &mut Queues) -> Option<Arc<QueueEntry>> {
+        let queue = self.half_queue.as_mut()?;
+        let no_policy = FieldTable::default();
+        let policy = self.effective_policy.as_ref().map_or(&no_policy, |policy| &policy.definition);
+        let transactions = Some(TransactionSettings::read(&self.arguments, policy));
+        let features = Some(Box::new(Features { transactions, ..Features::default() }));
+        Arc::make_mut(queue).settings = QueueSettings { features, ..QueueSettings::default() };
+        queues.replace(queue);
+        Some(Arc::clone(queue))
+    }
+
+    pub(super) fn half_queue_row(&self, vhost: &str, queues: &Queues) -> Option<Row> {
+        let queue = self.half_queue.as_ref().filter(|_| queues.persists(self.durable))?;
+        let home = queues.persisted_home(queue.home);
+        Some(Row::HalfQueue { vhost: vhost.to_owned(), exchange: self.name.to_string(), id: queue.id, home })
+    }
+}
+
+impl Topology {
+    /// The queue gets its settings when the policies of the exchanges are restored.
+    pub(super) fn restore_half_queue(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        id: QueueId,
+        home: Option<Home>,
+    ) -> Option<()> {
+        let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
+        let exchange = vhost.exchanges.get_mut(vhost.exchanges.find(name)?);
+        let home = self.queues.restore_home(id, home, exchange.durable);
+        exchange.half_queue =
+            Some(self.queues.add_delay_queue(id, &vhost.name, name, (exchange.durable, home)));
+        Some(())
+    }
+}

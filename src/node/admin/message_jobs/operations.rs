@@ -1,0 +1,54 @@
+//! Runs operations on the features of a queue, and reads the messages that some of them need.
+
+use std::sync::Arc;
+
+use super::filter::MessageFilter;
+use super::job_request::MessageSearch;
+use super::pages::MessagePages;
+use super::queue_access::QueueAccess;
+use super::{PAGE_BYTES, PAGE_MESSAGES, search_messages};
+use crate::broker::arguments::StreamStart;
+use crate::broker::queue::{BrowseRequest, Operation, OperationResult};
+use crate::node::shared::Shared;
+
+pub(super) async fn run(
+    shared: &Arc<Shared>,
+    queue: QueueAccess,
+    mut operation: Operation,
+) -> Result<OperationResult, String> {
+    if let Operation::SetOffset(_, Some(start)) = &mut operation
+        && let StreamStart::TimeMs(at_ms) = *start
+        && queue.entry.settings.is_stream()
+    {
+        *start = first_since(shared, &queue, at_ms).await?;
+    }
+    let result = queue.operate(operation.clone(), Vec::new()).await?;
+    let OperationResult::NeedsRecords(seqs) = result else { return Ok(result) };
+    let request = BrowseRequest { from: 0, skip: 0, messages_max: PAGE_MESSAGES, bytes_max: PAGE_BYTES };
+    let (mut pages, mut done) = (MessagePages::new(queue.clone(), request), 0);
+    while let Some(page) = pages.next(Some(&seqs)).await? {
+        let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
+        match queue.operate(operation.clone(), records).await? {
+            OperationResult::Done(count) => done += count,
+            // The messages of this page have left.
+            OperationResult::NeedsRecords(_) => {}
+            other => return Ok(other),
+        }
+    }
+    Ok(if done == 0 { OperationResult::NotFound } else { OperationResult::Done(done) })
+}
+
+/// Returns the first message of a stream that arrived at this time of the system clock, or later.
+async fn first_since(shared: &Arc<Shared>, queue: &QueueAccess, at_ms: u64) -> Result<StreamStart, String> {
+    let filter = MessageFilter { since_ms: Some(at_ms), ..MessageFilter::default() };
+    let search = MessageSearch {
+        filter,
+        limit: 1,
+        timeout_ms: 1000,
+        result_bytes_max: usize::MAX,
+        ..MessageSearch::default()
+    };
+    let found = search_messages(shared, queue.clone(), search).await?;
+    let offset = found.messages.first().map(|message| message.number).or(found.next);
+    Ok(offset.map_or(StreamStart::BeforeEnd(0), StreamStart::Offset))
+}

@@ -1,0 +1,216 @@
+//! Publishes that store or change a message under an ID: named delayed messages and transactional messages.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::publish::{precondition_failed, text};
+use super::session::Session;
+use crate::broker::arguments::describe_object;
+use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
+use crate::broker::ids::TargetQueue;
+use crate::broker::named::{self, Failure, InvalidHeader};
+use crate::broker::topology::RouteInfo;
+use crate::broker::{delay, versions};
+use crate::protocol::error::AmqpError;
+use crate::protocol::inbound::Publish;
+use crate::protocol::properties::{self, Properties};
+use crate::protocol::reply_code::ReplyCode;
+
+/// Marks the results of mandatory requests among the confirms. Clients cannot publish on this channel.
+pub(super) const REQUEST_CHANNEL: u16 = 0;
+/// The request and its reasons.
+const RECORDS: u64 = 1 + Failure::ALL.len() as u64;
+
+/// The meaning of a publish for the internal queues of exchanges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Waiting {
+    /// It waits if it has an `x-delay`.
+    Delayed(Role),
+    /// It cancels the waiting messages, and is routed at once.
+    UndelayedReplacement,
+    /// It waits in this queue, with this time until its first check.
+    Half(TargetQueue, u64),
+    /// It is only a request to this queue.
+    Request(TargetQueue, Role),
+}
+
+impl Waiting {
+    pub(super) fn is_only_request(self) -> bool {
+        matches!(self, Self::Request(..))
+    }
+
+    /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.
+    pub(super) fn redirect(
+        self,
+        routed: &mut RouteInfo,
+        targets: &mut Vec<TargetQueue>,
+        is_mandatory: bool,
+        is_returned: bool,
+    ) {
+        match self {
+            Self::Delayed(_) if is_returned => routed.delay_queues.clear(),
+            Self::Delayed(_) => {}
+            Self::UndelayedReplacement => routed.delay_queues.extend(routed.own_delay_queue),
+            Self::Half(queue, _) | Self::Request(queue, _) => {
+                targets.clear();
+                routed.history_targets = 0;
+                routed.delay_queues =
+                    Vec::from_iter((self.is_only_request() || !is_returned).then_some(queue));
+                // The path through deduplication cannot report reasons.
+                routed.dedup_check.take_if(|_| is_mandatory && self.is_only_request());
+            }
+        }
+    }
+
+    /// Returns the record for the internal queues.
+    pub(super) fn record<'a>(self, message: &Message<'a>) -> Message<'a> {
+        let (role, delay_ms) = match self {
+            Self::Delayed(role) => (role, delay::delay_ms(properties::headers(message.header)).unwrap_or(0)),
+            Self::UndelayedReplacement => (Role::Cancel, 0),
+            Self::Half(_, timeout_ms) => (Role::Half, timeout_ms),
+            Self::Request(_, role) => (role, 0),
+        };
+        Message { role, ..delay::delay_message(message, delay_ms) }
+    }
+
+    /// Returns the content header payload for the other queues, if it changes.
+    pub(super) fn routed_header(self, header: &[u8]) -> Option<Vec<u8>> {
+        (self == Self::UndelayedReplacement).then(|| named::undelayed_header(header)).flatten()
+    }
+}
+
+/// Requests that are returned to their publisher if they fail, see [`Failure`].
+#[derive(Default)]
+pub(super) struct MandatoryRequests {
+    last_number: u64,
+    pending: BTreeMap<u64, MandatoryRequest>,
+}
+
+struct MandatoryRequest {
+    records: Bytes,
+    /// The publish; without ranges if its channel has no confirms.
+    confirm: PendingConfirms,
+    /// For each record: whether the queue has accepted it.
+    results: [Option<bool>; 1 + Failure::ALL.len()],
+}
+
+impl MandatoryRequests {
+    /// Returns the batch for a request. `number` is its publish number in confirm mode.
+    pub(super) fn begin(
+        &mut self,
+        target: TargetQueue,
+        request: &Message<'_>,
+        (channel, epoch): (u16, u32),
+        number: Option<u64>,
+    ) -> ClosedBatch {
+        let reasons =
+            Failure::ALL.map(|_| Message { role: Role::Reason, persistent: true, ..Message::default() });
+        let batch = Batch::of(std::iter::once(*request).chain(reasons));
+        let confirm = PendingConfirms {
+            channel,
+            epoch,
+            ranges: number.into_iter().map(|number| (number, 1)).collect(),
+        };
+        self.last_number += 1;
+        self.pending.insert(
+            self.last_number,
+            MandatoryRequest { records: batch.records.clone(), confirm, results: Default::default() },
+        );
+        let ranges = vec![(self.last_number * RECORDS, RECORDS)];
+        ClosedBatch {
+            target,
+            batch,
+            confirm: Some(PendingConfirms { channel: REQUEST_CHANNEL, epoch: 0, ranges }),
+        }
+    }
+
+    /// Records results, and returns their request when it has all of them.
+    fn complete(&mut self, confirm: &PendingConfirms, is_accepted: bool) -> Option<MandatoryRequest> {
+        let number = confirm.ranges.first()?.0 / RECORDS;
+        let results = &mut self.pending.get_mut(&number)?.results;
+        for record in confirm.ranges.iter().flat_map(|(first, count)| *first..first + count) {
+            results[usize::try_from(record % RECORDS).ok()?] = Some(is_accepted);
+        }
+        if results.contains(&None) { None } else { self.pending.remove(&number) }
+    }
+}
+
+impl Session {
+    /// Reads the headers that name a message.
+    pub(super) fn waiting(
+        &self,
+        publish: &Publish<'_>,
+        properties: &Properties<'_>,
+        has_action: bool,
+        routed: &RouteInfo,
+    ) -> Result<Waiting, AmqpError> {
+        let headers = properties.headers.unwrap_or_default();
+        let exchange = || describe_object("exchange", text(publish.exchange), &self.vhost);
+        let invalid = |InvalidHeader { name, reason }| {
+            precondition_failed(format!("invalid header '{}' for {}: {reason}", text(name), exchange()))
+        };
+        let mut role =
+            if has_action { named::transaction_role(headers).map_err(invalid)? } else { Role::Message };
+        if role == Role::Message && routed.own_delay_queue.is_some() {
+            role = named::delay_role(headers).map_err(invalid)?;
+        }
+        if role == Role::Message {
+            return Ok(Waiting::Delayed(role));
+        }
+        let is_in_transaction =
+            self.channels.get(publish.channel).is_some_and(|channel| channel.transaction.is_some());
+        if is_in_transaction && (role.is_request() || role == Role::Replacement) {
+            let text = format!("messages in {} cannot be changed on a channel in tx mode", exchange());
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
+        }
+        if role.is_transactional() {
+            let missing = || precondition_failed(format!("{} has no transaction-check-queue", exchange()));
+            return self.transactional(text(publish.exchange), role).ok_or_else(missing);
+        }
+        versions::require(self.shared.topology().cluster_version(), versions::QUEUE_TABLES, "x-delay-id")?;
+        Ok(match (role, routed.own_delay_queue) {
+            (Role::Cancel, Some(queue)) => Waiting::Request(queue, role),
+            (Role::Replacement, _) if routed.delay_queues.is_empty() => Waiting::UndelayedReplacement,
+            _ => Waiting::Delayed(role),
+        })
+    }
+
+    fn transactional(&self, exchange: &str, role: Role) -> Option<Waiting> {
+        let topology = self.shared.topology();
+        let queue = topology.exchange(&self.vhost, exchange)?.half_queue.as_ref()?;
+        if role.is_request() {
+            return Some(Waiting::Request(queue.target(), role));
+        }
+        let settings = queue.settings.features().transactions.as_ref()?;
+        settings.check_queue.is_some().then(|| Waiting::Half(queue.target(), settings.timeout_ms))
+    }
+
+    pub(super) fn on_request_result(&mut self, confirm: &PendingConfirms, is_accepted: bool) {
+        let Some(MandatoryRequest { records, confirm, results }) =
+            self.mandatory_requests.complete(confirm, is_accepted)
+        else {
+            return;
+        };
+        let is_open =
+            self.channels.get(confirm.channel).is_some_and(|channel| channel.epoch == confirm.epoch);
+        let Some((request, _)) = batch::read(&records).filter(|_| is_open) else { return };
+        let is_executed = results[0] == Some(true);
+        let failure =
+            Failure::ALL.into_iter().find(|failure| is_executed && results[*failure as usize] == Some(false));
+        if let Some(failure) = failure {
+            let Message { exchange, routing_key, header, body, role, .. } = request;
+            self.out.return_message(
+                confirm.channel,
+                ReplyCode::NoRoute,
+                failure.reply_text(role),
+                exchange,
+                routing_key,
+                header,
+                body,
+            );
+        }
+        self.on_confirmed(&confirm, is_executed && (failure.is_none() || request.role == Role::Cancel));
+    }
+}

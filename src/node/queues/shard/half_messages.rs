@@ -1,0 +1,85 @@
+//! Transactional messages: sends checks, and confirms commits when the target queues have their messages.
+
+use std::sync::Arc;
+
+use super::{Shard, WARNING_INTERVAL_MS};
+use crate::broker::batch::{self, Message, Role};
+use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::ids::QueueId;
+use crate::broker::named;
+use crate::node::admin::events::emit::text;
+use crate::node::inputs::{ClientLink, ReplyTo};
+
+/// Confirms that wait until committed messages have left their exchange.
+#[derive(Default)]
+pub(super) struct CommitConfirms {
+    /// Numbers of the messages that the current batch has committed.
+    current: Vec<u64>,
+    held: Vec<(QueueId, Vec<u64>, Arc<ClientLink>, PendingConfirms)>,
+}
+
+impl CommitConfirms {
+    pub(super) fn add(&mut self, seq: u64) {
+        self.current.push(seq);
+    }
+
+    /// Keeps the confirms of the current batch if it has committed messages. Otherwise returns them.
+    #[inline]
+    pub(super) fn hold(&mut self, id: QueueId, reply_to: ReplyTo) -> ReplyTo {
+        if self.current.is_empty() {
+            return reply_to;
+        }
+        let seqs = std::mem::take(&mut self.current);
+        let ReplyTo::Publisher(client, confirm) = reply_to else { return reply_to };
+        self.held.push((id, seqs, client, confirm));
+        ReplyTo::None
+    }
+}
+
+impl Shard {
+    pub(super) fn confirm_transferred_commits(&mut self) {
+        let transferred = self.commit_confirms.held.extract_if(.., |(id, seqs, ..)| {
+            let queue = self.slots.get(id).map(|slot| &slot.queue);
+            while seqs.pop_if(|seq| queue.is_none_or(|queue| !queue.contains(*seq))).is_some() {}
+            seqs.is_empty()
+        });
+        for (.., client, confirm) in transferred {
+            if self.index > self.synced {
+                self.is_sync_urgent = true;
+                self.unsynced.push_back((self.index, client, confirm));
+            } else {
+                self.confirmed.push((client, confirm, true));
+            }
+        }
+    }
+
+    /// Publishes a check through the default exchange. It is not repeated if it is lost, because the next one follows.
+    pub(super) fn send_check(&mut self, id: QueueId, record: &[u8], count: u32, now_ms: u64) -> Option<()> {
+        let slot = self.slots.get_mut(&id)?;
+        let settings = slot.entry.settings.features().transactions.as_ref()?;
+        let (vhost, exchange, name) =
+            (&*slot.entry.vhost, &*slot.entry.name, settings.check_queue.as_deref()?);
+        let target = self.shared.topology().queue(vhost, name).map(|queue| queue.target());
+        if target.is_none() && now_ms >= slot.warn_at_ms {
+            slot.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
+            tracing::warn!(vhost, exchange, queue = name, "transaction checks are lost: declare their queue");
+            self.shared.emit_event("transaction.check_queue.missing", || {
+                vec![("vhost", text(vhost)), ("exchange", text(exchange)), ("queue", text(name))]
+            });
+        }
+        let target = target.filter(|target| self.shared.accepts_dead_letters(*target))?;
+        let (half, _) = batch::read(record)?;
+        let check = Message {
+            exchange: b"",
+            routing_key: name.as_bytes(),
+            header: &named::check_header(half.header, count)?,
+            enqueued_ms: now_ms,
+            due_at_ms: Some(now_ms.saturating_add(settings.check_interval_ms)),
+            persistent: false,
+            role: Role::Message,
+            ..half
+        };
+        self.transfers.add(&[target], &check, 0, None);
+        Some(())
+    }
+}

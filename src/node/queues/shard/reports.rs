@@ -1,0 +1,112 @@
+//! Reports for operators: trace entries, and the log lines and events for the notices of queues.
+
+use super::{Shard, WARNING_INTERVAL_MS};
+use crate::broker::batch;
+use crate::broker::ids::QueueId;
+use crate::broker::queue::{Effect, GetReply, Notice};
+use crate::broker::trace::{self, Entry, Event};
+use crate::node::admin::events::emit::{EventFields, number, text};
+
+impl Shard {
+    /// Writes the trace entries for the effects of a command. A trace must not stop its queue, so entries are dropped
+    /// while the stream cannot take them.
+    pub(super) fn trace(&mut self, id: QueueId, effects: &[Effect], now_ms: u64) {
+        let Some(slot) = self.slots.get_mut(&id).filter(|_| !effects.is_empty()) else { return };
+        let (vhost, queue) = (&*slot.entry.vhost, &*slot.entry.name);
+        let Some(target) = self.shared.trace_stream(vhost) else {
+            if now_ms >= slot.warn_at_ms {
+                slot.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
+                tracing::warn!(
+                    vhost,
+                    queue,
+                    stream = trace::STREAM,
+                    "trace entries are lost: their stream is missing or overloaded"
+                );
+            }
+            return;
+        };
+        let at_ms = self.shared.clock.to_unix_ms(now_ms);
+        let mut write = |event, seq, record: Option<&[u8]>| {
+            let message = record.and_then(batch::read).map(|(message, _)| message);
+            Entry::new(event, Some((queue, seq)), message, at_ms)
+                .send(now_ms, |entry| self.transfers.add(&[target], entry, 0, None));
+        };
+        for effect in effects {
+            match effect {
+                Effect::Trace(event, seq, record) => write(*event, *seq, record.as_deref()),
+                Effect::ReplyToGet(GetReply::Message { seq, record, .. }) => {
+                    write(Event::Delivered, *seq, Some(record))
+                }
+                Effect::Deliver(delivery) => {
+                    for entry in &delivery.entries {
+                        write(Event::Delivered, entry.seq, delivery.data.get(entry.offset as usize..));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn report(&self, id: QueueId, notice: Notice) {
+        let Some(slot) = self.slots.get(&id) else { return };
+        let (vhost, name) = (&*slot.entry.vhost, &*slot.entry.name);
+        let emit = |event, fields: EventFields| {
+            self.shared
+                .emit_event(event, || [vec![("vhost", text(vhost)), ("name", text(name))], fields].concat());
+        };
+        match notice {
+            Notice::MissedMessages { consumer, count } => {
+                tracing::warn!(
+                    vhost,
+                    queue = name,
+                    consumer,
+                    count,
+                    "a consumer has missed messages that retention deleted: keep them longer or consume faster"
+                );
+            }
+            Notice::SequenceGap { producer, from, to, count } => {
+                tracing::warn!(
+                    vhost,
+                    queue = name,
+                    producer,
+                    from,
+                    to,
+                    count,
+                    "messages of a producer are missing"
+                );
+                emit(
+                    "queue.sequence.gap",
+                    vec![
+                        ("producer", text(&producer)),
+                        ("from", number(from)),
+                        ("to", number(to)),
+                        ("count", number(count)),
+                    ],
+                );
+            }
+            Notice::SharedProducerName(producer) => {
+                emit("queue.sequence.shared_name", vec![("producer", text(&producer))])
+            }
+            Notice::ProducerRefused(producer, reason) => {
+                tracing::warn!(vhost, queue = name, producer, "messages of a producer are refused: {reason}");
+            }
+            Notice::InDoubt(transaction) => {
+                tracing::warn!(
+                    vhost,
+                    exchange = name,
+                    transaction,
+                    "a transaction is in doubt: commit it or roll it back"
+                );
+                emit("transaction.in_doubt", vec![("transaction_id", text(&transaction))]);
+            }
+            Notice::FailedResolutions(total) => {
+                tracing::warn!(
+                    vhost,
+                    exchange = name,
+                    total,
+                    "commits or rollbacks have failed: their transactions are unknown or have the opposite outcome"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Finds the new header and the targets of a message that leaves a queue for others.
+
+use std::sync::Arc;
+
+use super::Shard;
+use super::dead_letters::Transfers;
+use crate::broker::batch::{self, Message, Role};
+use crate::broker::dead_letter::{Death, dead_letter_header, queues_since_rejection};
+use crate::broker::ids::TargetQueue;
+use crate::broker::queue::{DeathReason, commit_key};
+use crate::broker::topology::{QueueEntry, RouteError, RouteQuery, remove_repeated_keys};
+use crate::broker::{delay, named};
+use crate::node::inputs::DeadLetterTicket;
+use crate::protocol::properties::{self, Properties};
+use crate::protocol::table;
+
+pub(super) struct Transfer<'a> {
+    original: Message<'a>,
+    header: Vec<u8>,
+    /// Delay queues, if the message asks for a delay.
+    delay_queues: Vec<TargetQueue>,
+    cause: Cause<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum Cause<'a> {
+    DeadLetter {
+        exchange: &'a [u8],
+        routing_key: &'a [u8],
+    },
+    DelayOver,
+    /// With the key by which targets recognise the message.
+    Commit(u64),
+}
+
+impl Transfer<'_> {
+    pub(super) fn delay_queues(&self) -> &[TargetQueue] {
+        &self.delay_queues
+    }
+
+    /// Adds the message for its targets and for its delay queues.
+    pub(super) fn add_to(
+        &self,
+        transfers: &mut Transfers,
+        targets: &[TargetQueue],
+        copies: u32,
+        ticket: Option<&Arc<DeadLetterTicket>>,
+        now_ms: u64,
+    ) {
+        let header = &self.header[..];
+        let message = match self.cause {
+            Cause::DeadLetter { exchange, routing_key } => Message {
+                exchange,
+                routing_key,
+                header,
+                enqueued_ms: now_ms,
+                due_at_ms: None,
+                ..self.original
+            },
+            Cause::DelayOver | Cause::Commit(_) => delay::release_message(&self.original, header, now_ms),
+        };
+        transfers.add(targets, &self.marked(message), copies, ticket);
+        if !self.delay_queues.is_empty() {
+            let with_bcc = matches!(self.cause, Cause::Commit(_))
+                .then(|| named::committed_header(self.original.header, true))
+                .flatten();
+            let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
+            let delayed =
+                delay::delay_message(&message, delay::delay_ms(properties::headers(header)).unwrap_or(0));
+            transfers.add(&self.delay_queues, &self.marked(delayed), copies, ticket);
+        }
+    }
+
+    fn marked<'m>(&self, message: Message<'m>) -> Message<'m> {
+        match self.cause {
+            Cause::Commit(key) => Message { role: Role::Committed, enqueued_ms: key, ..message },
+            Cause::DeadLetter { .. } | Cause::DelayOver => message,
+        }
+    }
+}
+
+impl Shard {
+    /// Prepares a message that leaves its queue, and finds its targets.
+    pub(super) fn prepare_transfer<'a>(
+        &mut self,
+        source: &'a QueueEntry,
+        reason: DeathReason,
+        record: &'a [u8],
+        now_ms: u64,
+        targets: &mut Vec<TargetQueue>,
+    ) -> Option<Transfer<'a>> {
+        let Some(exchange) = &source.delay_queue_of else {
+            return self.dead_letter_transfer(source, reason, record, now_ms, targets);
+        };
+        let (original, _) = batch::read(record)?;
+        let is_delay_over = !original.role.is_transactional();
+        let (header, cause) = if is_delay_over {
+            (delay::released_header(original.header)?, Cause::DelayOver)
+        } else {
+            (
+                named::committed_header(original.header, false)?,
+                Cause::Commit(commit_key(source.id, &original)),
+            )
+        };
+        // Keys in `BCC` are used for routing, but are not in the new header.
+        let delay_queues = self.route_transfer(
+            source,
+            exchange,
+            original.routing_key,
+            original.header,
+            is_delay_over,
+            targets,
+        );
+        Some(Transfer { original, header, delay_queues, cause })
+    }
+
+    fn dead_letter_transfer<'a>(
+        &mut self,
+        entry: &'a QueueEntry,
+        reason: DeathReason,
+        record: &'a [u8],
+        now_ms: u64,
+        targets: &mut Vec<TargetQueue>,
+    ) -> Option<Transfer<'a>> {
+        let exchange = entry.settings.dead_letter_exchange.as_deref()?;
+        let routing_key = entry.settings.dead_letter_routing_key.as_deref();
+        let (original, _) = batch::read(record)?;
+        let death =
+            Death { queue: &entry.name, reason, at_ms: self.shared.clock.to_unix_ms(now_ms), routing_key };
+        let header = dead_letter_header(&original, &death)?;
+        let key = routing_key.map_or(original.routing_key, str::as_bytes);
+        let delay_queues = self.route_transfer(entry, exchange, key, &header, false, targets);
+        if reason != DeathReason::Rejected {
+            let headers = Properties::parse(&header).ok()?.headers.unwrap_or_default();
+            let visited = queues_since_rejection(headers);
+            let is_visited = |queue: &QueueEntry| visited.binary_search(&queue.name.as_bytes()).is_ok();
+            let topology = self.shared.topology();
+            targets.retain(|target| topology.queue_by_id(target.id).is_some_and(|queue| !is_visited(queue)));
+        }
+        let cause = Cause::DeadLetter { exchange: exchange.as_bytes(), routing_key: key };
+        Some(Transfer { original, header, delay_queues, cause })
+    }
+
+    fn route_transfer(
+        &mut self,
+        entry: &QueueEntry,
+        exchange: &str,
+        key: &[u8],
+        header: &[u8],
+        is_delay_over: bool,
+        targets: &mut Vec<TargetQueue>,
+    ) -> Vec<TargetQueue> {
+        let properties = Properties::parse(header).unwrap_or_default();
+        let mut keys = vec![std::str::from_utf8(key).unwrap_or_default()];
+        let lists = [&b"CC"[..], b"BCC"].map(|name| table::find(properties.headers?, name));
+        for (kind, item) in lists.iter().flatten().flat_map(|list| list.items()) {
+            keys.extend(item.get(4..).filter(|_| kind == b'S').and_then(|key| std::str::from_utf8(key).ok()));
+        }
+        remove_repeated_keys(&mut keys);
+        let properties = Some(&properties);
+        let query = RouteQuery {
+            vhost: &entry.vhost,
+            exchange,
+            keys: &keys,
+            properties,
+            allow_internal: true,
+            is_delay_over,
+            steps_max: self.shared.config.limits.routing_steps_max,
+        };
+        let routed = self.shared.topology().route_dead_letter(&query, targets);
+        let steps = routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
+        self.transfers.count_routing_steps(steps);
+        if routed == Err(RouteError::TooManySteps) {
+            self.report_dropped(entry, &self.shared.too_many_steps(&entry.vhost, exchange));
+        }
+        // If the exchange is missing, there are no targets.
+        routed.unwrap_or_default().delay_queues
+    }
+}
