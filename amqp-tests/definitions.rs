@@ -130,7 +130,7 @@ fn definitions_of_rabbitmq_4_are_imported_with_a_report_of_unsupported_objects()
     assert_eq!(warren(&broker, &["list", "vhosts", "-c", "name", "-o", "tsv"]).out, "name\n/\n");
     let (code, report, problems) = import(&broker, EXPORT_4, &[]);
     assert_eq!(code, 6);
-    assert!(problems.contains("streams are not supported"), "{problems}");
+    assert!(problems.contains("not recognised"), "{problems}");
     assert_eq!(dry_run["objects"], report["objects"], "a dry run must have the same report");
     let outcome = |kind: &str, name: &str| {
         let objects = report["objects"].as_array().expect("objects");
@@ -151,11 +151,12 @@ fn definitions_of_rabbitmq_4_are_imported_with_a_report_of_unsupported_objects()
     assert_eq!(outcome("policy", "good").0, "imported");
     assert_eq!(outcome("queue", "q").0, "imported");
     assert_eq!(outcome("queue", "c").0, "imported");
-    assert!(outcome("queue", "s").1.contains("streams"));
+    assert_eq!(outcome("queue", "s").0, "imported");
     assert_eq!(outcome("binding", "x -> q (a.#)").0, "imported");
-    assert_eq!(outcome("binding", "x -> s (a.#)").0, "skipped", "its queue does not exist");
+    assert_eq!(outcome("binding", "x -> s (a.#)").0, "imported");
     let queues = warren(&broker, &["list", "queues", "-V", "four", "-c", "name,type", "-o", "json"]).json();
-    assert_eq!(queues, json!([{"name": "c", "type": "classic"}, {"name": "q", "type": "quorum"}]));
+    let expected = [("c", "classic"), ("q", "quorum"), ("s", "stream")];
+    assert_eq!(queues, json!(expected.map(|(name, kind)| json!({"name": name, "type": kind}))));
 }
 
 #[test]

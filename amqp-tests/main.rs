@@ -35,22 +35,28 @@ mod routing;
 mod confirms;
 mod deduplication;
 mod large_messages;
+mod producer_sequences;
 mod publishing;
 mod repeated_publishes;
 mod reply_to;
+mod transactional_messages;
 mod transactions;
 
 // Consuming
 mod acknowledgements;
 mod consumer_timeout;
 mod consuming;
+mod fair_queues;
 mod fairness;
+mod message_groups;
 mod priorities;
 mod qos;
+mod streams;
 
 // Expiry, delays, dead letters and length limits
 mod dead_letter;
 mod delayed_exchange;
+mod delayed_messages;
 mod delayed_retry;
 mod delivery_limit;
 mod expiry;
@@ -58,6 +64,7 @@ mod length_limits;
 
 // Administration and monitoring
 mod command_line;
+mod command_line_features;
 mod configuration;
 mod definitions;
 mod events;

@@ -50,3 +50,17 @@ fn a_move_interrupted_by_kills_loses_no_messages() {
     let duplicates = counts.values().filter(|count| **count > 1).count();
     assert!(duplicates < 6 * 1024, "only messages in flight at a kill may be duplicated: {duplicates}");
 }
+
+#[test]
+fn jobs_find_messages_from_before_a_restart() {
+    let Some(mut broker) = Broker::with_small_log() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().ok();
+    ch.confirm_select().ok();
+    ch.publish("", "q", "old").persistent().send();
+    assert!(ch.confirm().acked);
+    broker.kill();
+    broker.restart();
+    assert_eq!(HttpApi::of(&broker).job("/queues/%2F/q/messages/delete", &json!({"filter": {}}))["done"], 1);
+}

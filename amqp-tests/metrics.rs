@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use crate::support::program::warren;
 use crate::support::wire::*;
 
 /// Metrics used by RabbitMQ's Grafana dashboards Overview and Quorum Queues since version 3.10.
@@ -231,6 +232,53 @@ fn all_metrics_of_the_dashboards_exist() {
     let missing: Vec<_> =
         used.into_iter().filter(|name| !names.contains(name) && !clustered.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
+}
+
+// behaviour 260
+#[test]
+fn the_metrics_and_labels_of_the_alert_rules_exist() {
+    let Some(broker) = own() else { return };
+    for object in [
+        "queue s --type stream",
+        "queue q -a x-message-group-header=g -a x-producer-sequences=detect-gaps",
+        "exchange x x-delayed-message -a x-delayed-type=fanout -a x-transaction-check-queue=q",
+    ] {
+        warren(&broker, &["declare"].into_iter().chain(object.split(' ')).collect::<Vec<_>>())
+            .expect_success();
+    }
+    let rules: Vec<_> = include_str!("../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
+    assert!(rules.len() > 10);
+    for rule in rules {
+        let words = || rule.split(|c: char| !(c.is_ascii_alphanumeric() || "_.=\"".contains(c)));
+        // Prometheus adds the label `instance`.
+        let labels =
+            words().filter_map(|word| word.strip_prefix("labels.")).filter(|name| *name != "instance");
+        let selectors = words().filter(|word| word.contains("=\"")).map(str::to_owned);
+        let parts: Vec<_> = labels.map(|name| format!("{name}=")).chain(selectors).collect();
+        let metrics: Vec<_> =
+            words().filter(|word| word.starts_with("warren_") || word.starts_with("rabbitmq_")).collect();
+        assert!(!metrics.is_empty() || rule.contains("expr: up{"), "{rule}");
+        for metric in metrics {
+            let fits = |sample: &String| {
+                sample.split('{').next() == Some(metric) && parts.iter().all(|part| sample.contains(part))
+            };
+            eventually(&format!("{metric} with {parts:?}"), || {
+                Scrape::of(&broker, "/metrics").0.into_keys().find(fits)
+            });
+        }
+    }
+}
+
+// behaviour 260
+#[test]
+fn messages_in_streams_do_not_count_as_old() {
+    let Some(broker) = own() else { return };
+    warren(&broker, &["declare", "queue", "s", "--type", "stream"]).expect_success();
+    warren(&broker, &["publish", "", "s", "kept"]).expect_success();
+    let scrape = eventually("the message in the metrics", || {
+        Some(Scrape::of(&broker, "/metrics")).filter(|scrape| scrape.sum("rabbitmq_queue_messages") > 0.0)
+    });
+    assert_eq!(scrape.get("warren_oldest_message_age_seconds"), 0.0);
 }
 
 // behaviour 260

@@ -6,11 +6,10 @@ use serde_json::json;
 use warren::broker::versions::{NEWEST, OLDEST};
 
 use crate::startup::startup_error;
-use crate::support::fixtures;
+use crate::support::fixtures::{self, FIFTY_YEARS_MS};
 use crate::support::program::warren;
 use crate::support::wire::*;
 
-const FIFTY_YEARS_MS: i64 = 50 * 365 * 24 * 3600 * 1000;
 /// The same objects exist in the cold store and in the log.
 const PLACES: [&str; 2] = ["cold", "log"];
 
@@ -53,6 +52,7 @@ fn fill(broker: &Broker, place: &str) {
     tx.ack(tx.get_soon(&plain).tag).send();
     tx.publish("", &plain, "committed").persistent().send();
     tx.tx_commit().ok();
+    fixtures::fill_features(&broker.connect(), &HttpApi::of(broker), place);
 }
 
 fn check(broker: &Broker, place: &str, version: u16) {
@@ -73,6 +73,9 @@ fn check(broker: &Broker, place: &str, version: u16) {
     let (_, found) =
         HttpApi::of(broker).post("/messages/search", &json!({"vhost": "/", "message_id": place}));
     assert_eq!(found["messages"][0]["delayed_exchange"], later.as_str());
+    if version > 1 {
+        fixtures::check_features(&broker.connect(), &HttpApi::of(broker), place);
+    }
 }
 
 fn names(place: &str) -> [String; 5] {
@@ -118,6 +121,44 @@ fn data_of_each_supported_version_is_read_before_and_after_finalizing() {
         }
         PLACES.iter().for_each(|place| check(&broker, place, version));
     }
+}
+
+#[test]
+fn new_features_are_refused_until_the_upgrade_is_finalized() {
+    const REASON: &str = "needs cluster version 2: upgrade all nodes and finalize the upgrade";
+    let Some(broker) = broker_with_data_of(OLDEST) else { return };
+    let (conn, api, text) = (broker.connect(), HttpApi::of(&broker), format!("...{REASON}"));
+    let refused = |(status, body): (u16, serde_json::Value)| {
+        assert!(status == 400 && body.to_string().contains(REASON), "{status} {body}")
+    };
+    let set_policy =
+        |key: &str, value| api.put("/policies/%2F/p", &json!({"pattern": "^x", "definition": {key: value}}));
+    for key in ["message-group-header", "tenant-header", "producer-sequences"] {
+        conn.channel(1).queue_declare("x").arg(&format!("x-{key}"), "deduplicate").expect_close(
+            406,
+            (50, 10),
+            &text,
+        );
+        refused(set_policy(key, json!("deduplicate")));
+    }
+    refused(set_policy("trace", json!(true)));
+    refused(set_policy("transaction-check-queue", json!("q")));
+    refused(api.post("/exchanges/%2F/log.later/delayed/release", &json!({"filter": {}})));
+    conn.channel(1).queue_declare("x").durable().arg("x-queue-type", "stream").expect_close(
+        406,
+        (50, 10),
+        &text,
+    );
+    conn.channel(1).exchange_declare("x", "topic").arg("x-transaction-check-queue", "q").expect_close(
+        406,
+        (40, 10),
+        &text,
+    );
+    conn.channel(1).publish("log.later", "", "").header("x-delay-id", "a").expect_close(406, &text);
+    warren(&broker, &["cluster", "finalize-upgrade"]).expect_success();
+    assert_eq!(api.job("/exchanges/%2F/log.later/delayed/release", &json!({"filter": {}}))["done"], 1);
+    fixtures::fill_features(&conn, &api, "new");
+    fixtures::check_features(&broker.connect(), &api, "new");
 }
 
 #[test]

@@ -12,6 +12,8 @@
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates
 //! - `consumers`, `dead_letters`, `large_messages`, `reply_to`: these features across nodes
+//! - `ordering`: streams, message groups, tenants and producer sequences
+//! - `waiting_messages`: named delayed messages and transactional messages
 //! - `http_api`: client of the nodes' HTTP API
 //! - `events`, `message_jobs`, `metrics`, `permissions`: administration of several nodes
 //!
@@ -28,8 +30,6 @@ mod dead_letters;
 mod declarations;
 mod disks;
 mod events;
-#[path = "../support/fixtures.rs"]
-mod fixtures;
 mod http_api;
 mod kills;
 mod large_messages;
@@ -40,15 +40,22 @@ mod metrics;
 mod minority;
 mod network;
 mod nodes;
+mod ordering;
 mod partitions;
 mod permissions;
 mod queue_migration;
 mod reply_to;
 mod small_disk;
+#[path = "../support/mod.rs"]
+#[expect(dead_code, unused_imports, reason = "the tests of a single node use the rest")]
+mod support;
 mod upgrades;
+mod waiting_messages;
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use support::fixtures;
 
 /// Returns how often each list of faults is run.
 fn rounds() -> usize {

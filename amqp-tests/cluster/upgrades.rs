@@ -13,6 +13,7 @@ use super::http_api::{HttpApi, eventually};
 use super::load::Load;
 use super::nodes::Nodes;
 use super::{alone, fixtures, program};
+use crate::support::wire;
 
 /// In the order of publishing.
 const PRIORITIES: [u64; 4] = [0, 4, 9, 31];
@@ -46,6 +47,10 @@ fn priorities_in(nodes: &Nodes, index: usize, queue: &str) -> Vec<u64> {
     })
 }
 
+fn with_features(nodes: &Nodes, place: &str, step: fn(&wire::Conn, &wire::HttpApi, &str)) {
+    step(&wire::Dial::to(&nodes.addresses()[0]).open(), &wire::HttpApi::at(&nodes.management()[0]), place);
+}
+
 /// Starts three nodes with data of this cluster version. It has the queues `cold` and `log`.
 fn cluster_of(version: u16, program: &Path) -> Nodes {
     let archive = fixtures::archive("cluster", version);
@@ -53,12 +58,14 @@ fn cluster_of(version: u16, program: &Path) -> Nodes {
         let mut nodes = Nodes::on_loopback(3);
         nodes.await_healthy();
         fill_queue(&nodes, "cold");
+        with_features(&nodes, "cold", fixtures::fill_features);
         // A new member receives a snapshot, which it keeps in the cold store.
         nodes.stop(2);
         nodes.wipe(2);
         nodes.start_node(2);
         nodes.await_healthy();
         fill_queue(&nodes, "log");
+        with_features(&nodes, "log", fixtures::fill_features);
         (0..3).for_each(|index| nodes.stop(index));
         fixtures::pack(nodes.dir(), &archive);
     }
@@ -158,4 +165,11 @@ fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
         nodes.start_node(index);
         nodes.await_healthy();
     }
+}
+
+#[test]
+fn features_in_data_of_this_version_are_read() {
+    let _alone = alone();
+    let nodes = cluster_of(NEWEST, &program());
+    ["cold", "log"].iter().for_each(|place| with_features(&nodes, place, fixtures::check_features));
 }

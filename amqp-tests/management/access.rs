@@ -2,6 +2,8 @@
 
 use super::http::Http;
 use crate::support::broker::Broker;
+use crate::support::conn::Dial;
+use crate::support::waiting::{self, HOUR_MS};
 
 #[test]
 fn a_wrong_password_is_refused_with_401() {
@@ -64,7 +66,7 @@ fn missing_objects_are_404_and_unsupported_methods_405() {
 }
 
 /// Paths with the user tag they require: `m`anagement, m`o`nitoring, `p`olicymaker or `a`dministrator.
-const PATHS: [(&str, &str, char); 34] = [
+const PATHS: [(&str, &str, char); 36] = [
     ("GET", "/overview", 'm'),
     ("GET", "/whoami", 'm'),
     ("GET", "/queues", 'm'),
@@ -99,6 +101,8 @@ const PATHS: [(&str, &str, char); 34] = [
     ("PUT", "/operator-policies/%2F/p", 'a'),
     ("PUT", "/cluster-name", 'a'),
     ("POST", "/rebalance/queues", 'a'),
+    ("GET", "/exchanges/%2F/x/delayed", 'm'),
+    ("POST", "/exchanges/%2F/x/transactions/id/commit", 'm'),
 ];
 
 #[test]
@@ -141,6 +145,11 @@ fn declarations_over_http_need_the_permissions_of_the_user() {
         ("PUT", "/queues/%2F/strange2", ""),
         ("DELETE", "/queues/%2F/strange", ""),
         ("DELETE", "/queues/%2F/strange/contents", ""),
+        ("PUT", "/queues/%2F/strange/offsets/n", r#"{"offset": 0}"#),
+        ("DELETE", "/queues/%2F/strange/offsets/n", ""),
+        ("DELETE", "/queues/%2F/strange/producers/p", ""),
+        ("GET", "/queues/%2F/strange/message-groups", ""),
+        ("GET", "/queues/%2F/strange/tenants", ""),
         ("PUT", "/exchanges/%2F/strange", r#"{"type": "topic"}"#),
         ("PUT", "/queues/%2F/own.q2", r#"{"arguments": {"x-dead-letter-exchange": "strange"}}"#),
         (
@@ -287,4 +296,65 @@ fn only_administrators_read_the_log() {
     let line = find(lines("")).expect("the change is logged");
     assert_eq!(line["level"], "warning");
     assert_eq!(find(lines(&format!("?after={}", line["id"]))), None);
+}
+
+#[test]
+fn waiting_messages_need_permissions_for_their_exchange() {
+    let Some(broker) = Broker::own() else { return };
+    let (guest, conn) = (Http::of(&broker), broker.connect());
+    let (user, ch) = (guest.user("u", "management"), conn.channel(1));
+    waiting::delayed_exchange(ch, "later").ok();
+    waiting::shop(ch, "topic", HOUR_MS, HOUR_MS).ok();
+    ch.queue_declare("q").ok();
+    let grant = |write: &str, read: &str| {
+        let permissions = format!(r#"{{"configure": ".*", "write": "{write}", "read": "{read}"}}"#);
+        assert_eq!(guest.put("/permissions/%2F/u", permissions).status, 204);
+        Dial { user: "u".to_owned(), password: "pw".to_owned(), ..Dial::to(broker.address()) }.open()
+    };
+    // Read and write for the exchange, and write for the destination.
+    for (write, read, granted) in
+        [("", ".*", "r"), (".*", "", "wd"), ("later|shop", ".*", "rw"), (".*", ".*", "rwd")]
+    {
+        grant(write, read);
+        for (method, path, needed) in [
+            ("GET", "later/delayed", "r"),
+            ("POST", "later/delayed/search", "r"),
+            ("POST", "later/delayed/delete", "w"),
+            ("POST", "later/delayed/release", "w"),
+            ("POST", "later/delayed/move", "rwd"),
+            ("POST", "later/delayed/copy", "rwd"),
+            ("PATCH", "later/delayed/id", "w"),
+            ("DELETE", "later/delayed/id", "w"),
+            ("GET", "shop/transactions", "r"),
+            ("POST", "shop/transactions/id/commit", "w"),
+            ("POST", "shop/transactions/id/rollback", "w"),
+            ("POST", "shop/transactions/id/check", "w"),
+        ] {
+            let has_body = method.starts_with('P') && path.starts_with("later");
+            let body =
+                if has_body { r#"{"filter": {}, "destination_queue": "q", "delay_ms": 1}"# } else { "" };
+            let response = user.send(method, &format!("/exchanges/%2F/{path}"), body, &[]);
+            assert_eq!(
+                response.status != 403,
+                granted.contains(needed),
+                "{granted}: {method} {path}: {response:?}"
+            );
+        }
+    }
+    let (conn, refused) = (grant("", ".*"), "...write access");
+    waiting::cancel(conn.channel(1), "id").expect_close(403, refused);
+    for action in ["prepare", "commit", "rollback"] {
+        waiting::resolve(conn.channel(1), action, "id").expect_close(403, refused);
+    }
+    conn.channel(1).exchange_declare("x", "topic").arg("x-transaction-check-queue", "q").expect_close(
+        403,
+        (40, 10),
+        refused,
+    );
+    guest.put("/topic-permissions/%2F/u", r#"{"exchange": "shop", "write": "^key$", "read": ""}"#);
+    let conn = grant("shop", "");
+    let ch = waiting::confirming(&conn, 1);
+    waiting::acked(ch, waiting::prepare(ch, "id", ""));
+    waiting::acked(ch, waiting::resolve(ch, "commit", "id"));
+    waiting::transactional(ch.publish("shop", "other", ""), "prepare", "next").expect_close(403, refused);
 }

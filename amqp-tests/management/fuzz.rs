@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 17] = [
+const PATHS: [(&str, &str); 24] = [
+    ("PUT", "/queues/%2F/s/offsets/f"),
+    ("POST", "/queues/%2F/s/messages/search"),
     ("PUT", "/queues/%2F/f"),
     ("PUT", "/exchanges/%2F/f"),
     ("POST", "/bindings/%2F/e/amq.topic/e/amq.fanout"),
@@ -25,9 +27,16 @@ const PATHS: [(&str, &str); 17] = [
     ("POST", "/queues/%2F/f/get"),
     ("POST", "/queues/%2F/f/actions"),
     ("POST", "/messages/search"),
+    ("PATCH", "/exchanges/%2F/later/delayed/f"),
+    ("POST", "/exchanges/%2F/later/delayed/search"),
+    ("POST", "/exchanges/%2F/later/delayed/move"),
+    ("POST", "/exchanges/%2F/later/delayed/release"),
+    ("POST", "/exchanges/%2F/later/transactions/f/commit"),
 ];
 
-const FIELDS: [&str; 31] = [
+const FIELDS: [&str; 36] = [
+    "offset",
+    "timestamp",
     "durable",
     "auto_delete",
     "internal",
@@ -59,6 +68,9 @@ const FIELDS: [&str; 31] = [
     "vhost",
     "message_id",
     "timeout_ms",
+    "delay_ms",
+    "filter",
+    "destination_queue",
 ];
 
 fn value() -> impl Strategy<Value = Value> {
@@ -95,6 +107,12 @@ fn random_bodies_cause_no_server_errors() {
     let http = Http::of(&broker);
     http.put("/users/guest2", r#"{"password": "x", "tags": ""}"#);
     http.put("/queues/%2F/f", "");
+    http.put("/queues/%2F/s", r#"{"durable": true, "arguments": {"x-queue-type": "stream"}}"#);
+    let arguments = json!({"x-delayed-type": "topic", "x-transaction-check-queue": "f"});
+    http.put(
+        "/exchanges/%2F/later",
+        json!({"type": "x-delayed-message", "arguments": arguments}).to_string(),
+    );
     let config = Config { cases: 400, failure_persistence: None, ..Config::default() };
     let inputs = (prop::sample::select(&PATHS[..]), body());
     let result = TestRunner::new(config).run(&inputs, |((method, path), body)| {

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 from conftest import HOST, PORT
+from test_http_api import ADDRESS, send
 
 FOLDER = pathlib.Path(__file__).parent
 RUST_EXAMPLES = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", FOLDER / "../../target")) / "release/examples"
@@ -24,7 +25,10 @@ def clean(channel):
     def delete():
         for queue in ["hello", "tea", "steeping", "ready", "payments", "payments.failed", "confirmed", "orders"]:
             channel.queue_delete(queue)
-        channel.exchange_delete("kettle")
+        for queue in ["events", "reminders", "shop.checks", "shipping", "steps", "work", "invoices", "traced", "warren.trace"]:
+            channel.queue_delete(queue)
+        for exchange in ["kettle", "later", "shop"]:
+            channel.exchange_delete(exchange)
 
     delete()
     yield
@@ -101,3 +105,54 @@ def test_a_replicated_queue_is_used_through_two_connections():
 
 def test_messages_go_from_one_node_to_another():
     assert output(python("cluster", URL, URL)) == ["1000 confirmed", "1000 received"]
+
+
+def shown(page, name):
+    """Returns the output that a page shows below the command of an example."""
+    text = (FOLDER / f"../../docs/{page}.md").read_text()
+    return [line.strip() for line in re.search(rf"example_{name}\.py\n\n((?:    .+\n)+)", text)[1].splitlines()]
+
+
+@pytest.mark.parametrize("language", [python, rust])
+def test_a_named_consumer_continues_in_the_next_run(language):
+    assert output(language("stream")) == shown("streams", "stream")
+    assert output(language("stream")) == ["offset 2: shipped", "offset 3: created"]
+
+
+@pytest.mark.parametrize(
+    ("language", "name", "page"),
+    [
+        (python, "reminders", "delayed-messages"),
+        (rust, "reminders", "delayed-messages"),
+        (python, "groups", "message-groups"),
+        (python, "tenants", "fair-queues"),
+        (python, "sequences", "producer-sequences"),
+    ],
+)
+def test_the_output_is_as_in_the_guide(language, name, page):
+    assert output(language(name)) == shown(page, name)
+
+
+@pytest.mark.parametrize("language", [python, rust])
+def test_checks_resolve_the_transactions_of_a_failed_producer(language):
+    # On a slow machine, the first order is checked before its commit.
+    lines = [line for line in output(language("transactional")) if line != "check of order 1: commit"]
+    assert lines == shown("transactional-messages", "transactional")
+
+
+def test_a_message_is_traced():
+    api, policy = f"http://{ADDRESS}/api", '{"pattern": "^traced$", "definition": {"trace": true}}'
+    assert send(f"curl -X PUT $api/policies/%2F/trace -d '{policy}'", api)[0] in (201, 204)
+    try:
+        assert sorted(output(python("trace"))) == sorted(shown("streams", "trace"))
+    finally:
+        send("curl -X DELETE $api/policies/%2F/trace", api)
+
+
+def test_the_demonstration_keeps_orders_in_sequence_and_serves_quiet_tenants():
+    program = FOLDER / "../../examples/order_and_fairness.py"
+    text = "\n".join(output([sys.executable, str(program), "--orders", "300", "--backlog", "2000"]))
+    plain, grouped = map(int, re.findall(r"(\d+) orders out of sequence", text))
+    assert plain > 0 and grouped == 0, text
+    plain, fair = map(int, re.findall(r"(\d+) noisy jobs were still waiting", text))
+    assert plain < 50 and fair > 500, text

@@ -94,8 +94,9 @@ def difference(shown, real, ids, path="response"):
 
 
 def test_the_examples_of_the_page_work(channel):
-    for queue in ("orders", "orders.dead"):
+    for queue in ("orders", "orders.dead", "history"):
         channel.queue_delete(queue)  # left by a run that failed
+    channel.exchange_delete("timers")
     text = PAGE.read_text()
     assert f"api=http://guest:guest@{ADDRESS_ON_THE_PAGE}/api\n" in text
     api, ids, count = f"http://{ADDRESS}/api", {}, 0

@@ -3,6 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::waiting::{acked, bind_new, confirming, delayed_exchange, transactional};
+use super::wire::*;
+
+pub(crate) const FIFTY_YEARS_MS: i64 = 50 * 365 * 24 * 3600 * 1000;
+
 /// Returns the archive of a `node` or a `cluster` with this cluster version.
 pub(crate) fn archive(kind: &str, version: u16) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/data/{version}/{kind}.tar.gz"))
@@ -27,4 +32,68 @@ pub(crate) fn unpack(archive: &Path, dir: &Path) {
 fn run(script: &str, dir: &Path, archive: &Path) {
     let status = Command::new("sh").args(["-c", script]).arg(archive).current_dir(dir).status();
     assert!(status.expect("sh runs").success(), "{}: {script}", archive.display());
+}
+
+fn feature_names(place: &str) -> [String; 3] {
+    ["stream", "fair", "waiting"].map(|name| format!("{place}.{name}"))
+}
+
+fn publish_in_sequence(ch: Channel<'_>, stream: &str, number: i32) {
+    let publish = ch.publish("", stream, number.to_string()).header("x-producer-name", "p");
+    acked(ch, publish.header("x-sequence-number", number));
+}
+
+/// Writes the data that is new in version 2.
+pub(crate) fn fill_features(conn: &Conn, api: &HttpApi, place: &str) {
+    let (ch, [stream, fair, waiting]) = (confirming(conn, 1), feature_names(place));
+    ch.queue_declare(&stream)
+        .durable()
+        .arg("x-queue-type", "stream")
+        .arg("x-producer-sequences", "deduplicate")
+        .ok();
+    (0..3).for_each(|number| publish_in_sequence(ch, &stream, number));
+    assert_eq!(
+        api.put(&format!("/queues/%2F/{stream}/offsets/reader"), &serde_json::json!({"offset": 2})).0,
+        204
+    );
+    ch.queue_declare(&fair).durable().arg("x-queue-type", "quorum").arg("x-tenant-header", "tenant").ok();
+    for tenant in ["a", "a", "b"] {
+        acked(ch, ch.publish("", &fair, tenant).persistent().header("tenant", tenant));
+    }
+    let never = || Value::I64(FIFTY_YEARS_MS);
+    delayed_exchange(ch, &waiting)
+        .arg("x-transaction-check-queue", "checks")
+        .arg("x-transaction-timeout", never())
+        .ok();
+    bind_new(ch, &waiting, "quorum", &waiting);
+    for id in ["committed", "pending"] {
+        let publish = || ch.publish(&waiting, "", id).persistent();
+        acked(ch, transactional(publish(), "prepare", id));
+        acked(
+            ch,
+            publish().header("x-delay", never()).header("x-delay-id", "name").header("x-delay-replace", true),
+        );
+    }
+    acked(ch, transactional(ch.publish(&waiting, "", ""), "commit", "committed"));
+}
+
+/// Checks and consumes the data of [`fill_features`].
+pub(crate) fn check_features(conn: &Conn, api: &HttpApi, place: &str) {
+    let (ch, reader, [stream, fair, waiting]) = (confirming(conn, 1), conn.channel(2), feature_names(place));
+    (0..4).for_each(|number| publish_in_sequence(ch, &stream, number));
+    reader.qos(0, 9, false).ok();
+    reader.consume(&stream, "").arg("x-stream-consumer-name", "reader").arg("x-stream-offset", "first").ok();
+    assert_eq!(reader.texts(2), ["2", "3"]);
+    eventually("the tenants", || {
+        (api.get(&format!("/queues/%2F/{fair}/tenants")).1[0]["tenant"] == "a").then_some(())
+    });
+    assert_ne!(ch.pull_soon(&fair).text(), ch.pull_soon(&fair).text(), "tenants take turns");
+    let delayed = || api.get(&format!("/exchanges/%2F/{waiting}")).1["messages_delayed"].as_u64();
+    assert_eq!(eventually("the leader", delayed), 1);
+    acked(
+        ch,
+        ch.publish(&waiting, "", "").header("x-delay-id", "name").header("x-delay-cancel", true).mandatory(),
+    );
+    acked(ch, transactional(ch.publish(&waiting, "", ""), "commit", "pending"));
+    assert_eq!([ch.pull_soon(&waiting).text(), ch.pull_soon(&waiting).text()], ["committed", "pending"]);
 }

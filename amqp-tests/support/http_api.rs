@@ -16,11 +16,15 @@ pub(crate) struct HttpApi {
 
 impl HttpApi {
     pub(crate) fn of(broker: &Broker) -> Self {
+        Self::at(broker.management())
+    }
+
+    pub(crate) fn at(address: &str) -> Self {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .timeout_global(Some(Duration::from_secs(60)))
             .build();
-        let base = format!("http://{}/api", broker.management());
+        let base = format!("http://{address}/api");
         Self { base, authorization: GUEST.to_owned(), agent: config.into() }
     }
 
@@ -42,6 +46,11 @@ impl HttpApi {
 
     pub(crate) fn put(&self, path: &str, body: &Value) -> (u16, Value) {
         let request = self.agent.put(format!("{}{path}", self.base));
+        read(request.header("authorization", &self.authorization).send_json(body))
+    }
+
+    pub(crate) fn patch(&self, path: &str, body: &Value) -> (u16, Value) {
+        let request = self.agent.patch(format!("{}{path}", self.base));
         read(request.header("authorization", &self.authorization).send_json(body))
     }
 

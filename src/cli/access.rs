@@ -9,6 +9,7 @@ use serde::Deserialize;
 use ureq::tls::{Certificate, PemItem, parse_pem};
 
 use super::error::CliError;
+use super::http::encode_segment;
 
 const DEFAULT_NODE: &str = "http://127.0.0.1:15672";
 const DEFAULT_USER: &str = "guest";
@@ -73,6 +74,31 @@ pub(crate) struct Target {
     pub(crate) token: Option<String>,
     /// Trusted certificate authorities; `None` means the public ones.
     pub(crate) authorities: Option<Vec<Certificate<'static>>>,
+}
+
+/// Options of commands for objects in one virtual host.
+#[derive(Args, Debug)]
+pub(crate) struct VhostAccess {
+    /// Virtual host
+    #[arg(long, short = 'V', global = true, value_name = "VHOST", default_value = "/")]
+    vhost: String,
+    #[command(flatten)]
+    pub(crate) access: Access,
+}
+
+impl VhostAccess {
+    /// Returns the API path of an object. `kind` is `queues` or `exchanges`.
+    pub(crate) fn path(&self, kind: &str, name: &str) -> String {
+        format!("{kind}/{}/{}", encode_segment(&self.vhost), encode_segment(name))
+    }
+
+    /// Names the object in an error if it was not found.
+    pub(crate) fn missing(&self, object: &str, mut error: CliError) -> CliError {
+        if error.code == CliError::NOT_FOUND {
+            error.text = format!("no {object} in vhost '{}'", self.vhost);
+        }
+        error
+    }
 }
 
 impl Access {

@@ -22,10 +22,10 @@ pub(crate) struct Declare {
 
 #[derive(Debug, Subcommand)]
 enum ObjectSpec {
-    /// A queue
+    /// A queue or stream
     Queue {
         name: String,
-        /// classic or quorum; default: the default queue type of the virtual host
+        /// classic, quorum or stream; default: the default queue type of the virtual host
         #[arg(long = "type", value_name = "TYPE")]
         kind: Option<String>,
         #[command(flatten)]
@@ -154,7 +154,7 @@ struct Policy {
     /// Settings as a JSON object such as '{"max-length": 1000}'
     #[arg(value_parser = json_or_text)]
     definition: Value,
-    /// all, queues, classic_queues, quorum_queues or exchanges
+    /// all, queues, classic_queues, quorum_queues, streams or exchanges
     #[arg(long, default_value = "all")]
     apply_to: String,
     /// If several policies match, the one with the highest priority applies

@@ -28,6 +28,9 @@ const EXCHANGE_PLUGINS: [(&str, &str); 6] = [
     ("x-random", "rabbitmq_random_exchange"),
     ("x-recent-history", "rabbitmq_recent_history_exchange"),
 ];
+/// Prefixes of the policy keys that only Warren has. With `x-` they are arguments.
+const OWN_KEYS: [&str; 6] =
+    ["message-group-", "tenant-", "producer-sequences", "max-producers", "transaction-", "trace"];
 
 /// Exports definitions to a file.
 #[derive(Args, Debug)]
@@ -135,7 +138,7 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
         let exchanges = objects("exchanges", &|exchange| field(exchange, "type") == kind);
         (format!("exchanges of the type {kind} only with the plugin {plugin}"), exchanges)
     });
-    let has = |object: &Value, section, prefix| {
+    let has = |object: &Value, section, prefix: &str| {
         let names = field(object, section).as_object().into_iter().flat_map(|map| map.keys());
         names.into_iter().any(|name| name.starts_with(prefix))
     };
@@ -143,10 +146,15 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
         |queue: &Value| field(queue, "type") == "classic" && has(queue, "arguments", "x-delivery-limit");
     let retries = |queue: &Value| has(queue, "arguments", "x-delayed-retry-");
     let sets_retries = |policy: &Value| has(policy, "definition", "delayed-retry-");
+    let has_own = |object: &Value| OWN_KEYS.iter().any(|key| has(object, "arguments", &format!("x-{key}")));
+    let sets_own = |policy: &Value| OWN_KEYS.iter().any(|key| has(policy, "definition", key));
     let others = [
         ("x-delivery-limit only on quorum queues", objects("queues", &has_limit)),
         ("x-delayed-retry-... only on quorum queues since version 4.3", objects("queues", &retries)),
         ("policies with delayed-retry-... only since version 4.3", objects("policies", &sets_retries)),
+        ("but ignores message groups, tenants and producer sequences", objects("queues", &has_own)),
+        ("but ignores x-transaction-..., and delivers half messages at once", objects("exchanges", &has_own)),
+        ("no policies with keys that only Warren has", objects("policies", &sets_own)),
     ];
     let others = others.map(|(rule, names)| (rule.to_owned(), names));
     let refused = plugins.chain(others).filter(|(_, names)| !names.is_empty());

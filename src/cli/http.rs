@@ -143,7 +143,7 @@ impl ApiClient {
                 // Most responses contain only the text of the status.
                 let text = match &*reason {
                     "Not Found" => not_found_text(method, path),
-                    whole if whole.starts_with("no ") => whole.to_owned(),
+                    whole if whole.starts_with("no ") || whole.contains(" in vhost '") => whole.to_owned(),
                     _ => format!("{} ({reason})", not_found_text(method, path)),
                 };
                 CliError::new(CliError::NOT_FOUND, text)

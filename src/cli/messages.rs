@@ -1,20 +1,20 @@
-//! `warren publish`, `get`, `peek`, `move` and `redrive`.
+//! `warren publish`, `get`, `peek`, `move`, `copy` and `redrive`.
 
 use std::io::Read;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::access::{Access, Output};
+use super::access::{Access, Output, VhostAccess};
 use super::declare::property;
 use super::delete::confirm;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::{cell_text, field, print_json, print_line, print_result, print_rows};
+use super::output::{cell_text, field, print_json, print_line, print_list, print_result};
 
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const JOB_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -83,6 +83,33 @@ pub(crate) struct Move {
     destination: String,
     #[command(flatten)]
     job: JobArgs,
+    #[command(flatten)]
+    scope: VhostAccess,
+}
+
+/// Copies messages of a stream or queue to another queue.
+#[derive(Args, Debug)]
+pub(crate) struct CopyArgs {
+    /// Stream or queue
+    source: String,
+    /// Target queue
+    destination: String,
+    /// First offset of the stream
+    #[arg(long, value_name = "OFFSET")]
+    from_offset: Option<u64>,
+    /// Offset after the last one
+    #[arg(long, value_name = "OFFSET")]
+    before_offset: Option<u64>,
+    /// Only messages that arrived then or later: Unix seconds, or an age such as 90s, 5m, 2h or 7D
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    since: Option<u64>,
+    /// Only messages that arrived before this time
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    before: Option<u64>,
+    #[command(flatten)]
+    job: JobArgs,
+    #[command(flatten)]
+    scope: VhostAccess,
 }
 
 /// Returns dead-lettered messages to the queues they came from.
@@ -92,10 +119,15 @@ pub(crate) struct Redrive {
     queue: String,
     #[command(flatten)]
     job: JobArgs,
+    #[command(flatten)]
+    scope: VhostAccess,
 }
 
 #[derive(Args, Debug)]
-struct JobArgs {
+pub(crate) struct JobArgs {
+    /// Only messages with this property message_id; * matches any text
+    #[arg(long, value_name = "ID")]
+    message_id: Option<String>,
     /// Only messages with this routing key; * matches any text
     #[arg(long, value_name = "KEY")]
     routing_key: Option<String>,
@@ -114,11 +146,6 @@ struct JobArgs {
     /// Do not wait until the job is finished
     #[arg(long)]
     no_wait: bool,
-    /// Virtual host of the queue
-    #[arg(long, short = 'V', value_name = "VHOST", default_value = "/")]
-    vhost: String,
-    #[command(flatten)]
-    access: Access,
 }
 
 pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
@@ -164,7 +191,7 @@ pub(crate) fn get(get: &Get) -> Result<(), CliError> {
     let path = format!("queues/{}/{}/get", encode_segment(&get.vhost), encode_segment(&get.queue));
     let response = node.call("POST", &path, Some(&body))?;
     let columns = ["exchange", "routing_key", "payload", "redelivered", "message_count"];
-    show_messages(&response, &columns, &get.access);
+    print_list(response, &columns, get.access.output);
     Ok(())
 }
 
@@ -173,58 +200,71 @@ pub(crate) fn peek(peek: &Peek) -> Result<(), CliError> {
     let queue = format!("queues/{}/{}", encode_segment(&peek.vhost), encode_segment(&peek.queue));
     let response = node.get(&format!("{queue}/messages?count={}&offset={}", peek.count, peek.offset))?;
     let columns = ["id", "state", "exchange", "routing_key", "payload", "redelivered", "delivery_count"];
-    show_messages(field(&response, "messages"), &columns, &peek.access);
+    print_list(field(&response, "messages").clone(), &columns, peek.access.output);
     Ok(())
 }
 
-fn show_messages(messages: &Value, columns: &[&str], access: &Access) {
-    let rows = messages.as_array().cloned().unwrap_or_default();
-    let columns: Vec<_> = columns.iter().map(|column| (*column).to_owned()).collect();
-    print_rows(&rows, &columns, false, access.output);
+pub(crate) fn move_to(Move { queue, destination, job, scope }: &Move) -> Result<(), CliError> {
+    let what = format!("move messages of queue '{queue}' to queue '{destination}'");
+    let path = format!("{}/messages/move", scope.path("queues", queue));
+    run_job(&path, &what, json!({"destination_queue": destination}), job, &scope.access)
 }
 
-pub(crate) fn move_to(args: &Move) -> Result<(), CliError> {
-    let what = format!("move messages of queue '{}' to queue '{}'", args.queue, args.destination);
-    let more = [("destination_queue", Value::from(args.destination.as_str()))];
-    run_job(&args.queue, "move", &what, &more, &args.job)
+pub(crate) fn copy_to(args: &CopyArgs) -> Result<(), CliError> {
+    let what = format!("copy messages of '{}' to queue '{}'", args.source, args.destination);
+    let path = format!("{}/messages/copy", args.scope.path("queues", &args.source));
+    let filter = json!({
+        "from_offset": args.from_offset, "before_offset": args.before_offset,
+        "since_ms": args.since, "before_ms": args.before,
+    });
+    let body = json!({"destination_queue": args.destination, "filter": filter});
+    run_job(&path, &what, body, &args.job, &args.scope.access)
 }
 
-pub(crate) fn redrive(args: &Redrive) -> Result<(), CliError> {
-    let what =
-        format!("return the dead-lettered messages of queue '{}' to the queues they came from", args.queue);
-    run_job(&args.queue, "redrive", &what, &[("to", "queue".into())], &args.job)
+/// Reads Unix seconds or an age.
+fn unix_ms(text: &str) -> Result<u64, String> {
+    let age_s = [('s', 1), ('m', 60), ('h', 3600), ('D', 24 * 3600)]
+        .into_iter()
+        .find_map(|(unit, unit_s)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(unit_s));
+    let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let seconds = age_s.map(|age_s| now_s.saturating_sub(age_s)).or_else(|| text.parse().ok());
+    Ok(seconds.ok_or("expected Unix seconds, or an age such as 90s, 5m, 2h or 7D")?.saturating_mul(1000))
 }
 
-fn run_job(
-    queue: &str,
-    action: &str,
+pub(crate) fn redrive(Redrive { queue, job, scope }: &Redrive) -> Result<(), CliError> {
+    let what = format!("return the dead-lettered messages of queue '{queue}' to the queues they came from");
+    let path = format!("{}/messages/redrive", scope.path("queues", queue));
+    run_job(&path, &what, json!({"to": "queue"}), job, &scope.access)
+}
+
+/// Adds the options of a job to its request body, starts it and reports the result.
+pub(crate) fn run_job(
+    path: &str,
     what: &str,
-    more: &[(&str, Value)],
+    mut body: Value,
     job: &JobArgs,
+    access: &Access,
 ) -> Result<(), CliError> {
     if !job.dry_run {
-        confirm(&job.access, what)?;
+        confirm(access, what)?;
     }
-    let node = ApiClient::new(job.access.target()?);
-    let mut filter = Map::new();
-    filter.extend(job.routing_key.as_ref().map(|key| ("routing_key".to_owned(), key.as_str().into())));
-    filter.extend(job.text.as_ref().map(|text| ("text".to_owned(), text.as_str().into())));
-    let mut body = Map::from_iter([
-        ("filter".to_owned(), Value::Object(filter)),
-        ("dry_run".to_owned(), job.dry_run.into()),
-    ]);
-    body.extend(job.limit.map(|limit| ("limit".to_owned(), limit.into())));
-    body.extend(job.rate.map(|rate| ("rate".to_owned(), rate.into())));
-    body.extend(more.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
-    let path = format!("queues/{}/{}/messages/{action}", encode_segment(&job.vhost), encode_segment(queue));
-    let mut state = node.call("POST", &path, Some(&Value::Object(body)))?;
+    let node = ApiClient::new(access.target()?);
+    body["filter"]["routing_key"] = json!(job.routing_key);
+    body["filter"]["text"] = json!(job.text);
+    if let Some(id) = &job.message_id {
+        body["filter"]["properties"]["message_id"] = json!(id);
+    }
+    body["dry_run"] = json!(job.dry_run);
+    body["limit"] = json!(job.limit);
+    body["rate"] = json!(job.rate);
+    let mut state = node.call("POST", path, Some(&body))?;
     let id = cell_text(field(&state, "id"));
     let started = Instant::now();
     while !job.no_wait && field(&state, "state") == "running" && started.elapsed() < JOB_WAIT_MAX {
         std::thread::sleep(JOB_POLL_INTERVAL);
         state = node.get(&format!("jobs/{}", encode_segment(&id)))?;
     }
-    if job.access.output == Output::Json {
+    if access.output == Output::Json {
         print_json(&state);
     } else {
         let value = |name: &str| cell_text(field(&state, name));

@@ -2,7 +2,7 @@
 //!
 //! - `access`: options that all of them share; `http`: the API client; `error`: errors and exit codes
 //! - `output`: tables, JSON and tab-separated lines
-//! - `list`, `declare`, `delete`, `messages`, `definitions`, `status`, `log_level`: the subcommands
+//! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `definitions`, `status`, `log_level`: the subcommands
 //! - `cluster`, `cluster_table`: `warren cluster`, which can also reach a node without HTTP
 
 mod access;
@@ -17,7 +17,9 @@ mod list;
 mod log_level;
 mod messages;
 mod output;
+mod positions;
 mod status;
+mod waiting;
 
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
@@ -48,6 +50,7 @@ pub(crate) enum ClientCommand {
     /// Creates a queue, exchange, binding, vhost, user, policy, ...
     #[command(
         after_help = "Examples:\n  warren declare queue orders --type quorum --argument x-delivery-limit=5\n  \
+        warren declare queue history --type stream --argument x-max-age=7D\n  \
         warren declare exchange events topic\n  warren declare binding events orders --key 'order.#'\n  \
         warren declare user ann --password-stdin --tags monitoring\n  warren declare permissions ann '^ann' '.*' '.*'"
     )]
@@ -100,11 +103,36 @@ pub(crate) enum ClientCommand {
         warren move orders parked --routing-key 'order.eu.*' --limit 100"
     )]
     Move(messages::Move),
+    /// Copies messages of a stream or queue to another queue
+    #[command(after_help = "Examples:\n  warren copy events orders --since 2h --before 1h --dry-run\n  \
+        warren copy events orders --from-offset 5000 --before-offset 6000")]
+    Copy(messages::CopyArgs),
     /// Returns dead-lettered messages to the queues they came from
     #[command(
         after_help = "Examples:\n  warren redrive orders.dead --dry-run\n  warren redrive orders.dead --rate 100"
     )]
     Redrive(messages::Redrive),
+    /// Lists and changes the stored offsets of a stream
+    #[command(
+        after_help = "Examples:\n  warren offsets list events\n  warren offsets set events billing 1h\n  \
+        warren offsets delete events billing"
+    )]
+    Offsets(positions::Offsets),
+    /// Shows the sequence numbers that a queue has received from its producers
+    #[command(
+        after_help = "Examples:\n  warren producers invoices\n  warren producers invoices billing-1 --forget"
+    )]
+    Producers(positions::Producers),
+    /// Lists, deletes, releases and moves the delayed messages of an exchange
+    #[command(
+        after_help = "Examples:\n  warren delayed list later\n  warren delayed delete later --delay-id order-7\n  \
+        warren delayed release later --routing-key 'mail.*' --rate 100\n  warren delayed move later parked --dry-run"
+    )]
+    Delayed(waiting::Delayed),
+    /// Lists and resolves the transactional messages of an exchange
+    #[command(after_help = "Examples:\n  warren transactions list shop --state in_doubt\n  \
+        warren transactions check shop order-7\n  warren transactions commit shop order-7")]
+    Transactions(waiting::Transactions),
     /// Shows or changes the log filter of a running node until it restarts
     #[command(after_help = "Examples:\n  warren log-level\n  warren log-level debug\n  \
         warren log-level info,warren::node::clients=debug\n  warren log-level --exchange warn")]
@@ -149,7 +177,12 @@ pub(crate) fn run(command: ClientCommand, program: Command) -> Result<(), CliErr
         ClientCommand::Get(args) => messages::get(&args),
         ClientCommand::Peek(args) => messages::peek(&args),
         ClientCommand::Move(args) => messages::move_to(&args),
+        ClientCommand::Copy(args) => messages::copy_to(&args),
         ClientCommand::Redrive(args) => messages::redrive(&args),
+        ClientCommand::Offsets(args) => positions::offsets(&args),
+        ClientCommand::Producers(args) => positions::producers(&args),
+        ClientCommand::Delayed(args) => waiting::delayed(&args),
+        ClientCommand::Transactions(args) => waiting::transactions(&args),
         ClientCommand::LogLevel(args) => log_level::run(&args),
         ClientCommand::Export(args) => definitions::export(&args),
         ClientCommand::Import(args) => definitions::import(&args),

@@ -11,8 +11,18 @@ const COLUMN_GAP: usize = 2;
 /// Columns are not shortened below this width.
 const COLUMN_WIDTH_MIN: usize = 20;
 /// Columns that identify an object. They are never shortened or hidden.
-const NAME_COLUMNS: [&str; 8] =
-    ["name", "queue.name", "source", "destination", "user", "id", "queue", "group"];
+const NAME_COLUMNS: [&str; 10] = [
+    "name",
+    "queue.name",
+    "source",
+    "destination",
+    "user",
+    "id",
+    "queue",
+    "group",
+    "delay_id",
+    "transaction_id",
+];
 
 /// A table as text.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,6 +65,13 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[String], is_selected: bool, 
             }
         }
     }
+}
+
+/// Prints a JSON list with fixed columns.
+pub(crate) fn print_list(list: Value, columns: &[&str], output: Output) {
+    let rows = if let Value::Array(rows) = list { rows } else { Vec::new() };
+    let columns: Vec<_> = columns.iter().map(|column| (*column).to_owned()).collect();
+    print_rows(&rows, &columns, false, output);
 }
 
 /// Prints one object: `pairs` as text, `whole` as JSON.

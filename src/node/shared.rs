@@ -280,6 +280,12 @@ impl Shared {
         self.shard(target).has_capacity() && !cluster.has_dead_letter_backlog(target.shard)
     }
 
+    /// Whether many dead letters are in flight to the group or node of a queue.
+    pub(crate) fn has_dead_letter_backlog(&self, target: TargetQueue) -> bool {
+        usize::from(target.shard) >= self.local_shard_count
+            && self.cluster.as_ref().is_some_and(|cluster| cluster.has_dead_letter_backlog(target.shard))
+    }
+
     /// Asks the metadata task to apply `command` on behalf of `user`, which is
     /// [`INTERNAL_USER`](crate::node::admin::events::topology::INTERNAL_USER) for the node itself.
     ///

@@ -193,6 +193,6 @@ async fn the_default_queue_type_applies_to_queues_without_a_type() {
     client.declare("q", &[]).await;
     let refused = client.try_declare("q", &[("x-queue-type", super::broker::text("classic"))]).await;
     assert!(refused.unwrap_err().to_string().contains("inequivalent arg 'x-queue-type'"));
-    let wrong = broker.control.update_vhost_metadata("/", "", "", Some("stream")).await;
+    let wrong = broker.control.update_vhost_metadata("/", "", "", Some("unknown")).await;
     assert!(matches!(wrong, Err(ControlError::Invalid(_))), "{wrong:?}");
 }

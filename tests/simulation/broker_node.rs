@@ -13,6 +13,7 @@ use super::clients::Broker;
 use super::clients::message_of;
 use super::cluster::{Host, NodeProcess};
 use super::history::{MessageId, Position};
+use super::publisher::KEYED_ARGUMENTS;
 use super::random::Random;
 use crate::broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
@@ -48,6 +49,8 @@ pub(super) struct QueueKind {
     pub(super) max_priority: Option<u8>,
     /// Expired messages are dead-lettered to the first queue.
     pub(super) ttl_ms: Option<u32>,
+    /// With message groups, tenants and producer sequences.
+    pub(super) is_keyed: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -503,7 +506,7 @@ pub(super) fn declare_queues(
     let mut entries = Vec::new();
     for (number, kind) in (1..).zip(queues) {
         let mut arguments = FieldTable::default();
-        if number == 2 {
+        if number == 2 - u8::from(kind.is_keyed) {
             // The first queue is from the previous release.
             topology
                 .apply(Command::RaiseClusterVersion { version: crate::broker::versions::NEWEST })
@@ -515,6 +518,9 @@ pub(super) fn declare_queues(
         }
         if let Some(max_priority) = kind.max_priority {
             arguments.insert("x-max-priority".into(), AMQPValue::LongInt(max_priority.into()));
+        }
+        for (name, value) in KEYED_ARGUMENTS.into_iter().filter(|_| kind.is_keyed) {
+            arguments.insert(name.into(), AMQPValue::LongString(value.into()));
         }
         if let Some(ttl_ms) = kind.ttl_ms {
             arguments.insert("x-message-ttl".into(), AMQPValue::LongUInt(ttl_ms));

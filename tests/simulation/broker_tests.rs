@@ -37,16 +37,25 @@ struct Digests {
     floors: BTreeMap<(NodeId, GroupId), (u64, u64)>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Plain,
+    ChangingMembers,
+    /// The queues have message groups, tenants and producer sequences.
+    Keyed,
+}
+
 fn simulate(seed: u64, bug: InjectedBug) -> Outcome {
-    simulate_with(seed, bug, false).0
+    simulate_with(seed, bug, Variant::Plain).0
 }
 
 /// Also returns the number of membership changes and of lost disks.
-fn simulate_with(seed: u64, bug: InjectedBug, changes_members: bool) -> (Outcome, u64, u64) {
+fn simulate_with(seed: u64, bug: InjectedBug, variant: Variant) -> (Outcome, u64, u64) {
+    let changes_members = variant == Variant::ChangingMembers;
     let dir = super::temp_dir();
     let mut random = Random::new(seed ^ 0x57ac);
     let nodes: u16 = random.pick(&[1, 3, 3, 3, 3, 5]).unwrap_or(3);
-    let setup = Setup {
+    let mut setup = Setup {
         groups: random.between(1, 3) as GroupId,
         voters: (1..=nodes).collect(),
         changes_members,
@@ -56,7 +65,12 @@ fn simulate_with(seed: u64, bug: InjectedBug, changes_members: bool) -> (Outcome
         bug,
     };
     let groups = setup.groups;
-    let workload = Workload::new(&mut random);
+    let mut workload = Workload::new(&mut random);
+    if variant == Variant::Keyed {
+        setup.queues.fill(QueueKind { is_keyed: true, ..QueueKind::default() });
+        // Purges would hide violations of the order.
+        (workload.is_keyed, workload.get_clients) = (true, 0);
+    }
     let layout = MailboxLayout { node: 1, shards: 1, groups };
     let queues: Vec<_> = declare_queues(layout, &setup.queues).1.iter().map(|entry| entry.id).collect();
     let with_ttl = setup.queues.iter().zip(&queues).filter(|(kind, _)| kind.ttl_ms.is_some());
@@ -197,9 +211,17 @@ fn confirmed_messages_survive_all_faults() {
 }
 
 #[test]
+fn message_groups_keep_their_order_and_repeated_messages_are_stored_once() {
+    for seed in super::seeds(SEEDS) {
+        let problems = simulate_with(seed, InjectedBug::None, Variant::Keyed).0.problems.join("\n");
+        assert!(problems.is_empty(), "seed {seed} (WARREN_SIMULATION_SEED={seed}):\n{problems}");
+    }
+}
+
+#[test]
 fn groups_recover_with_seeds_that_once_blocked_them() {
     for seed in REGRESSION_SEEDS {
-        let (outcome, ..) = simulate_with(seed, InjectedBug::None, true);
+        let (outcome, ..) = simulate_with(seed, InjectedBug::None, Variant::ChangingMembers);
         assert!(outcome.problems.is_empty(), "seed {seed}:\n{}", outcome.problems.join("\n"));
     }
 }
@@ -208,7 +230,7 @@ fn groups_recover_with_seeds_that_once_blocked_them() {
 fn confirmed_messages_survive_membership_changes_and_lost_disks() {
     let (mut sent, mut change_count, mut lost_disk_count) = (0, 0, 0);
     for seed in super::seeds(MEMBERSHIP_SEEDS) {
-        let (outcome, changes, lost_disks) = simulate_with(seed, InjectedBug::None, true);
+        let (outcome, changes, lost_disks) = simulate_with(seed, InjectedBug::None, Variant::ChangingMembers);
         let problems = outcome.problems.join("\n");
         assert!(problems.is_empty(), "seed {seed} (WARREN_SIMULATION_SEED={seed}):\n{problems}");
         sent += outcome.sent;
@@ -224,8 +246,8 @@ fn a_seed_reproduces_the_same_run() {
     // The last two exceed the memory limit: the choice of messages to evict must not depend on the order of a
     // hash map.
     for seed in [1, 2, 33, 35] {
-        for changes_members in [false, true] {
-            let fingerprint = || simulate_with(seed, InjectedBug::None, changes_members).0.fingerprint;
+        for variant in [Variant::Plain, Variant::ChangingMembers, Variant::Keyed] {
+            let fingerprint = || simulate_with(seed, InjectedBug::None, variant).0.fingerprint;
             assert_eq!(fingerprint(), fingerprint(), "seed {seed}");
         }
     }

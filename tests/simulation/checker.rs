@@ -20,8 +20,11 @@ pub(super) fn check_so_far(history: &History) -> Vec<String> {
 }
 
 fn run_checks(history: &History, is_whole: bool) -> Vec<String> {
-    let mut checker =
-        Checker { dead_letter_targets: history.dead_letter_targets.clone(), ..Checker::default() };
+    let mut checker = Checker {
+        dead_letter_targets: history.dead_letter_targets.clone(),
+        is_keyed: history.is_keyed,
+        ..Checker::default()
+    };
     for (at_us, observation) in &history.observations {
         checker.record(*at_us, observation);
     }
@@ -39,6 +42,7 @@ type PublishedMessages = Vec<(usize, u64, MessageId)>;
 #[derive(Default)]
 struct Checker {
     problems: Vec<String>,
+    is_keyed: bool,
     sent: BTreeMap<MessageId, Sent>,
     confirmed: BTreeMap<MessageId, u64>,
     rejected: BTreeSet<MessageId>,
@@ -74,7 +78,7 @@ impl Checker {
         match *observation {
             Observation::Sent { message, queue, connection } => {
                 let send_order = self.sent.len();
-                self.sent.insert(message, Sent { queue, connection, at_us, send_order });
+                self.sent.entry(message).or_insert(Sent { queue, connection, at_us, send_order });
             }
             Observation::Confirmed(message) => {
                 self.confirmed.insert(message, at_us);
@@ -89,6 +93,7 @@ impl Checker {
             }
             Observation::Delivered { message, position, consumer, emitted_us, redelivered } => {
                 self.record_delivery(emitted_us, message, position, consumer, redelivered);
+                self.check_group(message);
             }
             Observation::AutoAcked(message) => drop(self.auto_acked.insert(message)),
             Observation::AckSent(position) => drop(self.acked.insert(position)),
@@ -164,10 +169,22 @@ impl Checker {
                 format!("{message:?} at {position:?} was delivered twice without the redelivered flag")
             });
             let last = self.last_delivered.insert((consumer, position.0, priority_of(position)), position.1);
-            self.require(last.is_none_or(|last| last < position.1), || {
+            self.require(self.is_keyed || last.is_none_or(|last| last < position.1), || {
                 format!("consumer {consumer} received {position:?} for the first time after {last:?}")
             });
         }
+    }
+
+    /// Checks that the previous message of the group was acknowledged before this delivery.
+    fn check_group(&mut self, message: MessageId) {
+        let Some(number) = message.number.checked_sub(MessageId::GROUPS).filter(|_| self.is_keyed) else {
+            return;
+        };
+        let previous = MessageId { number, ..message };
+        let is_acked = self.positions.get(&previous).is_some_and(|position| self.acked.contains(position));
+        self.require(is_acked || self.auto_acked.contains(&previous), || {
+            format!("{message:?} was delivered before {previous:?} of its group was acknowledged")
+        });
     }
 
     fn record_emitted(&mut self, at_us: u64, group: GroupId, term: u64, node: NodeId) {

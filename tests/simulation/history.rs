@@ -12,12 +12,14 @@ pub(super) struct MessageId {
     pub(super) publisher: u32,
     pub(super) number: u32,
     /// A publisher sends a message again after a timeout or rejection. It then counts as a new message with
-    /// the next attempt.
+    /// the next attempt, unless the queue has producer sequences.
     pub(super) attempt: u32,
 }
 
 impl MessageId {
     pub(super) const BYTES: usize = 12;
+    /// Each publisher uses this number of message groups in turn.
+    pub(super) const GROUPS: u32 = 5;
 
     pub(super) fn body(self) -> [u8; Self::BYTES] {
         let mut body = [0; Self::BYTES];
@@ -94,6 +96,8 @@ pub(super) enum Observation {
 pub(super) struct History {
     /// Dead-letter queue of each queue.
     pub(super) dead_letter_targets: BTreeMap<QueueId, QueueId>,
+    /// All queues have message groups, tenants and producer sequences.
+    pub(super) is_keyed: bool,
     pub(super) observations: Vec<(u64, Observation)>,
 }
 

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use amq_protocol::types::AMQPValue;
+
 use super::clients::{Broker, Client, ClientContext, Connection, ConnectionState};
 use super::cluster::SimulatedCluster;
 use super::history::{MessageId, Observation};
@@ -11,6 +13,13 @@ use crate::broker::batch::{Batch, Message};
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::QueueId;
 use crate::node::inputs::{ClientInput, ReplyTo, ShardInput};
+use crate::protocol::{properties, table};
+
+pub(super) const KEYED_ARGUMENTS: [(&str, &str); 3] = [
+    ("x-message-group-header", "group"),
+    ("x-tenant-header", "tenant"),
+    ("x-producer-sequences", "detect-gaps"),
+];
 
 /// Minimum and maximum time without a confirm after which a publisher connects to another node.
 const CONFIRM_TIMEOUT_US: (u64, u64) = (4_000_000, 15_000_000);
@@ -54,9 +63,12 @@ impl Publisher {
     }
 
     /// Closes the connection; unconfirmed messages are sent again on the next one.
-    fn disconnect(&mut self) {
+    fn disconnect(&mut self, context: &ClientContext) {
         self.connection = None;
         let unconfirmed = std::mem::take(&mut self.unconfirmed);
+        if context.history.is_keyed {
+            return unconfirmed.into_values().rev().for_each(|message| self.to_resend.push_front(message));
+        }
         self.to_resend
             .extend(unconfirmed.into_values().map(|(message, queue)| (next_attempt(message), queue)));
     }
@@ -87,10 +99,12 @@ impl Publisher {
             let mut body = message.body().to_vec();
             body.resize(MessageId::BYTES + self.random.index(usize::try_from(self.body_max).unwrap()), 0xaa);
             let priority = self.random.below(5) as u8;
+            let header = content_header(priority);
+            let keyed = context.history.is_keyed.then(|| with_keys(&header, *message));
             let message = Message {
                 exchange: b"",
                 routing_key: b"q",
-                header: &content_header(priority),
+                header: keyed.as_deref().unwrap_or(&header),
                 body: &body,
                 priority: Some(priority),
                 ..Message::default()
@@ -125,7 +139,11 @@ impl Publisher {
             }
             return (!messages.is_empty()).then_some((queue, messages));
         }
-        let queue = self.random.pick(&context.queues)?;
+        let queue = if context.history.is_keyed {
+            context.queues[self.number as usize % context.queues.len()]
+        } else {
+            self.random.pick(&context.queues)?
+        };
         let left = u64::from(self.total - self.next);
         let (first, count) = (self.next, u32::try_from(most.min(left)).unwrap());
         self.next += count;
@@ -140,6 +158,16 @@ fn content_header(priority: u8) -> [u8; 16] {
     [0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x18, 0, 2, priority]
 }
 
+/// Adds the headers for [`KEYED_ARGUMENTS`].
+fn with_keys(header: &[u8], MessageId { publisher, number, .. }: MessageId) -> Vec<u8> {
+    let (mut fields, group) = (Vec::new(), publisher * MessageId::GROUPS + number % MessageId::GROUPS);
+    table::put_field(&mut fields, b"group", &AMQPValue::LongUInt(group));
+    table::put_field(&mut fields, b"tenant", &AMQPValue::LongUInt(group / 2));
+    table::put_field(&mut fields, b"x-producer-name", &AMQPValue::LongString(publisher.to_string().into()));
+    table::put_field(&mut fields, b"x-sequence-number", &AMQPValue::LongUInt(number));
+    properties::replace_headers(header, |_| false, &fields).unwrap()
+}
+
 fn next_attempt(message: MessageId) -> MessageId {
     MessageId { attempt: message.attempt + 1, ..message }
 }
@@ -149,7 +177,7 @@ impl<P: Broker> Client<P> for Publisher {
         let now_us = cluster.now_us;
         match self.connection.as_ref().map(|connection| connection.state(cluster)) {
             None | Some(ConnectionState::Lost) => {
-                self.disconnect();
+                self.disconnect(context);
                 self.connection = context.connect(cluster, &mut self.random);
                 self.last_progress_us = now_us;
             }
@@ -165,7 +193,7 @@ impl<P: Broker> Client<P> for Publisher {
             self.last_progress_us = now_us;
         }
         if now_us > self.last_progress_us + self.timeout_us {
-            self.disconnect();
+            self.disconnect(context);
         }
         self.random.skewed(self.pause_us / 4 + 1, self.pause_us * 2)
     }

@@ -45,6 +45,8 @@ pub(super) struct Workload {
     pub(super) consumers: u32,
     pub(super) get_clients: u32,
     pub(super) faults_until_us: u64,
+    /// All queues have message groups, tenants and producer sequences.
+    pub(super) is_keyed: bool,
 }
 
 impl Workload {
@@ -54,6 +56,7 @@ impl Workload {
             consumers: random.between(1, 3) as u32,
             get_clients: random.below(3) as u32,
             faults_until_us: random.between(2_000_000, 25_000_000),
+            is_keyed: false,
         }
     }
 }
@@ -90,6 +93,7 @@ pub(super) fn run<P: Broker>(
     let random = cluster.random.fork();
     let mut context = ClientContext::new(queues.clone());
     context.history.dead_letter_targets = dead_letter_targets;
+    context.history.is_keyed = workload.is_keyed;
     let mut clients: Vec<Box<dyn Client<P>>> = Vec::new();
     for number in 1..=workload.publishers {
         clients.push(Box::new(Publisher::new(number, cluster.random.fork())));

@@ -446,6 +446,7 @@ mod tests {
             ("x-unknown", AMQPValue::Void),
         ]);
         let expected = QueueSettings {
+            features: None,
             message_ttl_ms: Some(0),
             expires_ms: Some(7),
             dead_letter_exchange: Some(String::new()),

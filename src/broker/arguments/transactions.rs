@@ -13,9 +13,9 @@ const CHECK_MAX: &str = "x-transaction-check-max";
 
 pub(crate) const ARGUMENTS: [(&str, ArgumentCheck); 4] = [
     (CHECK_QUEUE, ArgumentCheck::Identifier),
-    (TIMEOUT, ArgumentCheck::Positive),
-    (CHECK_INTERVAL, ArgumentCheck::Positive),
-    (CHECK_MAX, ArgumentCheck::Between(1, 1000)),
+    (TIMEOUT, ArgumentCheck::UpTo(i64::MAX)),
+    (CHECK_INTERVAL, ArgumentCheck::UpTo(i64::MAX)),
+    (CHECK_MAX, ArgumentCheck::UpTo(1000)),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -61,6 +61,8 @@ pub(crate) enum ArgumentCheck {
     CacheTtl,
     /// An integer from 0 or 1 up to a maximum.
     Between(i64, i64),
+    /// From 1 to this number. Other types are reported as `unacceptable_type`.
+    UpTo(i64),
     /// A string of 1 to 255 bytes.
     Identifier,
     /// A number with a unit of time.
@@ -193,6 +195,8 @@ impl ArgumentCheck {
         match self {
             Self::Any => None,
             Self::Between(min, max) => number(value).and_then(|number| between(number, min, max)).err(),
+            Self::UpTo(max) => integer(value)
+                .map_or_else(|| Some(unacceptable(value)), |number| between(number, 1, max).err()),
             Self::Identifier => name(value).and_then(not_empty).err(),
             Self::MaxAge => {
                 text(value).and_then(|age| age_ms(age).ok_or_else(|| "invalid_max_age".to_owned())).err()

@@ -19,6 +19,8 @@ pub struct ChannelConsumer {
     pub no_ack: bool,
     /// Deliveries get a header with their offset.
     pub is_stream: bool,
+    /// An unnamed consumer of a stream keeps its deliveries after `basic.recover`.
+    pub ignores_recover: bool,
     /// Delivered bytes that were not yet credited to the queue.
     pub uncredited_bytes: u64,
     /// Maximum number of bytes in flight to the consumer.
@@ -149,6 +151,8 @@ mod tests {
 
     fn consumer(id: ConsumerId) -> ChannelConsumer {
         ChannelConsumer {
+            is_stream: false,
+            ignores_recover: false,
             id,
             tag: Bytes::from(format!("tag{id}")),
             target: TargetQueue { id: QueueId(1), shard: 0, durable: false, drops_duplicates: false },

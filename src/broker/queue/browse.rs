@@ -67,6 +67,11 @@ impl Queue {
         let lanes = &self.messages.lanes;
         let mut page =
             BrowsePage { ends: lanes.iter().map(|lane| lane.next_seq).collect(), ..BrowsePage::default() };
+        if !lanes.is_split() {
+            // Numbers jump at a restart, so older messages seem to be in other lanes.
+            page.ends
+                .extend(lanes.iter().flat_map(|lane| super::lanes::ends_of_earlier_lanes(lane.next_seq)));
+        }
         let (mut skip, mut bytes) = (request.skip, 0);
         for lane in (lanes.lane_of(request.from)..lanes.count()).map(|lane| lanes.get(lane)) {
             for segment in lane.segments.range(lane.position_from(request.from)..) {

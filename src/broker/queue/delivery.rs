@@ -208,7 +208,9 @@ impl Queue {
                 return Some((at, seq));
             }
             self.messages.lanes.get_mut(lane).cursor = seq + 1;
-            self.features.examine(seq);
+            if !self.has_left(seq) {
+                self.features.examine(seq);
+            }
         }
     }
 

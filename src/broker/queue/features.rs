@@ -18,6 +18,8 @@ pub(super) struct FeatureState {
     pub(super) keyed: Option<Box<KeyedDelivery>>,
     pub(super) sequences: Option<Box<SequenceChecker>>,
     pub(super) failed_resolutions: Option<Box<FailedResolutions>>,
+    /// The log or the check queue cannot take more transaction checks.
+    pub(super) are_checks_paused: bool,
     /// The state must be adapted to the options before the next command.
     is_outdated: bool,
 }
@@ -48,8 +50,10 @@ impl Queue {
         Features::or_none(self.options.features.as_deref())
     }
 
+    /// Whether the queue has tables or may get them.
     #[inline]
-    pub(super) fn has_features(&self) -> bool {
+    #[must_use]
+    pub fn has_features(&self) -> bool {
         self.options.features.is_some() || self.tables.is_some() || self.options.is_delay_queue
     }
 

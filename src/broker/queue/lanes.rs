@@ -19,6 +19,11 @@ pub(super) fn is_same_lane(one: u64, other: u64) -> bool {
     one >> COUNT_BITS == other >> COUNT_BITS
 }
 
+/// Returns the highest number of each lane before that of `seq`.
+pub(super) fn ends_of_earlier_lanes(seq: u64) -> impl Iterator<Item = u64> {
+    (0..seq >> COUNT_BITS).map(|lane| (lane << COUNT_BITS) | COUNT_MAX)
+}
+
 /// The position of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentPosition {

@@ -69,7 +69,7 @@ impl Queue {
 
     /// Whether new dead letters must wait because too many are in flight.
     pub(super) fn is_waiting_for_dead_letters(&self) -> bool {
-        self.has_many_dead_letters() || !self.may_send_dead_letters()
+        self.has_many_dead_letters() || !self.may_send_dead_letters() || self.features.are_checks_paused
     }
 
     /// Whether the maximum number of dead letters is in flight. Further messages above a limit then stay ready, where

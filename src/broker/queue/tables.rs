@@ -28,7 +28,7 @@ const OUTCOMES_MAX: usize = 1_000_000;
 const COMMITTED_MAX: usize = 32 * 1024;
 
 /// Times are Unix milliseconds. New variants must be added at the end.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Change<'a> {
     BecomeStream,
     /// Stores or deletes the offset of a named consumer.
@@ -103,6 +103,11 @@ impl Tables {
         self.outcomes.keys.contains(outcome)
     }
 
+    /// Needs no log record, because a replay forgets them with the next outcome.
+    pub(super) fn forget_old_outcomes(&mut self, now_ms: u64) {
+        self.outcomes.forget_old(now_ms, usize::MAX);
+    }
+
     pub(super) fn has_committed(&self, key: u64) -> bool {
         self.committed.keys.contains(&key)
     }
@@ -135,18 +140,27 @@ impl<K: Copy + Eq + Hash> From<VecDeque<(K, u32)>> for Recent<K> {
 }
 
 impl<K: Copy + Eq + Hash> Recent<K> {
-    fn insert(&mut self, key: K, now_ms: u64, count_max: usize) {
-        let now_s = u32::try_from(now_ms / 1000).unwrap_or(u32::MAX);
+    /// Keeps fewer than `count_max` keys.
+    fn forget_old(&mut self, now_ms: u64, count_max: usize) {
+        let now_s = to_seconds(now_ms);
         while let Some((oldest, at_s)) = self.order.front()
             && (self.order.len() >= count_max || now_s.saturating_sub(*at_s) > REMEMBERED_S)
         {
             self.keys.remove(oldest);
             self.order.pop_front();
         }
+    }
+
+    fn insert(&mut self, key: K, now_ms: u64, count_max: usize) {
+        self.forget_old(now_ms, count_max);
         if self.keys.insert(key) {
-            self.order.push_back((key, now_s));
+            self.order.push_back((key, to_seconds(now_ms)));
         }
     }
+}
+
+fn to_seconds(ms: u64) -> u32 {
+    u32::try_from(ms / 1000).unwrap_or(u32::MAX)
 }
 
 impl Queue {
@@ -240,4 +254,40 @@ impl Queue {
         }
         Some(bytes)
     }
+}
+
+#[test]
+fn the_format_is_unchanged() {
+    let changes = [
+        Change::BecomeStream,
+        Change::Offset("name".to_owned(), Some(StoredOffset { offset: 1, used_ms: 2 })),
+        Change::Offset("gone".to_owned(), None),
+        Change::TrackProducers(true),
+        Change::Sequences(b"p".into(), vec![(5, 2), (11, 1), (3, 1)].into(), 13),
+        Change::ForgetProducer(b"gone".to_vec()),
+        Change::SplitLanes,
+        Change::LaneTenant(8, b"t".to_vec()),
+        Change::Remove(14),
+        Change::Release(15),
+        Change::Outcome([16; 12], 17_000),
+        Change::Committed(18, 19_000),
+    ];
+    let tables = proptest::strategy::LazyJust::new(|| {
+        let mut queue = Queue::default();
+        changes.iter().for_each(|change| queue.change_tables(change.clone()));
+        queue.tables.unwrap()
+    });
+    crate::golden::check(
+        "queue-tables",
+        tables,
+        |tables| codec::encode(SAVED, tables),
+        |bytes| codec::decode(SAVED, bytes).ok(),
+    );
+    let changes = (1..9u64, proptest::sample::select(changes.to_vec()));
+    crate::golden::check(
+        "queue-table-change",
+        changes,
+        |change| codec::encode(CHANGE, change),
+        |bytes| codec::decode(CHANGE, bytes).ok(),
+    );
 }

@@ -321,6 +321,16 @@ impl Unacked {
         self.settle_up_to::<false>(u64::MAX, settlement);
     }
 
+    /// Requeues all unacknowledged deliveries, except those that their consumer keeps.
+    pub fn requeue_except(&mut self, mut keeps: impl FnMut(ConsumerId) -> bool) {
+        let (kept, others) = self.entries.drain(..).partition(|entry| {
+            self.sources.get(entry.source_index()).is_some_and(|source| keeps(source.consumer))
+        });
+        self.entries = others;
+        self.settle_all(Settlement::Requeue);
+        self.entries = kept;
+    }
+
     fn settle_up_to<const TX: bool>(&mut self, tag: u64, settlement: Settlement) {
         while let Some(entry) = self.entries.front().copied().filter(|entry| entry.tag <= tag) {
             let run = if TX { 1 } else { self.consecutive_run(tag) };

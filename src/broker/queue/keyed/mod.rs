@@ -121,7 +121,18 @@ impl KeyedDelivery {
             return VecDeque::from([0]);
         }
         let start = if self.tenants.is_some() { (self.last_lane + 1).min(lanes.count()) } else { 0 };
-        (start..lanes.count()).chain(0..start).filter(|lane| lanes.get(*lane).alive > 0).collect()
+        let shared = self.lanes_of_first_turn(queue);
+        let has_turn = |lane: &usize| *lane == 0 || *lane >= shared && lanes.get(*lane).alive > 0;
+        (start..lanes.count()).chain(0..start).filter(has_turn).collect()
+    }
+
+    /// Message numbers jump at a restart, so a policy for tenants may find the older messages in several lanes.
+    /// These share one turn, which keeps their order.
+    fn lanes_of_first_turn(&self, queue: &Queue) -> usize {
+        let lanes = queue.messages.lanes.iter();
+        lanes
+            .take_while(|lane| self.tenants.is_some() && priority_of(lane.base) > *tenants::LANES.end())
+            .count()
     }
 
     /// Returns the next message, and removes lanes that have none.
@@ -134,7 +145,16 @@ impl KeyedDelivery {
     ) -> Result<Choice, NoChoice> {
         let mut reason = NoChoice::Empty;
         while let Some(lane) = lanes.pop_front() {
-            match self.choose_in(queue, lane, is_get, effects) {
+            let mut result = self.choose_in(queue, lane, is_get, effects);
+            let mut last = lane;
+            while matches!(result, Err(NoChoice::Empty))
+                && last + 1 < self.lanes_of_first_turn(queue)
+                && queue.messages.next_undelivered(last).is_none()
+            {
+                last += 1;
+                result = self.choose_in(queue, last, is_get, effects);
+            }
+            match result {
                 Ok(choice) => {
                     if self.tenants.is_some() {
                         lanes.push_back(lane)
@@ -164,7 +184,6 @@ impl KeyedDelivery {
             return Err(NoChoice::Empty);
         }
         while self.examined < MESSAGES_PER_STEP {
-            self.examined += 1;
             let cursor = queue.messages.lanes.get(lane).cursor;
             let (at, seq, is_ready) = match self.candidates.range(base..cursor).next().copied() {
                 Some(seq) => (queue.messages.position(seq), seq, queue.requeued.contains(&seq)),
@@ -175,6 +194,7 @@ impl KeyedDelivery {
                     (Some(at), seq, !queue.withheld.contains(&seq))
                 }
             };
+            self.examined += 1;
             if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.has_left(seq)) {
                 if !queue.ensure_hot(at, effects) {
                     return Err(NoChoice::NotYet);
@@ -383,7 +403,7 @@ impl Queue {
     }
 
     /// Whether a message will never be delivered again.
-    fn has_left(&self, seq: u64) -> bool {
+    pub(super) fn has_left(&self, seq: u64) -> bool {
         !self.messages.is_alive(seq)
             || self.withheld.contains(&seq) && !self.retries.contains(seq) && !self.claims.contains_key(&seq)
     }

@@ -19,7 +19,7 @@ use crate::broker::queue::tables::Change;
 
 /// Their message numbers are higher than all that a queue has used before a policy gave it tenants. A replay relies
 /// on this, because it ignores numbers below those of the last checkpoint.
-const LANES: RangeInclusive<u8> = 8..=127;
+pub(super) const LANES: RangeInclusive<u8> = 8..=127;
 /// Limits the memory for tenants with messages. Further ones share a lane and are not remembered.
 const TENANTS_MAX: usize = 100_000;
 const OVERFLOW_LANE: u8 = 7;

@@ -13,6 +13,7 @@ use crate::broker::maps::Set;
 use crate::broker::named::{self, Failure};
 use crate::broker::queue::tables::Change;
 use crate::broker::queue::{Effect, Notice, OperationResult, Queue};
+use crate::protocol::properties;
 
 /// Due time of messages in doubt.
 pub(super) const NEVER_MS: u64 = 1 << 62;
@@ -68,13 +69,15 @@ impl Queue {
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        // A crash during an AMQP transaction can leave a second one, which its first check removes.
-        let half = self.messages.named(hash).next();
+        // A crash during an AMQP transaction can leave more than one.
+        let mut seqs = self.messages.named(hash);
+        let (half, copies) = (seqs.next(), seqs.filter(|seq| self.is_ready(*seq)).collect::<Vec<_>>());
         match (self.outcome(hash), half.filter(|seq| self.is_ready(*seq))) {
             (Some(outcome), _) if outcome == resolution => {}
             (Some(_), _) => return Err(self.fail_resolution(Failure::Conflict, now_ms, effects)),
             (None, None) => return Err(self.fail_resolution(Failure::NotFound, now_ms, effects)),
             (None, Some(seq)) => {
+                copies.into_iter().for_each(|copy| self.remove_waiting(copy));
                 self.change_tables(Change::Outcome(hash.entry(resolution), now_ms));
                 if resolution == Role::Commit { self.release(seq, effects) } else { self.remove_waiting(seq) }
             }
@@ -91,6 +94,11 @@ impl Queue {
             effects.push(Effect::Notify(Box::new(Notice::FailedResolutions(failed.count))));
         }
         Refusal::Failed(failure)
+    }
+
+    /// Postpones the checks that are due. Commits continue.
+    pub fn set_checks_paused(&mut self, is_paused: bool) {
+        self.features.are_checks_paused = is_paused;
     }
 
     /// Sends the next check for a half message that is due, or marks it as in doubt.
@@ -145,6 +153,16 @@ impl Queue {
         OperationResult::Done(count)
     }
 
+    /// Starts the delay of a committed message, which may have an `x-delay-id`.
+    fn delay_committed(&mut self, mut message: Message<'_>, now_ms: u64, effects: &mut Vec<Effect>) {
+        let role = named::delay_role(properties::headers(message.header));
+        message.role = role.ok().filter(|role| !role.is_request()).unwrap_or_default();
+        if let Some(hash) = NameHash::of(&message).filter(|_| message.role == Role::Replacement) {
+            self.removable(hash).into_iter().flatten().for_each(|seq| self.remove_waiting(seq));
+        }
+        self.enqueue_all(&Batch::of([message]), now_ms, effects);
+    }
+
     /// Enqueues committed messages, unless they have arrived before. A full queue cannot reject them, because the
     /// producer's transaction is final.
     pub(in crate::broker::queue) fn enqueue_committed(
@@ -156,21 +174,30 @@ impl Queue {
         if batch.count == 0 {
             return;
         }
-        let (mut keys, mut in_batch) = (Vec::new(), Set::default());
-        let new = Batch::of(batch::messages(&batch.records).filter_map(|message| {
+        // A key must be in the same log record as its message, and each lane has its own records.
+        let has_lanes = self.priorities().is_some() || self.settings().tenants.is_some();
+        let together = Batch::of(batch::messages(&batch.records).filter_map(|message| {
             let key = message.enqueued_ms;
-            if self.tables.as_ref().is_some_and(|tables| tables.has_committed(key)) || !in_batch.insert(key) {
+            if self.tables.as_ref().is_some_and(|tables| tables.has_committed(key)) {
                 return None;
             }
             // A transient message may be lost while its key is not.
-            keys.extend((message.persistent || !self.options.durable).then_some(key));
-            Some(Message { enqueued_ms: now_ms, role: Role::Message, ..message })
+            if message.persistent || !self.options.durable {
+                self.change_tables(Change::Committed(key, now_ms));
+            }
+            let message = Message { enqueued_ms: now_ms, role: Role::Message, ..message };
+            if self.options.is_delay_queue {
+                self.delay_committed(message, now_ms, effects);
+            } else if has_lanes {
+                self.enqueue_all(&Batch::of([message]), now_ms, effects);
+            } else {
+                return Some(message);
+            }
+            None
         }));
-        if new.count > 0 {
-            self.enqueue_all(&new, now_ms, effects);
+        if together.count > 0 {
+            self.enqueue_all(&together, now_ms, effects);
         }
-        // After the messages, which may need several log records. A crash in between must not lose them.
-        keys.into_iter().for_each(|key| self.change_tables(Change::Committed(key, now_ms)));
         effects.extend([Effect::DuplicatesDropped, Effect::SyncNow]);
     }
 }

@@ -48,6 +48,7 @@ pub struct WaitingStats {
 impl Queue {
     /// Enqueues the messages of a batch, and executes its requests.
     pub(super) fn enqueue_named(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        self.tables.iter_mut().for_each(|tables| tables.forget_old_outcomes(now_ms));
         let (count, mut in_run) = (rest.count, Set::default());
         loop {
             in_run.clear();
@@ -64,7 +65,9 @@ impl Queue {
                 rest.split_while(|message| std::mem::take(&mut is_first) || message.role == Role::Reason);
             let Some((message, _)) = batch::read(&request.records) else { return };
             let has_reasons = request.count > 1;
-            let rejected = match self.execute_request(&message, &request, now_ms, effects) {
+            let result = self.execute_request(&message, &request, now_ms, effects);
+            self.verify_leadership(result, effects);
+            let rejected = match result {
                 Ok(()) => None,
                 Err(Refusal::Failed(failure)) if has_reasons => Some(position + failure as u32),
                 // A publisher must be able to repeat a cancellation.
@@ -78,6 +81,14 @@ impl Queue {
             }));
             // The confirm of a repeated request waits for the first one.
             effects.push(Effect::DuplicatesDropped);
+        }
+    }
+
+    /// A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
+    /// majority.
+    fn verify_leadership(&self, result: Result<(), Refusal>, effects: &mut Vec<Effect>) {
+        if self.options.replicated && result == Err(Refusal::Failed(Failure::NotFound)) {
+            effects.push(Effect::LogIds(Vec::new()));
         }
     }
 
@@ -115,6 +126,7 @@ impl Queue {
         } else {
             self.resolve(hash, role, now_ms, effects)
         };
+        self.verify_leadership(result, effects);
         match result {
             Ok(()) => OperationResult::Done(1),
             Err(Refusal::Failed(Failure::NotFound)) => OperationResult::NotFound,
@@ -235,15 +247,24 @@ impl Queue {
     fn release(&mut self, seq: u64, effects: &mut Vec<Effect>) {
         self.change_tables(Change::Release(seq));
         effects.push(Effect::SyncNow);
-        self.remove_ready(seq, DeathReason::Expired, effects);
+        // Target queues recognise only a limited number of messages in flight.
+        if self.may_send_dead_letters() {
+            self.remove_ready(seq, DeathReason::Expired, effects);
+        } else {
+            self.send_later(seq);
+        }
+    }
+
+    fn send_later(&mut self, seq: u64) {
+        self.withdraw_ready(seq);
+        self.withheld.insert(seq);
+        self.pending_dead_letters.push(seq, DeathReason::Expired);
     }
 
     pub(super) fn resend_released(&mut self) {
         for seq in self.tables.as_mut().map(|tables| tables.resend_released()).unwrap_or_default() {
             if self.is_ready(seq) {
-                self.withdraw_ready(seq);
-                self.withheld.insert(seq);
-                self.pending_dead_letters.push(seq, DeathReason::Expired);
+                self.send_later(seq);
             }
         }
     }

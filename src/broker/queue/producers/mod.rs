@@ -359,9 +359,9 @@ impl Queue {
     fn report_refusal(&mut self, name: &[u8], reason: &'static str, now_ms: u64, effects: &mut Vec<Effect>) {
         let checker = self.checker();
         checker.stats.refused += 1;
+        reason.clone_into(checker.stats.refused_reason.get_or_insert_default());
         if now_ms >= checker.report_at_ms {
             checker.report_at_ms = now_ms + REFUSAL_REPORT_INTERVAL_MS;
-            checker.stats.refused_reason = Some(reason.to_owned());
             effects.push(Effect::Notify(Box::new(Notice::ProducerRefused(
                 String::from_utf8_lossy(name).into_owned(),
                 reason,

@@ -260,7 +260,10 @@ impl Queue {
         if self.stored_offsets().is_none() {
             self.change_tables(Change::BecomeStream);
         }
-        self.messages.lanes.raise_floor(settings.initial_offset);
+        // A consumer may have started after offsets that a failed commit had reserved. The log does not know these.
+        let stored = self.stored_offsets().into_iter().flatten().map(|(_, stored)| stored.offset);
+        let floor = stored.fold(settings.initial_offset, u64::max);
+        self.messages.lanes.raise_floor(floor);
         self.features.stream.get_or_insert_default().retention.check_now();
     }
 

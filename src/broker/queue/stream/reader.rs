@@ -131,7 +131,10 @@ impl Reader {
                 begins_waiting: !std::mem::replace(&mut self.is_waiting, true),
             };
         };
-        queue.read_ahead(at, effects);
+        // Only once per segment: while memory is short, the next chunks would be loaded again in each turn.
+        if queue.messages.get(at).is_some_and(|segment| range.start <= segment.first) {
+            queue.read_ahead(at, effects);
+        }
         let reached = self.deliver(queue, at, range.clone(), requeued.is_some(), effects);
         match requeued {
             Some(_) => self.requeued.remove(range.start, reached, drop),

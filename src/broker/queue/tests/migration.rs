@@ -19,6 +19,7 @@ fn migrating_queue(options: Options) -> Queue {
 
 fn consumer() -> QueueCommand {
     QueueCommand::Consume(ConsumerSpec {
+        stream: None,
         id: 7,
         no_ack: false,
         exclusive: false,

@@ -4,6 +4,7 @@
 //! - `model`, `checks`: random histories, and the invariants after every command
 //! - `recovery`: crashes during random histories
 //! - `replica`: followers of random histories that become the leader
+//! - `features`: streams, groups, tenants, producer sequences and named messages
 
 mod browse;
 mod checks;
@@ -14,6 +15,7 @@ mod delivery;
 mod due_loading;
 mod duplicates;
 mod expiry;
+mod features;
 mod limits;
 mod migration;
 mod model;

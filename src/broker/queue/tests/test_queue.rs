@@ -372,7 +372,7 @@ impl TestQueue {
         for write in self.queue.spill(bytes_to_free, pressure, self.now_ms) {
             self.writing.push_back((write.first, true));
             self.events.push(StoreEvent::Chunk(write.clone()));
-            self.store_chunk(write);
+            store_chunk(&mut self.cold, write);
         }
         self.check();
     }
@@ -385,19 +385,12 @@ impl TestQueue {
             if !write.parts.is_empty() {
                 self.writing.push_back((write.first, false));
             }
-            self.store_chunk(write);
+            store_chunk(&mut self.cold, write);
         }
         assert!(!self.queue.needs_checkpoint());
         let filled = self.transactions.checkpointed();
         self.events.push(StoreEvent::Checkpoint(row, writes, covered_events, filled));
         self.check();
-    }
-
-    fn store_chunk(&mut self, mut write: ChunkWrite) {
-        if write.parts.is_empty() {
-            write.parts.clone_from(&self.cold[&write.first].parts);
-        }
-        self.cold.insert(write.first, write);
     }
 
     /// Completes this number of chunk writes.
@@ -420,12 +413,7 @@ impl TestQueue {
     /// Answers the oldest request for due messages.
     pub(super) fn load_due_messages(&mut self) -> bool {
         let Some(request) = self.due_loads.pop_front() else { return false };
-        let read = |number| {
-            let (first, chunk) = self.cold.range(..=number).next_back()?;
-            chunk.parts.get(usize::try_from(number - first).unwrap()).map(ChunkData::to_bytes)
-        };
-        let messages = request.load(|number| Ok::<_, Infallible>(read(number))).unwrap();
-        self.apply(QueueCommand::DueMessagesLoaded(Box::new(messages)));
+        self.apply(load_due_messages(&self.cold, request));
         true
     }
 
@@ -458,6 +446,24 @@ pub(super) enum Settlement {
 
 fn is_limited(options: &Options) -> bool {
     options.max_length.is_some() || options.max_length_bytes.is_some()
+}
+
+/// A write without parts changes only the descriptor.
+pub(super) fn store_chunk(chunks: &mut BTreeMap<u64, ChunkWrite>, mut write: ChunkWrite) {
+    if write.parts.is_empty() {
+        write.parts.clone_from(&chunks[&write.first].parts);
+    }
+    chunks.insert(write.first, write);
+}
+
+pub(super) fn load_due_messages(chunks: &BTreeMap<u64, ChunkWrite>, request: DueRequest) -> QueueCommand {
+    let read = |number| {
+        let (first, chunk) = chunks.range(..=number).next_back()?;
+        chunk.parts.get(usize::try_from(number - first).unwrap()).map(ChunkData::to_bytes)
+    };
+    QueueCommand::DueMessagesLoaded(Box::new(
+        request.load(|number| Ok::<_, Infallible>(read(number))).unwrap(),
+    ))
 }
 
 /// Returns a chunk as the cold store's reader returns it.

@@ -186,8 +186,8 @@ fn the_default_queue_type_applies_to_queues_that_support_it() {
         !fixture.apply(with_flag(queue("durable"), "durable")).created,
         "the default also applies when redeclaring"
     );
-    let refused = fixture.error_of(describe(Some("stream")));
-    assert_eq!(refused, "Channel 406 PRECONDITION_FAILED - unsupported queue type 'stream'");
+    let refused = fixture.error_of(describe(Some("stack")));
+    assert_eq!(refused, "Channel 406 PRECONDITION_FAILED - unsupported queue type 'stack'");
 }
 
 #[test]

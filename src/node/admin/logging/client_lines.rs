@@ -14,8 +14,9 @@ use super::output::LogOutput;
 use crate::node::clock::Clock;
 
 const WINDOW_MS: u64 = 60_000;
-/// Fields of lines that clients can cause: the client's address, or the queue whose dead letter was dropped.
-const CLIENT_FIELDS: [&str; 2] = ["peer", "source_queue"];
+/// Fields of lines that clients can cause: the client's address, the queue whose dead letter was dropped, or a
+/// transaction in doubt.
+const CLIENT_FIELDS: [&str; 3] = ["peer", "source_queue", "transaction"];
 
 /// Filter that accepts a number of lines per minute from each place in the code. Other lines, and lines for
 /// debugging, are not limited.

@@ -164,7 +164,7 @@ mod tests {
 
     fn spec() -> JobSpec {
         JobSpec {
-            name: QueueName { vhost: "/".to_owned(), queue: "q".to_owned() },
+            name: QueueName { vhost: "/".to_owned(), queue: "q".to_owned(), source: Default::default() },
             action: JobAction::Delete,
             filter: MessageFilter::default(),
             limit: None,

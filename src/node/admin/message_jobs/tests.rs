@@ -111,7 +111,7 @@ impl TestQueues {
 
     fn begin(&self, action: JobAction, limit: Option<u64>) -> Arc<MessageJob> {
         let spec = JobSpec {
-            name: QueueName { vhost: "/".to_owned(), queue: FROM.to_owned() },
+            name: QueueName { vhost: "/".to_owned(), queue: FROM.to_owned(), source: Default::default() },
             action,
             filter: MessageFilter::default(),
             limit,

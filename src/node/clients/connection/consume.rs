@@ -123,6 +123,7 @@ impl Session {
             target: entry.target(),
             no_ack: consume.no_ack,
             is_stream: spec.stream.is_some(),
+            ignores_recover: spec.stream.as_ref().is_some_and(|stream| stream.name.is_none()),
             uncredited_bytes: 0,
             window_bytes,
             timeout_ms,

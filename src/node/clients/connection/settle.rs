@@ -59,7 +59,8 @@ impl Session {
             return Err(AmqpError::connection(ReplyCode::NotImplemented, "requeue=false"));
         }
         let channel = self.channel(number)?;
-        channel.unacked.settle_all(Settlement::Requeue);
+        let keeps = |id| channel.consumers.get_mut(id).is_some_and(|consumer| consumer.ignores_recover);
+        channel.unacked.requeue_except(keeps);
         channel.shared_prefetch.release(channel.unacked.take_freed_places());
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::consumers::ConsumerState;
 use super::in_flight::{PendingRequest, ReplyHandle};
 use super::{Operation, QueueClient};
-use crate::broker::batch::Batch;
+use crate::broker::batch::{self, Batch, Role};
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, QueueCommand, SeqRange};
 use crate::broker::versions;
@@ -88,9 +88,14 @@ impl QueueClient {
         );
         let batch = self.with_home_durability(batch);
         let is_stream = self.in_flight.is_stream(&reply_to);
+        let is_committed =
+            batch::read(&batch.records).is_some_and(|(first, _)| first.role == Role::Committed);
         let handle = ReplyHandle::Publish(reply_to, count, Vec::new());
         let mut pending = PendingRequest::new(queue, Operation::Publish { batch, source }, handle);
-        if is_stream {
+        if is_committed {
+            // The current round may contain the commit, which waits for this request.
+            pending.urgency = Urgency::Immediate;
+        } else if is_stream {
             pending.urgency = Urgency::Stream;
             self.cluster.request_batching.record_stream_batch(self.now_us);
         }

@@ -58,6 +58,8 @@ pub(super) struct Transfers {
     blocked: BTreeMap<QueueId, TargetQueue>,
     /// By source queue: messages sent to a full shard of this node.
     sent_while_full: BTreeMap<QueueId, SentWhileFull>,
+    /// Queues of half messages that wait before their next checks, with their check queues.
+    pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
     /// Messages stored in this shard, with the log index that must be synced before their source is notified.
     awaiting_sync: VecDeque<(u64, Arc<DeadLetterTicket>)>,
     targets: Vec<TargetQueue>,
@@ -227,12 +229,15 @@ impl Shard {
 
     /// When blocked transfers are retried.
     pub(super) fn transfer_retry_ms(&self) -> Option<u64> {
-        let is_waiting = !self.transfers.blocked.is_empty() || !self.transfers.sent_while_full.is_empty();
+        let is_waiting = !self.transfers.blocked.is_empty()
+            || !self.transfers.sent_while_full.is_empty()
+            || !self.transfers.paused_checks.is_empty();
         is_waiting.then_some(self.now_ms + RETRY_DELAY_MS)
     }
 
     /// Resumes the dead letters of queues whose targets have capacity again.
     pub(super) fn retry_blocked_transfers(&mut self, now_ms: u64) {
+        self.resume_checks();
         let mut sources = Vec::new();
         let mut waits_on = |id: &QueueId, has_capacity: bool| {
             sources.extend(has_capacity.then_some(*id));
@@ -241,7 +246,12 @@ impl Shard {
         self.transfers
             .sent_while_full
             .retain(|id, sent| waits_on(id, self.shared.shard(sent.target).has_capacity()));
-        self.transfers.blocked.retain(|id, target| waits_on(id, self.shared.accepts_dead_letters(*target)));
+        self.transfers.blocked.retain(|id, target| {
+            waits_on(
+                id,
+                self.slots.get(id).is_none_or(|slot| may_transfer(&self.shared, &slot.entry, *target)),
+            )
+        });
         for id in sources {
             self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
         }
@@ -273,7 +283,7 @@ impl Shard {
                 // A binding may be missing. The message stays in its queue until this node knows all declarations.
                 return Some(source.target());
             }
-            all.iter().copied().find(|target| !self.shared.accepts_dead_letters(*target))
+            all.iter().copied().find(|target| !may_transfer(&self.shared, source, *target))
         };
         if let Some(target) = is_in_queue.then(blocked_by).flatten() {
             self.transfers.blocked.insert(source.id, target);
@@ -394,6 +404,13 @@ impl Shard {
             self.update_slot(id);
         }
     }
+}
+
+/// Committed messages do not wait behind publishes. These may be their own commits, which are in flight until the
+/// messages have arrived.
+fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
+    shared.accepts_dead_letters(target)
+        || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
 }
 
 impl TransferBatch {

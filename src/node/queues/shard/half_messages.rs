@@ -5,10 +5,11 @@ use std::sync::Arc;
 use super::{Shard, WARNING_INTERVAL_MS};
 use crate::broker::batch::{self, Message, Role};
 use crate::broker::channel::outgoing::PendingConfirms;
-use crate::broker::ids::QueueId;
+use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::named;
 use crate::node::admin::events::emit::text;
 use crate::node::inputs::{ClientLink, ReplyTo};
+use crate::node::shared::Shared;
 
 /// Confirms that wait until committed messages have left their exchange.
 #[derive(Default)]
@@ -67,7 +68,11 @@ impl Shard {
                 vec![("vhost", text(vhost)), ("exchange", text(exchange)), ("queue", text(name))]
             });
         }
-        let target = target.filter(|target| self.shared.accepts_dead_letters(*target))?;
+        // Each check copies its message to the log and to the check queue, and no publisher sets the pace.
+        if !self.mailbox.has_capacity() || is_full(&self.shared, target) {
+            slot.queue.set_checks_paused(true);
+            self.transfers.paused_checks.insert(id, target);
+        }
         let (half, _) = batch::read(record)?;
         let check = Message {
             exchange: b"",
@@ -79,7 +84,29 @@ impl Shard {
             role: Role::Message,
             ..half
         };
-        self.transfers.add(&[target], &check, 0, None);
+        self.transfers.add(&[target?], &check, 0, None);
         Some(())
     }
+
+    pub(super) fn resume_checks(&mut self) {
+        if self.transfers.paused_checks.is_empty() || !self.mailbox.has_capacity() {
+            return;
+        }
+        for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
+            let Some(slot) = self.slots.get_mut(&id) else { continue };
+            if is_full(&self.shared, target) {
+                self.transfers.paused_checks.insert(id, target);
+            } else {
+                slot.queue.set_checks_paused(false);
+                self.update_slot(id);
+            }
+        }
+    }
+}
+
+fn is_full(shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
+    check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
+        Some(shard) => !shard.has_capacity(),
+        None => shared.has_dead_letter_backlog(target),
+    })
 }

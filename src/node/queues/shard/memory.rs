@@ -54,6 +54,9 @@ pub(super) struct MemoryAccount {
     unsynced_bytes: usize,
     /// Chunks to delete once the log is synced up to an index. Until then they may be the only copy.
     chunks_to_delete: VecDeque<(u64, QueueId, u64)>,
+    /// Log index at which a queue with features last wrote to the cold store. Its chunks must not be ahead of the
+    /// log: they may lack a replaced message, or have a message whose sequence number is only in the log.
+    features_index: u64,
     checkpoint: Option<Checkpoint>,
     consumer_speed: ConsumerSpeed,
 }
@@ -102,7 +105,7 @@ impl ConsumerSpeed {
 struct Checkpoint {
     /// Everything applied up to this index is in the cold store when the checkpoint ends.
     index: u64,
-    /// The cold store may contain everything only when the log is synced up to this index. For a group, this
+    /// The cold store may contain everything only when the log is synced up to this index. This
     /// is the index at which the last queue was written.
     safe_index: u64,
     remaining: Vec<QueueId>,
@@ -122,6 +125,7 @@ impl MemoryAccount {
             unsynced: VecDeque::new(),
             unsynced_bytes: 0,
             chunks_to_delete: VecDeque::new(),
+            features_index: 0,
             checkpoint: None,
             consumer_speed: ConsumerSpeed::default(),
         }
@@ -259,6 +263,9 @@ impl Shard {
             // The row lets a restart find and delete the chunks of a transient queue.
             self.cold.batch().put_queue(id.0, &slot.queue.row());
         }
+        if !chunks.is_empty() && slot.queue.has_features() {
+            self.memory.features_index = self.index;
+        }
         self.memory.spilling += chunks.len();
         chunks.into_iter().for_each(|chunk| self.cold.store_chunk(id, chunk, true));
         self.update_slot(id);
@@ -305,11 +312,9 @@ impl Shard {
         if self.memory.chunks_to_delete.front().is_none_or(|(index, ..)| *index > self.synced) {
             return;
         }
-        if self.record_sink.is_group() {
-            // The uncommitted writes do not affect these chunks. If the deletions waited for them, the chunks
-            // would still exist when a checkpoint releases the log records that settle them.
-            self.send_cold_writes();
-        }
+        // Writes that wait for the log do not affect these chunks. If the deletions waited for them, the chunks
+        // would still exist when a checkpoint releases the log records that settle them.
+        self.send_cold_writes();
         while let Some((index, id, first)) = self.memory.chunks_to_delete.front().copied() {
             if index > self.synced {
                 break;
@@ -317,9 +322,14 @@ impl Shard {
             self.memory.chunks_to_delete.pop_front();
             self.cold.delete_chunk(id, first);
         }
-        if self.record_sink.is_group() {
-            self.cold.send();
-        }
+        self.cold.send();
+    }
+
+    /// Sends the writes to the cold store that need not wait for the log.
+    pub(super) fn send_cold_writes(&mut self) {
+        let index = if self.record_sink.is_group() { self.index } else { self.memory.features_index };
+        self.is_sync_urgent |= self.cold.hold_until_committed(index) && index > self.synced;
+        self.cold.send_committed(self.synced);
     }
 
     pub(super) fn begin_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
@@ -337,7 +347,7 @@ impl Shard {
             let Some(id) = checkpoint.remaining.pop() else { break };
             bytes += self.checkpoint_queue(id);
         }
-        if bytes > 0 && self.record_sink.is_group() {
+        if bytes > 0 {
             checkpoint.safe_index = self.index;
         }
         self.is_sync_urgent |= checkpoint.safe_index > self.synced;
@@ -355,6 +365,9 @@ impl Shard {
         let row = slot.queue.row();
         if row == slot.written_row && !slot.queue.needs_checkpoint() {
             return 64;
+        }
+        if slot.queue.has_features() {
+            self.memory.features_index = self.index;
         }
         let chunks = slot.queue.checkpoint();
         slot.written_row.clone_from(&row);

@@ -93,14 +93,4 @@ impl Shard {
             |(id, slot): (&QueueId, &super::Slot)| (*id, slot.queue.digest(|first| read(*id, first)));
         self.slots.iter().map(digest).collect()
     }
-
-    /// Sends pending writes to the cold store; for groups only those that are committed.
-    pub(super) fn send_cold_writes(&mut self) {
-        if self.record_sink.is_group() {
-            self.is_sync_urgent |= self.cold.hold_until_committed(self.index) && self.index > self.synced;
-            self.cold.send_committed(self.synced);
-        } else {
-            self.cold.send();
-        }
-    }
 }

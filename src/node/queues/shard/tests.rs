@@ -5,13 +5,17 @@ use std::path::Path;
 use amq_protocol::types::AMQPValue;
 
 use super::*;
-use crate::broker::batch::{Batch, Message};
+use crate::broker::arguments::{Features, TransactionSettings};
+use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::ids::MailboxLayout;
+use crate::broker::queue::{Options, Priorities};
 use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
-use crate::storage::ColdStore;
+use crate::protocol::properties::{Properties, encode_header};
+use crate::protocol::table;
+use crate::storage::{ColdStore, Log, LogOptions};
 
 const NOW_MS: u64 = 1_000_000;
 const MIB: usize = 1 << 20;
@@ -189,4 +193,104 @@ fn queues_with_many_dead_letters_take_turns() {
     }
     assert!(lengths.contains(&1) && lengths.iter().sum::<usize>() < 2 * MIB, "{lengths:?} in one round");
     assert_eq!(test.shard.next_round_ms(due_at_ms), Some(0), "the next round follows at once");
+}
+
+impl TestShard {
+    /// Adds a replicated queue for half messages, whose checks are due every millisecond.
+    fn add_half_queue(&mut self) -> QueueId {
+        let id = self.add_source("halves");
+        let mut entry = QueueEntry::clone(&self.shard.slots[&id].entry);
+        let check_queue = Some("missing".to_owned());
+        let transactions =
+            Some(TransactionSettings { check_queue, timeout_ms: 1, check_interval_ms: 1, checks_max: 1000 });
+        entry.settings.features = Some(Box::new(Features { transactions, ..Features::default() }));
+        entry.delay_queue_of = Some("amq.fanout".into());
+        let options = Options { durable: true, replicated: true, ..queue_options(&entry) };
+        self.shard.insert(Arc::new(entry), Queue::new(options, NOW_MS));
+        id
+    }
+
+    /// Returns the log index for which the confirm waits.
+    fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> u64 {
+        let mut headers = Vec::new();
+        for name in [&b"x-transaction-id"[..], b"x-delay-id"] {
+            table::put_field(&mut headers, name, &AMQPValue::LongString("id".into()));
+        }
+        let header = &encode_header(
+            body.len() as u64,
+            &Properties { headers: Some(&headers), ..Properties::default() },
+        );
+        let message = Message {
+            header,
+            body,
+            role,
+            persistent: true,
+            due_at_ms: Some(now_ms + 1),
+            ..Message::default()
+        };
+        self.shard.apply(id, QueueCommand::Enqueue(Batch::of([message])), now_ms).unwrap()
+    }
+}
+
+#[test]
+fn transaction_checks_wait_for_the_log() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_half_queue();
+    test.request(id, Role::Half, &vec![7; MIB], NOW_MS);
+    for start_ms in [NOW_MS, NOW_MS + 100] {
+        (start_ms..start_ms + 100).for_each(|now_ms| test.round(now_ms));
+        let bytes: usize = test.shard.take_appends().iter().map(|append| append.body.len()).sum();
+        assert!((20 * MIB..40 * MIB).contains(&bytes), "{bytes} bytes are not synced");
+        assert!(test.shard.next_round_ms(start_ms + 99) > Some(start_ms + 99), "it waits");
+        test.shard.synced(test.shard.last_index());
+    }
+}
+
+#[test]
+fn a_leader_needs_a_majority_to_answer_that_an_id_is_unknown() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_half_queue();
+    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > test.shard.synced);
+}
+
+#[test]
+fn an_idle_exchange_forgets_outcomes_after_a_day() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_half_queue();
+    test.request(id, Role::Half, b"", NOW_MS);
+    test.request(id, Role::Rollback, b"", NOW_MS);
+    for (hours, ready) in [(23, 0), (25, 1)] {
+        test.request(id, Role::Half, b"", NOW_MS + hours * 3_600_000);
+        assert_eq!(test.counts(id), (ready, 0));
+    }
+}
+
+#[test]
+fn a_committed_message_and_its_key_are_one_log_record() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_source("target");
+    for priorities in [None, Some(Priorities::QUORUM)] {
+        let queue = Queue::new(Options { durable: true, priorities, ..Options::default() }, NOW_MS);
+        test.shard.insert(Arc::clone(&test.shard.slots[&id].entry), queue);
+        let message =
+            Message { header: &[0; 14], role: Role::Committed, persistent: true, ..Message::default() };
+        let before = test.shard.last_index();
+        test.shard.apply(id, QueueCommand::EnqueueDeadLetters(Batch::of([message; 2])), NOW_MS);
+        assert_eq!((test.counts(id), test.shard.last_index()), ((1, 0), before + 1));
+    }
+}
+
+#[test]
+fn on_a_single_node_half_messages_reach_the_cold_store_after_the_log() {
+    let (mut test, _) = TestShard::new();
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
+    test.shard.record_sink = RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop)));
+    let id = test.add_half_queue();
+    test.request(id, Role::Half, &vec![7; 8 * MIB], NOW_MS + 60_000);
+    test.round(NOW_MS);
+    assert!(!test.cold.write().unwrap());
+    test.shard.synced(test.shard.last_index());
+    test.round(NOW_MS);
+    assert!(test.cold.write().unwrap());
 }

@@ -59,6 +59,10 @@ impl Shard {
                 return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
             };
             reserved.push(batches);
+            if slot.entry.settings.features().tenants.is_some() {
+                // Logs the lanes that tenants have just taken. A crash may follow the commit at once.
+                self.apply(*id, QueueCommand::Tick, now_ms);
+            }
         }
         Ok(reserved)
     }

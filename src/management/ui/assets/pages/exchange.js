@@ -1,15 +1,19 @@
-// The page of an exchange: message rates, bindings as a diagram and as tables, and publishing.
+// The page of an exchange: message rates, bindings as a diagram and as tables, publishing, and waiting messages.
 
 import { h } from '../core/view.js';
 import { get, path } from '../core/api.js';
 import { go } from '../core/router.js';
 import { historyOf } from '../core/samples.js';
+import { count, date } from '../core/format.js';
 import { button, card, definitionList, heading, loading, rangePicker } from '../parts/elements.js';
 import { bindingPage, pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
 import { messageRates } from '../parts/charts.js';
 import { graph } from '../parts/graph.js';
+import { halfMessages, transactionWarnings } from '../parts/half_messages.js';
+import { messages } from '../parts/messages.js';
 import { publish } from '../parts/publish.js';
+import { tabs } from '../parts/tabs.js';
 import { deleteExchanges, features } from './exchanges.js';
 
 /** Maximum number of further exchanges in the diagram. */
@@ -26,13 +30,19 @@ export function open(page) {
     const endpoint = path('exchanges', vhost, page.name);
     const outgoing = pagedBindings({ page, endpoint: `${endpoint}/bindings/source`, name: 'out' });
     const incoming = pagedBindings({ page, endpoint: `${endpoint}/bindings/destination`, name: 'into' });
+    const delayed = messages(page, { vhost, name });
+    const halves = halfMessages(page, endpoint);
     let exchange = null;
     let followedBindings = [];
 
     async function load(signal) {
         [exchange] = await Promise.all([get(endpoint, historyOf('msg_rates'), { signal }), outgoing.load(signal), incoming.load(signal)]);
         followedBindings = await follow(outgoing.rows() ?? [], signal);
+        if (page.query.tab === 'delayed' && isDelayed()) await delayed.load(signal);
+        if (page.query.tab === 'transactions' && exchange.transactional) await halves.load(signal, exchange.transactions);
     }
+
+    const isDelayed = () => exchange.type === 'x-delayed-message';
 
     const loadBindings = async (other, signal) => (await bindingPage(`${path('exchanges', vhost, other)}/bindings/source`, signal)).items;
 
@@ -63,8 +73,17 @@ export function open(page) {
 
     const view = () => [
         heading(title, { crumbs: [['Exchanges', ['exchanges']], [`Virtual host ${vhost}`]], beside: exchange && features(exchange), actions: exchange && actions() }),
-        exchange === null ? loading(page) : h('div', { class: 'stack' }, content()),
+        exchange?.transactions && transactionWarnings(exchange.transactions),
+        exchange === null ? loading(page) : body(),
     ];
+
+    function body() {
+        const waiting = [
+            isDelayed() && ['delayed', `Delayed (${count(exchange.messages_delayed)})`, delayed.view],
+            exchange.transactional && ['transactions', 'Transactions', () => halves.view(exchange.transactions)],
+        ];
+        return waiting.some(Boolean) ? tabs(page, [['overview', 'Overview', content], ...waiting], `About exchange ${title}`) : h('div', { class: 'stack' }, content());
+    }
 
     const content = () => [
         h('div', { class: 'columns' }, h('div', { class: 'card' }, messageRates(exchange.message_stats ?? {}, `exchange.${vhost}.${name}`, 'Message rates', RATES)), card('Details', {}, h('div', { class: 'body' }, details(exchange)))),
@@ -87,4 +106,6 @@ const details = (exchange) =>
         ['Auto-delete', exchange.auto_delete ? 'yes' : 'no'],
         ['Internal', exchange.internal ? 'yes' : 'no'],
         ['Policy', exchange.policy || 'none'],
+        exchange.next_deliver_at_ms && ['Next delivery', date(exchange.next_deliver_at_ms)],
+        exchange.transactions && ['Check queue', exchange.transactions.check_queue ?? 'none: new half messages are refused'],
     ]);

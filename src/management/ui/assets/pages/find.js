@@ -63,7 +63,7 @@ export function open(page) {
 }
 
 function resultView({ vhost, result: { messages, scanned, incomplete, timed_out: isTimedOut } }) {
-    const place = ({ queue, delayed_exchange: exchange }) => h('a', { href: queue ? link(['queues', vhost, queue], { tab: 'messages' }) : link(['exchanges', vhost, exchange]) }, queue ? `Queue ${queue}` : `Exchange ${exchange}`);
+    const place = ({ queue, delayed_exchange: exchange, transaction_id: transaction }) => h('a', { href: queue ? link(['queues', vhost, queue], { tab: 'messages' }) : link(['exchanges', vhost, exchange], { tab: transaction ? 'transactions' : 'delayed' }) }, queue ? `Queue ${queue}` : `Exchange ${exchange}`);
     const isPartial = isTimedOut || incomplete.length > 0;
     const reasons = [
         h('strong', {}, isTimedOut ? 'The search reached its time limit' : 'The search is incomplete'),

@@ -15,8 +15,8 @@ import { done } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
 
 const KINDS = {
-    policies: { singular: 'policy', plural: 'policies', keys: POLICY_KEYS, title: 'Policies', targets: [['all', 'Queues and exchanges'], ['queues', 'Queues'], ['exchanges', 'Exchanges'], ['classic_queues', 'Classic queues'], ['quorum_queues', 'Quorum queues']] },
-    'operator-policies': { singular: 'operator policy', plural: 'operator policies', keys: OPERATOR_POLICY_KEYS, title: 'Operator policies', targets: [['queues', 'Queues'], ['classic_queues', 'Classic queues'], ['quorum_queues', 'Quorum queues']] },
+    policies: { singular: 'policy', plural: 'policies', keys: POLICY_KEYS, title: 'Policies', targets: [['all', 'Queues and exchanges'], ['queues', 'Queues'], ['exchanges', 'Exchanges'], ['classic_queues', 'Classic queues'], ['quorum_queues', 'Quorum queues'], ['streams', 'Streams']] },
+    'operator-policies': { singular: 'operator policy', plural: 'operator policies', keys: OPERATOR_POLICY_KEYS, title: 'Operator policies', targets: [['queues', 'Queues'], ['classic_queues', 'Classic queues'], ['quorum_queues', 'Quorum queues'], ['streams', 'Streams']] },
 };
 
 export function open(page) {

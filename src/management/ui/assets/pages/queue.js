@@ -11,8 +11,10 @@ import { bindingTable } from '../parts/bindings.js';
 import { messageRates, queuedMessages } from '../parts/charts.js';
 import { consumerTable } from '../parts/consumers.js';
 import { messages } from '../parts/messages.js';
+import { featureTabs, featureWarnings } from '../parts/queue_features.js';
 import { deleteQueues, purgeQueues } from '../parts/queue_forms.js';
 import { queueState, queueTags } from '../parts/queue_tags.js';
+import { isStream, retentionCard } from '../parts/stream.js';
 import { tabs } from '../parts/tabs.js';
 import { attempt } from '../parts/toast.js';
 
@@ -21,13 +23,15 @@ export function open(page) {
     const endpoint = path('queues', vhost, name);
     let queue = null;
     const bindings = pagedBindings({ page, endpoint: `${endpoint}/bindings`, name: 'bindings' });
-    const messagesTab = messages(page, { vhost, name });
+    const messagesTab = messages(page, { vhost, name, queue: () => queue });
+    const features = featureTabs(page, () => queue);
 
     async function load(signal) {
         const requests = [get(endpoint, historyOf('lengths', 'msg_rates'), { signal })];
         if (page.query.tab === 'bindings') requests.push(bindings.load(signal));
         if (page.query.tab === 'messages') requests.push(messagesTab.load(signal));
         [queue] = await Promise.all(requests);
+        await features.load(signal);
     }
 
     async function purge() {
@@ -44,20 +48,22 @@ export function open(page) {
     const actions = () => [
         rangePicker(page),
         queue.state === 'paused' ? button('Resume', resume, { kind: 'primary' }) : button('Pause', pause, { title: 'A paused queue accepts messages, but delivers none until it is resumed' }),
-        button('Purge', purge, { kind: 'danger' }),
+        !isStream(queue) && button('Purge', purge, { kind: 'danger' }),
         button('Delete', drop, { kind: 'danger' }),
     ];
 
     function view() {
         return [
             heading(name, { crumbs: [['Queues', ['queues']], [`Virtual host ${vhost}`]], beside: queue && queueTags(queue), actions: queue && actions() }),
+            queue && featureWarnings(queue),
             queue === null
                 ? loading(page)
                 : tabs(
                       page,
                       [
                           ['overview', 'Overview', () => overview(queue)],
-                          ['messages', 'Messages', () => messagesTab.view(queue)],
+                          ['messages', 'Messages', messagesTab.view],
+                          ...features.list(),
                           ['bindings', 'Bindings', () => bindingTable({ title: 'Bindings to this queue', bindings, end: 'source', vhost, name, kind: 'queue', changed: page.reload })],
                           ['consumers', `Consumers (${count(queue.consumers ?? 0)})`, () => card('Consumers', {}, consumerTable(queue.consumer_details ?? [], { isOfQueue: true }))],
                       ],
@@ -72,15 +78,19 @@ export function open(page) {
 function overview(queue) {
     const key = `queue.${queue.vhost}.${queue.name}`;
     const stats = queue.message_stats ?? {};
+    const states = [
+        { name: 'Ready', text: count(queue.messages_ready ?? 0), color: 2 },
+        { name: 'Unacked', text: count(queue.messages_unacknowledged ?? 0), color: 3 },
+    ];
     return [
         tiles([
-            { name: 'Ready', text: count(queue.messages_ready ?? 0), color: 2 },
-            { name: 'Unacked', text: count(queue.messages_unacknowledged ?? 0), color: 3 },
+            ...(isStream(queue) ? [{ name: 'Size', text: bytes(queue.stream_bytes) }] : states),
             { name: 'Total', text: count(queue.messages ?? 0), color: 5 },
             { name: 'Incoming', text: rate(stats.publish_details?.rate ?? 0) },
             { name: 'Deliver / get', text: rate(stats.deliver_get_details?.rate ?? 0) },
             { name: 'Consumers', text: count(queue.consumers ?? 0) },
         ]),
+        isStream(queue) && retentionCard(queue),
         h('div', { class: 'columns' }, h('div', { class: 'card' }, queuedMessages(queue, key)), h('div', { class: 'card' }, messageRates(stats, key))),
         h('div', { class: 'columns' }, card('Details', {}, h('div', { class: 'body' }, details(queue))), card('Arguments and policy', {}, h('div', { class: 'body' }, settingsOf(queue)))),
     ];

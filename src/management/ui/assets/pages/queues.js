@@ -7,6 +7,7 @@ import { settings } from '../core/settings.js';
 import { count, rate } from '../core/format.js';
 import { button, heading } from '../parts/elements.js';
 import { pagedList } from '../parts/list.js';
+import { isStream } from '../parts/stream.js';
 import { figure } from '../parts/table.js';
 import { declareQueue, deleteQueues, purgeQueues } from '../parts/queue_forms.js';
 import { queueState, queueTags } from '../parts/queue_tags.js';
@@ -39,7 +40,7 @@ export function open(page) {
         sort: 'name',
         picking: {
             label: (queue) => queue.name,
-            actions: (chosen, clear) => [button('Purge', () => act(purgeQueues, chosen, clear), { kind: 'small danger' }), button('Delete', () => act(deleteQueues, chosen, clear), { kind: 'small danger' })],
+            actions: (chosen, clear) => [button('Purge', () => act(purgeQueues, chosen, clear), { kind: 'small danger', disabled: chosen.some(isStream), title: chosen.some(isStream) && 'Streams cannot be purged' }), button('Delete', () => act(deleteQueues, chosen, clear), { kind: 'small danger' })],
         },
     });
 

@@ -64,7 +64,7 @@ const addVhost = () =>
             { name: 'name', label: 'Name', type: 'text', required: true },
             { name: 'description', label: 'Description', type: 'text' },
             { name: 'tags', label: 'Tags', type: 'text', help: 'Separated by commas' },
-            { name: 'type', label: 'Default queue type', type: 'select', options: [['', 'Default of the broker'], ['classic', 'Classic'], ['quorum', 'Quorum']] },
+            { name: 'type', label: 'Default queue type', type: 'select', options: [['', 'Default of the broker'], ['classic', 'Classic'], ['quorum', 'Quorum'], ['stream', 'Stream']] },
         ],
         async onSubmit(values) {
             await put(path('vhosts', values.name), { description: values.description, tags: values.tags, ...(values.type ? { default_queue_type: values.type } : {}) });

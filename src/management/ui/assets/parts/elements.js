@@ -23,6 +23,9 @@ export function card(title, { actions, beside, label, id } = {}, ...content) {
     return h('section', { class: 'card', 'aria-label': label ?? title, id, key: id ?? title }, h('header', {}, h('h2', {}, title), beside, actions && h('div', { class: 'actions' }, actions)), content);
 }
 
+/** A warning above the content of a page. */
+export const notice = (key, text) => h('div', { class: 'notice', role: 'status', key }, h('p', {}, text));
+
 /** Placeholder while data is loading. */
 export const loading = (page) => h('div', { class: 'empty' }, page.hasFailed ? 'No data.' : 'Loading…');
 

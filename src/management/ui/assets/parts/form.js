@@ -34,7 +34,7 @@ export function makeForm(fields, redraw) {
         return !first;
     }
 
-    const resolve = (field) => ({ ...field, vhost: field.vhost ?? values.vhost, kind: field.suggest?.(values) });
+    const resolve = (field) => ({ ...field, vhost: field.vhost ?? values.vhost, kind: field.suggest?.(values), known: typeof field.known === 'function' ? field.known(values) : field.known });
     const view = () => shown().map((field) => fieldView(resolve(field), `${prefix}-${field.name}`, values[field.name], wrong[field.name], (given) => change(field, given)));
     return { values, view, check };
 }
@@ -96,6 +96,7 @@ const CONTROLS = {
     ],
     number: (field, common, value, change) => h('input', { ...common, ...plain, type: 'text', inputmode: 'numeric', value, placeholder: field.placeholder, on: { input: (event) => change(event.target.value) } }),
     password: (field, common, value, change) => h('input', { ...common, type: 'password', autocomplete: 'new-password', value, on: { input: (event) => change(event.target.value) } }),
+    time: input('datetime-local'),
     area,
     json: area,
     checkbox: (field, common, value, change) => h('input', { ...common, type: 'checkbox', checked: value, on: { change: (event) => change(event.target.checked) } }),

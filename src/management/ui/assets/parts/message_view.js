@@ -1,13 +1,13 @@
 // A message with its origin, properties, headers and body.
 
 import { h } from '../core/view.js';
-import { bytes, count, date, plural, value } from '../core/format.js';
+import { bytes, count, date, duration, plural, value } from '../core/format.js';
 import { tag } from './elements.js';
 
 const HEX_BYTES_MAX = 4096;
 
-/** `extra` is added to the header of the message, for example a checkbox. */
-export function messageView(message, at, extra) {
+/** `extra` is added to the header of the message, for example a checkbox; `action` ends the header. */
+export function messageView(message, at, extra, action) {
     const { headers = {}, ...properties } = Array.isArray(message.properties) ? {} : (message.properties ?? {});
     return h(
         'article',
@@ -17,14 +17,18 @@ export function messageView(message, at, extra) {
             {},
             extra,
             h('strong', {}, `#${message.id ?? at + 1}`),
-            message.state && message.state !== 'ready' && tag(message.state, 'warn'),
+            message.state && message.state !== 'ready' && (message.state === 'in_doubt' ? tag('in doubt', 'bad') : tag(message.state, 'warn')),
             h('span', {}, h('span', { class: 'muted' }, 'exchange '), message.exchange || '(default exchange)'),
             h('span', {}, h('span', { class: 'muted' }, 'routing key '), h('code', {}, message.routing_key)),
             message.redelivered && tag('redelivered', 'warn', 'Delivered before'),
             message.delivery_count > 0 && tag(`requeued ${plural(message.delivery_count, 'time')}`, 'warn'),
             h('span', { class: 'muted' }, bytes(message.payload_bytes)),
             message.arrived_ms && h('span', { class: 'muted' }, `arrived ${date(message.arrived_ms)}`),
-            message.expires_ms && h('span', { class: 'muted' }, `${message.delayed_exchange ? 'due' : 'expires'} ${date(message.expires_ms)}`),
+            message.expires_ms && h('span', { class: 'muted' }, `expires ${date(message.expires_ms)}`),
+            message.deliver_at_ms && h('span', {}, `due ${date(message.deliver_at_ms)} (in ${duration(message.remaining_ms)})`),
+            message.checks > 0 && h('span', { class: 'muted' }, `checked ${plural(message.checks, 'time')}`),
+            message.state === 'pending' && h('span', { class: 'muted' }, `next check ${date(message.next_check_ms)}`),
+            action,
         ),
         pairs('Properties', properties),
         pairs('Headers', headers),

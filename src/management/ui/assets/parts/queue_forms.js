@@ -6,12 +6,14 @@ import { defaultVhost, shared } from '../core/shared.js';
 import { count, plural } from '../core/format.js';
 import { openDialog, confirm } from './dialog.js';
 import { toObject } from './form.js';
-import { QUEUE_ARGUMENTS } from './known_arguments.js';
+import { QUEUE_ARGUMENTS, STREAM_ARGUMENTS } from './known_arguments.js';
 import { done, failed } from './toast.js';
 
 export const vhostField = () => ({ name: 'vhost', label: 'Virtual host', type: 'select', options: shared.vhosts, value: defaultVhost() });
 
-const TYPE_HELP = { classic: 'Messages are stored on one node', quorum: 'Messages are replicated to several nodes', default: 'Default queue type of the virtual host' };
+const TYPE_HELP = { classic: 'Messages are stored on one node', quorum: 'Messages are replicated to several nodes', stream: 'Messages are replicated and stay after they are consumed. Limit them with x-max-age or x-max-length-bytes.', default: 'Default queue type of the virtual host' };
+
+const isReplicated = ({ type }) => type === 'quorum' || type === 'stream';
 
 /** Returns `{ vhost, name }` of the declared queue. */
 export const declareQueue = () =>
@@ -22,16 +24,15 @@ export const declareQueue = () =>
         fields: [
             vhostField(),
             { name: 'name', label: 'Name', type: 'text', required: true },
-            { name: 'type', label: 'Type', type: 'select', options: [['default', 'Default'], ['classic', 'Classic'], ['quorum', 'Quorum']], value: 'default', help: (type) => TYPE_HELP[type] },
-            { name: 'durable', label: 'Durable', type: 'checkbox', value: true, help: 'The queue and its persistent messages survive a restart', when: (values) => values.type !== 'quorum' },
-            { name: 'autoDelete', label: 'Auto-delete', type: 'checkbox', help: 'Deleted with its last consumer', when: (values) => values.type !== 'quorum' },
-            { name: 'arguments', label: 'Arguments', type: 'pairs', known: QUEUE_ARGUMENTS, help: 'Type x- for suggestions. Policies can set most arguments for many queues, and change them later.' },
+            { name: 'type', label: 'Type', type: 'select', options: [['default', 'Default'], ['classic', 'Classic'], ['quorum', 'Quorum'], ['stream', 'Stream']], value: 'default', help: (type) => TYPE_HELP[type] },
+            { name: 'durable', label: 'Durable', type: 'checkbox', value: true, help: 'The queue and its persistent messages survive a restart', when: (values) => !isReplicated(values) },
+            { name: 'autoDelete', label: 'Auto-delete', type: 'checkbox', help: 'Deleted with its last consumer', when: (values) => !isReplicated(values) },
+            { name: 'arguments', label: 'Arguments', type: 'pairs', known: ({ type }) => (type === 'stream' ? STREAM_ARGUMENTS : QUEUE_ARGUMENTS), help: 'Type x- for suggestions. Policies can set most arguments for many queues, and change them later.' },
         ],
         async onSubmit(values) {
             const queueArguments = toObject(values.arguments);
             if (values.type !== 'default') queueArguments['x-queue-type'] = values.type;
-            const isQuorum = values.type === 'quorum';
-            await put(path('queues', values.vhost, values.name), { durable: isQuorum || values.durable, auto_delete: !isQuorum && values.autoDelete, arguments: queueArguments });
+            await put(path('queues', values.vhost, values.name), { durable: isReplicated(values) || values.durable, auto_delete: !isReplicated(values) && values.autoDelete, arguments: queueArguments });
             done(`Queue ${values.name} declared`);
             return { vhost: values.vhost, name: values.name };
         },

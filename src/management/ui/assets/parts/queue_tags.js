@@ -15,6 +15,12 @@ const TAGS = {
     'delivery-limit': 'DLim',
     'delayed-retry-type': 'Retry',
     'message-deduplication': 'Dedup',
+    'max-age': 'Age',
+    'message-group-header': 'Groups',
+    'message-group-property': 'Groups',
+    'tenant-header': 'Fair',
+    'tenant-property': 'Fair',
+    'producer-sequences': 'Seq',
 };
 
 export function queueTags(queue) {

@@ -1,6 +1,7 @@
 // Tables with sortable columns, selectable rows and a caption for screen readers.
 
 import { h } from '../core/view.js';
+import { count } from '../core/format.js';
 import { icon } from './icons.js';
 
 /**
@@ -54,6 +55,8 @@ function line(row, key, columns, picked) {
 
 /** Formats a number; zeros are less prominent. */
 export const figure = (value, format) => (value === 0 ? h('span', { class: 'zero' }, format(value)) : format(value));
+
+export const countColumn = (label, field, rank) => ({ label, sort: field, number: true, rank, cell: (row) => figure(row[field], count) });
 
 /** Sorts rows in the browser, for lists without pages. */
 export function sortRows(rows, { by, isReverse }, valueOf) {

@@ -96,19 +96,18 @@ impl Control {
         entry: &QueueEntry,
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
-        if entry.delay_queue_of.is_some() {
-            // An older node would take the name for that of a queue.
-            versions::require(
-                self.shared.topology().cluster_version(),
-                versions::QUEUE_TABLES,
-                "access to delayed messages",
-            )?;
-        }
         let owner = queue_access::locate(&self.shared, entry).await.map_err(ControlError::Invalid)?;
         let node = match owner {
             queue_access::QueueLocation::Here(_) => self.shared.own_node(),
             queue_access::QueueLocation::Node(node) => node,
         };
+        // An older node would take the name for that of a queue, and could not replay the changes.
+        let only_reads =
+            matches!(request, JobRequest::Search(..) | JobRequest::Operate(_, Operation::Statistics));
+        if entry.delay_queue_of.is_some() && !(only_reads && node == self.shared.own_node()) {
+            let version = self.shared.topology().cluster_version();
+            versions::require(version, versions::QUEUE_TABLES, "access to delayed messages")?;
+        }
         self.send_to_node(node, request).await
     }
 

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use proptest::strategy::Union;
 
 use super::*;
+use crate::broker::arguments::{StreamConsumer, StreamStart};
 use crate::broker::batch::{Batch, Message};
 use crate::broker::codec::DecodeError;
 use crate::broker::ids::QueueId;
@@ -74,10 +75,16 @@ fn some_bytes() -> impl Strategy<Value = Bytes> {
     prop_oneof![vec(any::<u8>(), 0..40), vec(any::<u8>(), 3000..6000)].prop_map(Bytes::from)
 }
 
-fn requests() -> impl Strategy<Value = Operation> {
-    let consumer = (any::<(u64, bool, bool, u16, i32, u64, bool, bool)>()).prop_map(
-        |(id, no_ack, exclusive, prefetch, priority, window_bytes, is_recovered, was_active)| {
-            Operation::Consume(RemoteConsumer {
+fn consumers() -> impl Strategy<Value = Operation> {
+    let start =
+        prop::sample::select(vec![StreamStart::Offset(1), StreamStart::BeforeEnd(2), StreamStart::TimeMs(3)]);
+    let stream =
+        (start, prop::option::of("[a-z]"), any::<bool>()).prop_map(|(start, name, matches_unfiltered)| {
+            Box::new(StreamConsumer { start, name, filter: [vec![4]].into(), matches_unfiltered })
+        });
+    (any::<(u64, bool, bool, u16, i32, u64, bool, bool)>(), prop::option::of(stream)).prop_map(
+        |((id, no_ack, exclusive, prefetch, priority, window_bytes, is_recovered, was_active), stream)| {
+            let consumer = RemoteConsumer {
                 id,
                 no_ack,
                 exclusive,
@@ -86,9 +93,16 @@ fn requests() -> impl Strategy<Value = Operation> {
                 window_bytes,
                 is_recovered,
                 was_active,
-            })
+            };
+            match stream {
+                Some(stream) => Operation::ConsumeStream(consumer, stream),
+                None => Operation::Consume(consumer),
+            }
         },
-    );
+    )
+}
+
+fn requests() -> impl Strategy<Value = Operation> {
     let how = prop::sample::select(vec![
         SettleKind::Ack,
         SettleKind::Requeue,
@@ -108,6 +122,7 @@ fn requests() -> impl Strategy<Value = Operation> {
         PublishSource::Publisher,
         PublishSource::DeadLetters,
         PublishSource::Transfer,
+        PublishSource::Connection(0),
     ]);
     let publish = (vec(0..6000usize, 0..5), source)
         .prop_map(|(bodies, source)| Operation::Publish { batch: batch(&bodies), source });
@@ -115,7 +130,7 @@ fn requests() -> impl Strategy<Value = Operation> {
         Operation::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
     });
     prop_oneof![
-        consumer,
+        consumers(),
         settle,
         recover,
         publish,
@@ -145,6 +160,7 @@ fn replies() -> impl Strategy<Value = OperationReply> {
         OperationReply::Consume(Ok(())),
         OperationReply::Consume(Err(ConsumeError::QueueGone)),
         OperationReply::Consume(Err(ConsumeError::Exclusive)),
+        OperationReply::Consume(Err(ConsumeError::TooManyNames)),
         OperationReply::Done,
         OperationReply::Get(None),
         OperationReply::Get(Some(GetReply::Empty)),
@@ -182,6 +198,7 @@ fn responses() -> impl Strategy<Value = Response> {
         (any::<u64>(), replies()).prop_map(|(number, reply)| Response::Reply(number, reply)),
         any::<u64>().prop_map(Response::ConsumerCancelled),
         Just(Response::NotLeader),
+        any::<(u64, u64)>().prop_map(|(consumer, offset)| Response::StreamPosition(consumer, offset)),
         any::<u64>().prop_map(Response::ResendFrom),
         any::<bool>().prop_map(Response::AcceptsMessages),
     ]

@@ -1,0 +1,120 @@
+# Alert rules for Prometheus: add this file to `rule_files`. They expect that a job named `warren` scrapes /metrics of
+# every node, because only the leader of a queue or exchange reports it. Adapt the thresholds to your load.
+groups:
+  - name: warren-nodes
+    rules:
+      - alert: WarrenNodeDown
+        expr: up{job="warren"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} does not respond
+          description: Read its log. Its classic queues are unavailable until it returns.
+
+      - alert: WarrenMemoryAlarm
+        expr: rabbitmq_alarms_memory_used_watermark == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} blocks publishers because memory is short
+          description: Let consumers catch up, or raise memory.limit_bytes.
+
+      - alert: WarrenDiskAlarm
+        expr: rabbitmq_alarms_free_disk_space_watermark == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} blocks publishers because disk space is short
+          description: Add disk space, purge queues or shorten the retention of streams.
+
+      - alert: WarrenDiskFillsUp
+        expr: predict_linear(rabbitmq_disk_space_available_bytes[6h], 86400) < rabbitmq_disk_space_available_limit_bytes
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of node {{ $labels.instance }} will be full within a day
+          description: Look for growing queues, and for streams without a limit.
+
+      - alert: WarrenSlowDisk
+        expr: histogram_quantile(0.99, rate(warren_log_sync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of node {{ $labels.instance }} is slow, and so are confirms
+          description: Look for other users of the disk, or use a faster one.
+
+      - alert: WarrenMajorityMissing
+        expr: warren_alarms_majority_missing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} reaches no majority of its cluster
+          description: Run `warren cluster status`. Start the missing nodes or repair the network.
+
+      - alert: WarrenOldMessages
+        expr: warren_oldest_message_age_seconds > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Messages on node {{ $labels.instance }} wait for more than ten minutes
+          description: Run `warren list queues --sort -messages`. Add consumers.
+
+      - alert: WarrenDeadLettersDropped
+        expr: increase(warren_dead_letters_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} has dropped dead letters
+          description: The log names the queues. They may dead-letter to each other.
+
+  - name: warren-messages
+    rules:
+      - alert: WarrenTransactionsInDoubt
+        expr: warren_half_messages{state="in_doubt"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Exchange {{ $labels.exchange }} in vhost {{ $labels.vhost }} has transactions in doubt
+          description: Run `warren transactions list EXCHANGE --state in_doubt`. Commit or roll back each one.
+
+      - alert: WarrenResolutionsFail
+        expr: increase(warren_failed_resolutions_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Commits or rollbacks fail in exchange {{ $labels.exchange }} in vhost {{ $labels.vhost }}
+          description: Their transactions are unknown or have the opposite outcome. Checks may be answered too early.
+
+      - alert: WarrenSequenceGap
+        expr: warren_queue_sequence_missing > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Messages of a producer are missing in queue {{ $labels.queue }} in vhost {{ $labels.vhost }}
+          description: Run `warren producers QUEUE`. Publish the missing numbers again, or forget the producer.
+
+      - alert: WarrenInvalidSequenceHeaders
+        expr: increase(warren_queue_sequence_invalid_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Queue {{ $labels.queue }} in vhost {{ $labels.vhost }} cannot check some messages for duplicates
+          description: Publishers must set x-producer-name (a string) and x-sequence-number (an integer).
+
+      - alert: WarrenMessageGroupsStalled
+        expr: warren_queue_message_groups_stalled == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Queue {{ $labels.queue }} in vhost {{ $labels.vhost }} can park no more messages
+          description: The label `group` names the group with most of them. Repair its consumer, or move its messages.
+
+      - alert: WarrenStreamMessagesMissed
+        expr: increase(warren_stream_missed_messages_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A consumer of stream {{ $labels.queue }} in vhost {{ $labels.vhost }} has missed messages
+          description: Retention deleted them first. The log names the consumer. Keep messages longer or consume faster.
+
+      - alert: WarrenDelayedMessagesGrow
+        expr: warren_delayed_messages > 100000 and warren_delayed_messages > 2 * (warren_delayed_messages offset 1h)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The delayed messages of exchange {{ $labels.exchange }} in vhost {{ $labels.vhost }} have doubled within an hour
+          description: Run `warren delayed list EXCHANGE`. Look for wrong delays and for missing cancellations.

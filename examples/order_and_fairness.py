@@ -1,0 +1,126 @@
+"""Demonstrates message groups and fair queues, each beside a plain queue with the same load.
+
+1. 50 workers process the steps of 10,000 orders. They reject messages and crash at random.
+2. One noisy tenant fills a queue, then 200 quiet tenants send one job each.
+
+Needs pika. Each worker has a channel of its own, and timers stand for its work, so that one thread runs all of them.
+The exit code is 1 if the queue with groups has processed an order out of sequence.
+"""
+
+import argparse
+import collections
+import os
+import random
+import statistics
+import sys
+import time
+import uuid
+
+import pika
+
+WORKERS = 50
+STEPS = [b"created", b"paid", b"packed", b"shipped"]
+REJECT_CHANCE = 0.05
+CRASH_CHANCE = 0.002
+QUIET_TENANTS = 200
+JOB_S = 0.02
+
+
+class Workers:
+    """A temporary queue and its consumers. `finish(channel, tag, headers, body)` is called after `work_s()` seconds."""
+
+    def __init__(self, arguments, work_s, finish):
+        self.connection = pika.BlockingConnection(pika.URLParameters(os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")))
+        self.channel = self.connection.channel()
+        self.queue, self.work_s, self.finish = f"demonstration-{uuid.uuid4()}", work_s, finish
+        self.channel.queue_declare(self.queue, exclusive=True, arguments=arguments)
+
+    def publish(self, body, **headers):
+        self.channel.basic_publish("", self.queue, body, pika.BasicProperties(headers=headers))
+
+    def start(self, count):
+        for _ in range(count):
+            channel = self.connection.channel()
+            channel.basic_qos(prefetch_count=1)
+            channel.basic_consume(self.queue, self.work)
+
+    def work(self, channel, method, properties, body):
+        self.connection.call_later(self.work_s(), lambda: self.finish(channel, method.delivery_tag, properties.headers, body))
+
+    def run_until(self, is_done):
+        while not is_done():
+            self.connection.process_data_events(time_limit=1)
+        self.connection.close()
+
+
+def process_orders(title, arguments, orders):
+    """Returns the number of orders whose steps were not processed exactly once and in sequence."""
+    processed, counts = collections.defaultdict(list), collections.Counter()
+
+    def finish(channel, tag, headers, step):
+        if random.random() < CRASH_CHANCE:
+            counts["crashes"] += 1
+            channel.close()
+            workers.start(1)
+        elif random.random() < REJECT_CHANCE:
+            counts["rejects"] += 1
+            channel.basic_reject(tag, requeue=True)
+        else:
+            counts["done"] += 1
+            processed[headers["order"]].append(step)
+            channel.basic_ack(tag)
+
+    workers = Workers(arguments, lambda: random.uniform(0, 0.01), finish)
+    for order in range(orders):
+        for step in STEPS:
+            workers.publish(step, order=order)
+    workers.start(WORKERS)
+    workers.run_until(lambda: counts["done"] >= orders * len(STEPS))
+    wrong = sum(processed[order] != STEPS for order in range(orders))
+    print(f"  {title}: {wrong} orders out of sequence ({counts['rejects']} rejects, {counts['crashes']} crashes)")
+    return wrong
+
+
+def serve_tenants(title, arguments, backlog):
+    waits_s, noisy_waiting = {"noisy": [], "quiet": []}, 0
+
+    def finish(channel, tag, headers, sent):
+        nonlocal noisy_waiting
+        kind = headers["customer"].split("-")[0]
+        waits_s[kind].append(time.monotonic() - float(sent) - JOB_S)
+        channel.basic_ack(tag)
+        if kind == "quiet":
+            noisy_waiting = backlog - len(waits_s["noisy"])
+        # A quiet job arrives after every second noisy one, so the load adapts to the speed of the machine.
+        elif len(waits_s["noisy"]) % 2 == 0 and quiet:
+            send(quiet.pop())
+
+    def send(customer):
+        workers.publish(str(time.monotonic()).encode(), customer=customer)
+
+    workers = Workers(arguments, lambda: JOB_S, finish)
+    quiet = [f"quiet-{number}" for number in range(QUIET_TENANTS)]
+    for _ in range(backlog):
+        send("noisy")
+    workers.start(WORKERS)
+    workers.run_until(lambda: sum(map(len, waits_s.values())) >= backlog + QUIET_TENANTS)
+    print(f"  {title}: {noisy_waiting} noisy jobs were still waiting when the last quiet one was done")
+    for kind, waits in waits_s.items():
+        print(f"    wait of {kind} jobs: median {statistics.median(waits) * 1000:.0f} ms, longest {max(waits) * 1000:.0f} ms")
+
+
+parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+parser.add_argument("--orders", type=int, default=10_000)
+parser.add_argument("--backlog", type=int, default=20_000, help="jobs of the noisy tenant")
+options = parser.parse_args()
+if options.backlog < 2 * QUIET_TENANTS:
+    parser.error(f"the backlog must be at least {2 * QUIET_TENANTS}")
+
+print(f"{WORKERS} workers, {options.orders} orders of {len(STEPS)} messages, random failures")
+process_orders("plain queue", {}, options.orders)
+out_of_sequence = process_orders("message groups", {"x-message-group-header": "order"}, options.orders)
+
+print(f"{WORKERS} workers, one noisy tenant with {options.backlog} jobs, {QUIET_TENANTS} quiet tenants")
+serve_tenants("plain queue", {}, options.backlog)
+serve_tenants("fair queue", {"x-tenant-header": "customer"}, options.backlog)
+sys.exit(1 if out_of_sequence else 0)

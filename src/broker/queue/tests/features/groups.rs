@@ -1,0 +1,173 @@
+//! Message groups.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::stored_queue::{Incident, Received, StoredQueue, incident};
+use super::{Numbered, by_header, options};
+use crate::broker::arguments::{Features, RetrySettings, RetryType};
+use crate::broker::queue::{ConsumerId, Options, QueueCommand, SeqRange};
+
+type Settle = fn(ConsumerId, Vec<SeqRange>) -> QueueCommand;
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// The group and the time to live of each message.
+    Publish(Vec<(u64, Option<u64>)>),
+    Join {
+        prefetch: u16,
+    },
+    Leave(Index),
+    Ack(Index),
+    Reject(Index),
+    Requeue(Index),
+    Incident(Incident),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let message = (0..6u64, prop::option::weighted(0.15, 0..600u64));
+    prop_oneof![
+        3 => prop::collection::vec(message, 1..8).prop_map(Step::Publish),
+        2 => (0..4u16).prop_map(|prefetch| Step::Join { prefetch }),
+        1 => any::<Index>().prop_map(Step::Leave),
+        6 => any::<Index>().prop_map(Step::Ack),
+        1 => any::<Index>().prop_map(Step::Reject),
+        3 => any::<Index>().prop_map(Step::Requeue),
+        5 => incident().prop_map(Step::Incident),
+    ]
+}
+
+#[derive(Default)]
+struct Model {
+    stored: StoredQueue,
+    unacked_max: usize,
+    /// The group of each message.
+    groups: Vec<u64>,
+    /// Messages that were neither acknowledged nor dead-lettered, with their groups.
+    open: BTreeMap<u64, u64>,
+    /// Open messages that a later one of their group has passed. They must be dead letters that wait for the disk.
+    overtaken: Vec<u64>,
+    unacked: Vec<Received>,
+    consumers: Vec<ConsumerId>,
+    last_consumer: ConsumerId,
+}
+
+impl Model {
+    fn step(&mut self, step: Step) {
+        match step {
+            Step::Publish(messages) => {
+                self.stored.publish(messages.into_iter().map(|(group, delay_ms)| {
+                    let number = self.groups.len() as u64;
+                    self.groups.push(group);
+                    self.open.insert(number, group);
+                    Numbered { delay_ms, ..Numbered::padded(number) }
+                        .with_text("group", group)
+                        .with_text("tenant", group / 2)
+                }));
+            }
+            Step::Join { prefetch } => {
+                self.last_consumer += 1;
+                self.consumers.push(self.last_consumer);
+                self.stored.consume(self.last_consumer, prefetch, None);
+            }
+            Step::Leave(_) if self.consumers.is_empty() => {}
+            Step::Leave(which) => {
+                let id = self.consumers.remove(which.index(self.consumers.len()));
+                self.stored.apply(QueueCommand::Cancel(id));
+                self.check_deliveries();
+                let held = self.unacked.extract_if(.., |held| held.consumer == id).map(|held| (held.seq, 1));
+                self.stored.apply(QueueCommand::Fail(id, held.collect()));
+            }
+            Step::Ack(which) => {
+                drop(self.settle(which, QueueCommand::Ack).map(|number| self.open.remove(&number)))
+            }
+            Step::Reject(which) => drop(self.settle(which, QueueCommand::Reject)),
+            Step::Requeue(which) => drop(self.settle(which, QueueCommand::Requeue)),
+            Step::Incident(incident) => {
+                if incident == Incident::Crash {
+                    // A dead letter that its target has not stored returns to the queue.
+                    (self.unacked, self.consumers, self.overtaken) = Default::default();
+                }
+                self.stored.undergo(incident);
+            }
+        }
+        self.check_deliveries();
+    }
+
+    fn settle(&mut self, which: Index, command: Settle) -> Option<u64> {
+        let held =
+            (!self.unacked.is_empty()).then(|| self.unacked.remove(which.index(self.unacked.len())))?;
+        self.stored.apply(command(held.consumer, vec![(held.seq, 1)]));
+        Some(held.number)
+    }
+
+    fn check_deliveries(&mut self) {
+        let sent = std::mem::take(&mut self.stored.sent);
+        self.open.retain(|number, _| !sent.contains(number));
+        let group_of = |received: &Received| self.groups[usize::try_from(received.number).unwrap()];
+        for new in self.stored.received.drain(..) {
+            assert!(!self.overtaken.contains(&new.number), "{new:?} was overtaken");
+            let held: Vec<_> = self.unacked.iter().filter(|held| group_of(held) == group_of(&new)).collect();
+            assert!(held.len() < self.unacked_max, "{new:?} in addition to {held:?}");
+            assert!(held.iter().all(|held| held.consumer == new.consumer), "{new:?} beside {held:?}");
+            let earlier = self.open.range(..new.number).filter(|(_, group)| **group == group_of(&new));
+            let is_waiting = |number: &u64| held.iter().all(|held| held.number != *number);
+            self.overtaken.extend(earlier.map(|(number, _)| *number).filter(is_waiting));
+            self.unacked.push(new);
+        }
+    }
+
+    fn finish(&mut self, which: Index) {
+        self.step(Step::Join { prefetch: 2 });
+        self.step(Step::Incident(Incident::Wait(1000)));
+        while !self.unacked.is_empty() {
+            self.step(Step::Ack(which));
+            self.step(Step::Incident(Incident::Wait(0)));
+        }
+        assert_eq!(self.open, BTreeMap::new(), "messages are stuck or lost");
+        assert_eq!(self.stored.stats().groups, Some(Default::default()));
+    }
+}
+
+proptest! {
+    #[test]
+    fn groups_keep_their_order_and_never_get_stuck(
+        unacked_max in prop::sample::select(vec![1, 1, 3]),
+        tenant_unacked_max in prop::option::of(0..3u32),
+        retry_ms in prop::option::of(1..200u64),
+        delivery_limit in prop::option::of(0..3u64),
+        max_length in prop::option::weighted(0.2, 3..30u64),
+        steps in prop::collection::vec(step(), 1..150),
+        last in any::<Index>(),
+    ) {
+        let groups = Some(by_header("group", unacked_max));
+        let tenants = tenant_unacked_max.map(|max| by_header("tenant", max));
+        let retry = RetrySettings { kind: Some(RetryType::All), min_ms: retry_ms, ..Default::default() };
+        let options = Options {
+            retry: retry.schedule(),
+            delivery_limit,
+            max_length,
+            dead_letters: true,
+            ..options(Features { groups, tenants, ..Features::default() })
+        };
+        let stored = StoredQueue::new(options);
+        let mut model = Model { stored, unacked_max: unacked_max as usize, ..Model::default() };
+        steps.into_iter().for_each(|step| model.step(step));
+        model.finish(last);
+    }
+}
+
+#[test]
+fn a_queue_with_too_many_parked_messages_names_the_group_and_recovers() {
+    let mut stored =
+        StoredQueue::new(options(Features { groups: Some(by_header("group", 1)), ..Features::default() }));
+    stored.publish((0..=600).map(|number| Numbered::new(number).with_text("group", 7 + number / 600)));
+    stored.consume(1, 10, None);
+    stored.wait(0);
+    assert_eq!(stored.received.len(), 1);
+    assert_eq!(stored.stats().groups.unwrap().stalled_by.as_deref(), Some("7"));
+    assert_eq!(stored.drain().len(), 601);
+    assert!(!stored.stats().groups.unwrap().stalled);
+}

@@ -1,0 +1,116 @@
+//! Delayed messages with an ID, and half messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::stored_queue::{Incident, StoredQueue, incident};
+use super::{Numbered, options};
+use crate::broker::arguments::{Features, TransactionSettings};
+use crate::broker::batch::Role;
+use crate::broker::named::Failure;
+use crate::broker::queue::{Effect, Options};
+
+fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
+    let options = options(Features { transactions, ..Features::default() });
+    StoredQueue::new(Options { is_delay_queue: true, dead_letters: true, ..options })
+}
+
+fn transactional_exchange() -> StoredQueue {
+    let check_queue = Some("checks".to_owned());
+    exchange(Some(TransactionSettings {
+        check_queue,
+        timeout_ms: 100,
+        check_interval_ms: 100,
+        checks_max: 3,
+    }))
+}
+
+fn message(role: Role, id: u64, number: u64, delay_ms: u64) -> Numbered {
+    let name = if role.is_transactional() { "x-transaction-id" } else { "x-delay-id" };
+    Numbered { role, delay_ms: Some(delay_ms), ..Numbered::padded(number) }.with_text(name, id)
+}
+
+/// Sends a mandatory request.
+fn request(stored: &mut StoredQueue, role: Role, id: u64) -> Result<(), Failure> {
+    let reason = Numbered { role: Role::Reason, ..Numbered::default() };
+    let rejected = stored.publish([message(role, id, 1, 0), reason.clone(), reason]);
+    rejected.first().map_or(Ok(()), |position| Err(Failure::ALL[*position as usize - 1]))
+}
+
+fn steps(roles: [Role; 3]) -> impl Strategy<Value = Vec<(Role, u64, u64, Incident)>> {
+    prop::collection::vec((prop::sample::select(roles.to_vec()), 0..12u64, 1..8000u64, incident()), 1..150)
+}
+
+proptest! {
+    #[test]
+    fn delayed_messages_agree_with_a_map(steps in steps([Role::Named, Role::Replacement, Role::Cancel])) {
+        let mut stored = exchange(None);
+        // ID and due time of each message.
+        let mut waiting = BTreeMap::new();
+        let last = (Role::Cancel, 99, 0, Incident::Wait(10_000));
+        for (number, (role, id, delay_ms, incident)) in (0..).zip(steps.into_iter().chain([last])) {
+            let removed = waiting.extract_if(.., |_, (other, _)| role != Role::Named && *other == id).count();
+            if role == Role::Cancel {
+                prop_assert_eq!(request(&mut stored, role, id).is_ok(), removed > 0);
+            } else {
+                waiting.insert(number, (id, stored.now_ms + delay_ms));
+                prop_assert!(stored.publish([message(role, id, number, delay_ms)]).is_empty());
+            }
+            stored.undergo(incident);
+            // Messages that are due just after a crash may have left before it, and cannot be cancelled.
+            stored.wait(if incident == Incident::Crash { 1001 } else { 0 });
+            let due = waiting.extract_if(.., |_, (_, at_ms)| *at_ms <= stored.now_ms);
+            let due: Vec<_> = due.map(|(number, _)| number).collect();
+            stored.sent.sort_unstable();
+            prop_assert_eq!(std::mem::take(&mut stored.sent), due);
+            prop_assert_eq!(stored.stats().waiting.unwrap().pending, waiting.len() as u64);
+        }
+    }
+
+    #[test]
+    fn exactly_the_committed_messages_leave(steps in steps([Role::Half, Role::Commit, Role::Rollback])) {
+        let (mut stored, mut transactions) = (transactional_exchange(), BTreeMap::new());
+        for (number, (role, id, _, incident)) in (0..).zip(steps) {
+            if role == Role::Half {
+                transactions.entry(id).or_insert((number, None));
+                prop_assert!(stored.publish([message(role, id, number, 100)]).is_empty());
+            } else {
+                let outcome = transactions.get_mut(&id).map(|(_, outcome)| *outcome.get_or_insert(role));
+                let failure = if outcome.is_some() { Failure::Conflict } else { Failure::NotFound };
+                let expected = if outcome == Some(role) { Ok(()) } else { Err(failure) };
+                prop_assert_eq!(request(&mut stored, role, id), expected);
+            }
+            stored.undergo(incident);
+        }
+        (0..5).for_each(|_| stored.wait(100));
+        let with = |wanted| transactions.values().filter(move |(_, outcome)| *outcome == wanted);
+        let committed: BTreeSet<_> = with(Some(Role::Commit)).map(|(number, _)| number).collect();
+        prop_assert_eq!(stored.sent.iter().collect::<BTreeSet<_>>(), committed);
+        prop_assert_eq!(stored.stats().waiting.unwrap().in_doubt, with(None).count() as u64);
+        prop_assert_eq!(stored.queue.messages.alive, with(None).count() as u64);
+    }
+}
+
+#[test]
+fn a_crash_during_a_replacement_leaves_one_message() {
+    for (records, number) in [(1, 1), (2, 2), (3, 2)] {
+        let mut stored = exchange(None);
+        stored.publish([message(Role::Named, 7, 1, 5000), message(Role::Replacement, 7, 2, 5000)]);
+        stored.log.truncate(records);
+        stored.undergo(Incident::Crash);
+        stored.wait(5000);
+        assert_eq!(stored.sent, [number]);
+    }
+}
+
+#[test]
+fn checks_are_counted_across_crashes() {
+    let mut stored = transactional_exchange();
+    stored.publish([message(Role::Half, 7, 1, 100)]);
+    for incident in [Incident::Wait(100), Incident::Checkpoint, Incident::Crash].repeat(6) {
+        stored.undergo(incident);
+    }
+    let count = |effect: &Effect| if let Effect::Check(_, count) = effect { Some(*count) } else { None };
+    assert_eq!(stored.other_effects.iter().filter_map(count).collect::<Vec<_>>(), [1, 2, 3]);
+}

@@ -1,0 +1,128 @@
+//! Streams.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::stored_queue::{Incident, StoredQueue, incident};
+use super::{Numbered, options};
+use crate::broker::arguments::{Features, StreamConsumer, StreamSettings, StreamStart};
+use crate::broker::queue::{Operation, OperationResult, QueueCommand};
+
+fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
+    let stream = Some(StreamSettings { age_max_ms, bytes_max, initial_offset: 0 });
+    StoredQueue::new(options(Features { stream, ..Features::default() }))
+}
+
+fn from(start: StreamStart) -> StreamConsumer {
+    StreamConsumer { start, name: None, filter: BTreeSet::new(), matches_unfiltered: false }
+}
+
+fn named() -> StreamConsumer {
+    StreamConsumer { name: Some("billing".to_owned()), ..from(StreamStart::Offset(0)) }
+}
+
+proptest! {
+    #[test]
+    fn a_named_consumer_skips_nothing(
+        rounds in prop::collection::vec(
+            (1..9u64, prop::collection::vec(any::<(Index, bool)>(), 0..20), 0..8, incident()),
+            1..50,
+        ),
+    ) {
+        let (mut stored, mut id, mut end, mut acked) = (stream(None, None), 1, 0, BTreeSet::new());
+        stored.consume(id, 10, Some(named()));
+        for (count, settlements, luck, incident) in rounds {
+            stored.publish((end..end + count).map(Numbered::padded));
+            end += count;
+            for (which, is_ack) in settlements {
+                let at = which.index(stored.received.len().max(1));
+                let Some(received) = stored.received.remove(at) else { break };
+                prop_assert_eq!(received.seq, received.number);
+                let command = if is_ack { QueueCommand::Ack } else { QueueCommand::Requeue };
+                stored.apply(command(id, vec![(received.seq, 1)]));
+                acked.extend(is_ack.then_some(received.number));
+            }
+            stored.undergo(incident);
+            if luck == 0 || incident == Incident::Crash {
+                stored.apply(QueueCommand::Cancel(id));
+                stored.received.clear();
+                id += 1;
+                stored.consume(id, 10, Some(named()));
+            }
+        }
+        acked.extend(stored.drain());
+        prop_assert!(acked.into_iter().eq(0..end));
+        stored.wait(1000);
+        stored.undergo(Incident::Crash);
+        stored.consume(1, 10, Some(named()));
+        prop_assert!(stored.drain().is_empty(), "the last offset must be stored");
+    }
+
+    #[test]
+    fn consumers_get_the_retained_messages_from_their_start(
+        bytes_max in prop::option::of(0..1_000_000u64),
+        incidents in prop::collection::vec(incident(), 1..60),
+        (start, is_by_time, is_filtered) in any::<(Index, bool, bool)>(),
+    ) {
+        let (mut stored, mut times_ms) = (stream(None, bytes_max), Vec::new());
+        let message = |number| Numbered::padded(number).with_text("x-stream-filter-value", number % 7);
+        for (round, incident) in (0..).zip(incidents) {
+            stored.now_ms += 1;
+            times_ms.push(stored.now_ms);
+            stored.publish((round * 5..round * 5 + 5).map(message));
+            stored.undergo(incident);
+        }
+        stored.wait(0);
+        let stats = stored.stats().stream.unwrap();
+        prop_assert!(stats.segments == 1 || stats.stream_bytes <= bytes_max.unwrap_or(u64::MAX));
+        prop_assert!(stats.first_offset == 0 || Some(stats.stream_bytes + 320_000) > bytes_max);
+        let (offset, at_ms) = (start.index(times_ms.len()) as u64 * 5, *start.get(&times_ms));
+        let start = if is_by_time { StreamStart::TimeMs(at_ms) } else { StreamStart::Offset(offset) };
+        let filter = is_filtered.then(|| b"2".to_vec()).into_iter().collect();
+        stored.consume(1, 4, Some(StreamConsumer { filter, ..from(start) }));
+        let retained = offset.max(stats.first_offset)..times_ms.len() as u64 * 5;
+        let expected: Vec<_> = retained.filter(|number| !is_filtered || number % 7 == 2).collect();
+        prop_assert_eq!(stored.drain(), expected);
+    }
+}
+
+#[test]
+fn a_message_is_delivered_only_when_its_offset_is_safe() {
+    let mut stored = stream(None, None);
+    stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
+    stored.publish([Numbered::new(0)]);
+    assert!(stored.received.is_empty());
+    assert_eq!(stored.drain(), [0]);
+}
+
+#[test]
+fn messages_on_disk_are_deleted_by_age_and_a_slow_consumer_is_reported() {
+    let mut stored = stream(Some(60_000), None);
+    stored.consume(1, 1, Some(named()));
+    (0..200).for_each(|number| drop(stored.publish([Numbered::padded(number)])));
+    [Incident::Checkpoint, Incident::Checkpoint, Incident::Crash]
+        .into_iter()
+        .for_each(|next| stored.undergo(next));
+    stored.wait(59_000);
+    assert_eq!(stored.stats().stream.unwrap().first_offset, 0);
+    stored.wait(11_000);
+    stored.consume(1, 1, Some(named()));
+    let (received, stats) = (stored.drain().len() as u64, stored.stats().stream.unwrap());
+    assert_eq!((stats.segments, stats.missed_messages + received), (1, 200));
+}
+
+#[test]
+fn offsets_are_deleted_after_thirty_days_without_a_consumer() {
+    let mut stored = stream(None, None);
+    let has_offset_after = |stored: &mut StoredQueue, days| {
+        (0..days).for_each(|_| stored.wait(24 * 3_600_000));
+        stored.inspect(Operation::Offsets) != OperationResult::Offsets(Vec::new())
+    };
+    stored.consume(1, 1, Some(named()));
+    assert!(has_offset_after(&mut stored, 40));
+    stored.apply(QueueCommand::Cancel(1));
+    assert!(has_offset_after(&mut stored, 29));
+    assert!(!has_offset_after(&mut stored, 2));
+}

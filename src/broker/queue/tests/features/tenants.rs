@@ -1,0 +1,81 @@
+//! Fair queues.
+
+use std::collections::VecDeque;
+
+use proptest::prelude::*;
+
+use super::stored_queue::{Incident, Received, StoredQueue, incident};
+use super::{Numbered, by_header, options};
+use crate::broker::arguments::Features;
+
+fn fair_queue() -> StoredQueue {
+    StoredQueue::new(options(Features { tenants: Some(by_header("tenant", 0)), ..Features::default() }))
+}
+
+/// 20 workers need 50 ms per message. One tenant has a backlog, and 200 others publish one message per second each.
+/// Returns the sorted waiting times of these messages.
+fn waits_of_quiet_tenants_ms(prefetch: u16) -> Vec<u64> {
+    let (mut stored, mut waits_ms) = (fair_queue(), Vec::new());
+    for _ in 0..20 {
+        stored.publish(vec![Numbered::new(0).with_text("tenant", 1000); 1000]);
+    }
+    (1..=20).for_each(|id| stored.consume(id, prefetch, None));
+    let mut workers = vec![VecDeque::<Received>::new(); 20];
+    for time_ms in 1..=20_000u64 {
+        stored.wait(1);
+        if time_ms.is_multiple_of(5) {
+            stored.publish([Numbered::new(time_ms).with_text("tenant", time_ms / 5 % 200)]);
+        }
+        for received in stored.received.drain(..) {
+            workers[usize::try_from(received.consumer).unwrap() - 1].push_back(received);
+        }
+        // The workers finish at different moments.
+        for (_, worker) in (0..).zip(&mut workers).filter(|(at, _)| time_ms % 50 == at * 5 / 2) {
+            let done = worker.pop_front().unwrap();
+            waits_ms.extend((done.number > 0).then(|| time_ms - 50 - done.number));
+            stored.ack(done);
+        }
+    }
+    waits_ms.sort_unstable();
+    waits_ms
+}
+
+#[test]
+fn quiet_tenants_wait_only_for_the_prefetched_messages() {
+    for (prefetch, longest_ms) in [(1, 25), (10, 475)] {
+        let waits_ms = waits_of_quiet_tenants_ms(prefetch);
+        assert!(waits_ms.len() > 3850, "{} of 4000 were served", waits_ms.len());
+        assert!(waits_ms.last() <= Some(&longest_ms), "{:?} ms with prefetch {prefetch}", waits_ms.last());
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_tenant_keeps_its_order(
+        tenants in prop::sample::select(vec![3u64, 120]),
+        rounds in prop::collection::vec(
+            (prop::collection::vec(0..120u64, 1..40), 0..40usize, incident()),
+            1..30,
+        ),
+    ) {
+        let (mut stored, mut published, mut acked) = (fair_queue(), Vec::new(), Vec::new());
+        stored.consume(1, 1, None);
+        for (batch, acks, incident) in rounds {
+            stored.publish(batch.into_iter().map(|tenant| {
+                let number = published.len() as u64 * 120 + tenant;
+                published.push(number);
+                Numbered::new(number).with_text("tenant", number % tenants)
+            }));
+            acked.extend(std::iter::from_fn(|| stored.ack_next()).take(acks));
+            stored.undergo(incident);
+            if incident == Incident::Crash {
+                stored.consume(1, 1, None);
+            }
+        }
+        acked.extend(stored.drain());
+        for numbers in [&mut published, &mut acked] {
+            numbers.sort_by_key(|number| number % tenants);
+        }
+        prop_assert_eq!(acked, published);
+    }
+}

@@ -1,0 +1,36 @@
+// A page that lists the exchanges in which messages wait, with their numbers.
+
+import { h } from '../core/view.js';
+import { get, path } from '../core/api.js';
+import { link } from '../core/router.js';
+import { settings } from '../core/settings.js';
+import { heading, notice } from './elements.js';
+import { wholeList } from './whole_list.js';
+
+/** The numbers need one request per exchange. */
+const COUNTED_MAX = 200;
+
+/** `accepts(exchange)` selects exchanges, those with a higher `weight(exchange)` come first, and `tab` shows their messages. */
+export function waitingExchanges(page, { title, help, tab, accepts, weight, columns }) {
+    let rows = null;
+    let isPartial = false;
+    const names = [
+        { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (exchange) => exchange.vhost },
+        { label: 'Exchange', sort: 'name', isHead: true, class: 'clip narrow', cell: ({ vhost, name }) => h('a', { href: link(['exchanges', vhost, name], { tab }) }, name) },
+    ];
+    const list = wholeList({ page, caption: title, unit: ['exchange', 'exchanges'], columns: [...names, ...columns], keyOf: ({ vhost, name }) => JSON.stringify([vhost, name]), sort: '' });
+
+    async function load(signal) {
+        const all = await get(settings.vhost ? path('exchanges', settings.vhost) : 'exchanges', { columns: 'vhost,name,type,transactional' }, { signal });
+        const accepted = all.filter((exchange) => exchange.name !== '' && accepts(exchange));
+        const matching = accepted.filter(({ name }) => name.toLowerCase().includes((page.query.name ?? '').toLowerCase()));
+        // An exchange that was just deleted, or that the user cannot access, is listed without numbers.
+        await Promise.allSettled(matching.slice(0, COUNTED_MAX).map(async (exchange) => Object.assign(exchange, await get(path('exchanges', exchange.vhost, exchange.name), undefined, { signal }))));
+        isPartial = matching.length > COUNTED_MAX;
+        rows = accepted.sort((one, other) => (weight(other) ?? -1) - (weight(one) ?? -1));
+    }
+
+    const view = () => [heading(title), isPartial && notice('partial', `Only ${COUNTED_MAX} exchanges are counted. Filter by name for the others.`), h('div', { class: 'stack' }, h('p', { class: 'hint' }, help), list.view(rows))];
+
+    return { title, load, view };
+}
