@@ -11,7 +11,7 @@ use super::reply_code::ReplyCode;
 use super::wire::Reader;
 
 /// Largest body that a header may announce, in bytes. This is RabbitMQ's limit and not configurable.
-const BODY_MAX: u64 = 512 * 1024 * 1024;
+pub(super) const BODY_MAX: u64 = 512 * 1024 * 1024;
 
 /// Largest buffer that is reused for the next content, in bytes. Larger ones are freed.
 const SPARE_CAPACITY_MAX: usize = 256 * 1024;

@@ -9,6 +9,7 @@
 //!   bytes
 //! - `connection`: the state machine of one connection, with `negotiation`, `sasl` and `heartbeat`
 //! - `error`, `reply_code`: errors sent to clients
+//! - `uri`, `server_frames`: addresses and output of other brokers, for shovels
 //!
 //! A length that a peer only announces never allocates more than eight times the received bytes, or 64 KiB.
 //! The depth of a table is checked before recursive code reads it.
@@ -28,7 +29,9 @@ pub mod outbound;
 pub mod properties;
 pub mod reply_code;
 pub mod sasl;
+pub mod server_frames;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub mod uri;
 pub mod wire;

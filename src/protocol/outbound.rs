@@ -9,7 +9,7 @@ use super::frame::{self, BODY, END, HEAD_LENGTH, HEADER, METHOD, OVERHEAD};
 use super::method::put_method;
 use super::properties::SIZE_OFFSET;
 use super::reply_code::ReplyCode;
-use super::wire::short;
+use super::wire::{put_short_str, put_u16, short};
 
 /// Smallest limit for the payload of body frames, in bytes, even if frame-max is lower.
 const BODY_FRAME_MIN: usize = 1024;
@@ -230,7 +230,26 @@ impl Outbound {
         self.content(channel, header, body);
     }
 
-    /// Writes `basic.ack` for publishes.
+    /// Writes `basic.publish` with its content, as a client does.
+    pub fn publish(
+        &mut self,
+        channel: u16,
+        (exchange, routing_key): (&[u8], &[u8]),
+        mandatory: bool,
+        header: &[u8],
+        body: &[u8],
+    ) {
+        let size = 4 + 2 + 1 + short(exchange).0.len() + 1 + short(routing_key).0.len() + 1;
+        self.reserve(size, header, body);
+        self.method_head(channel, size, 40);
+        put_u16(&mut self.buf, 0);
+        put_short_str(&mut self.buf, exchange);
+        put_short_str(&mut self.buf, routing_key);
+        self.buf.push(u8::from(mandatory));
+        self.content(channel, header, body);
+    }
+
+    /// Writes `basic.ack`.
     #[inline]
     pub fn ack(&mut self, channel: u16, tag: u64, multiple: bool) {
         self.settle(channel, 80, tag, multiple);
