@@ -5,6 +5,7 @@
 //! - [`topology`], [`exchange`], [`arguments`]: declarations and routing
 //! - [`policy`]: settings for queues and exchanges by name
 //! - [`rights`]: permissions of users
+//! - [`shovel`]: definitions of shovels, and their messages in transfer
 //! - [`queue`]: messages and consumers of one queue
 //! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
 //! - [`deduplication`]: detection of repeated messages
@@ -29,5 +30,6 @@ pub(crate) mod maps;
 pub mod policy;
 pub mod queue;
 pub mod rights;
+pub mod shovel;
 pub mod topology;
 pub mod versions;

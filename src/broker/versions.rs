@@ -10,6 +10,8 @@ pub type ClusterVersion = u16;
 pub const FIRST: ClusterVersion = 1;
 /// Quorum queues that are declared from this version on have priorities.
 pub const QUORUM_PRIORITIES: ClusterVersion = 2;
+/// Shovels can be stored from this version on.
+pub const SHOVELS: ClusterVersion = 2;
 
 /// The newest version that this release supports.
 pub const NEWEST: ClusterVersion = 2;

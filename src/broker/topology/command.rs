@@ -7,6 +7,7 @@ use crate::broker::codec::field_table;
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::shovel::ShovelSpec;
 use crate::broker::versions::ClusterVersion;
 
 use super::settings::{UserLimits, VhostLimits};
@@ -131,6 +132,9 @@ pub enum Command {
     /// Switches to newer formats. The caller has checked that all nodes support them. No effect if the version is
     /// in use already. Since version 2.
     RaiseClusterVersion { version: ClusterVersion },
+    /// Creates a shovel, or replaces and restarts it; `None` deletes it. With `expected`, fails unless that is the
+    /// stored shovel. Since version 2.
+    PutShovel { vhost: String, name: String, spec: Option<ShovelSpec>, expected: Option<ShovelSpec> },
 }
 
 /// The destination of a binding.

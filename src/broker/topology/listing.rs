@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use super::{Destination, ExchangeEntry, QueueEntry, Row, Topology, User};
+use super::{Destination, ExchangeEntry, QueueEntry, Row, Topology, User, shovels};
 
 /// A binding as declared.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,6 +33,7 @@ impl Topology {
         let parameter =
             |(name, value): (&str, &str)| Row::Parameter { name: name.to_owned(), value: value.to_owned() };
         rows.extend(self.parameters().map(parameter));
+        rows.extend(self.shovels().map(shovels::row));
         self.vhosts.values().for_each(|vhost| vhost.put_rows(&self.queues, &mut rows));
         rows.sort_by_cached_key(Row::key);
         rows

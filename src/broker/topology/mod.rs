@@ -4,7 +4,7 @@
 //! - `command`, `outcome`: commands that change the topology, and their results
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `large_arguments`: limits the memory for arguments
-//! - `vhost`, `users`, `exchanges`, `queues`, `bindings`: one kind of object each
+//! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
 //! - `parameters`: global parameters; `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
 //! - `settings`, `policies`: settings and limits of vhosts and users; policies for queues and exchanges
@@ -35,6 +35,7 @@ mod restore;
 mod route;
 mod row;
 mod settings;
+mod shovels;
 mod users;
 mod vhost;
 
@@ -43,6 +44,7 @@ use std::sync::Arc;
 
 use crate::broker::ids::{MailboxLayout, QueueId};
 use crate::broker::maps::Map;
+use crate::broker::shovel::Shovel;
 use crate::protocol::error::AmqpError;
 
 pub use change::Change;
@@ -73,6 +75,8 @@ pub struct Topology {
     users: Map<Arc<str>, User>,
     /// Global parameters by name; the values are JSON.
     parameters: BTreeMap<String, String>,
+    /// By vhost and name.
+    shovels: BTreeMap<(String, String), Arc<Shovel>>,
     queues: Queues,
     versions: VersionHistory,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
@@ -88,6 +92,7 @@ impl Topology {
             vhosts: Map::default(),
             users: Map::default(),
             parameters: BTreeMap::new(),
+            shovels: BTreeMap::new(),
             queues: Queues::new(layout),
             versions: VersionHistory::default(),
             vhosts_with_new_policies: BTreeSet::new(),
@@ -132,6 +137,9 @@ impl Topology {
             Command::SetVhostLimits { name, limits } => self.set_vhost_limits(&name, limits),
             Command::SetUserLimits { name, limits } => self.set_user_limits(&name, limits),
             Command::PutParameter { name, value } => self.put_parameter(name, value),
+            Command::PutShovel { vhost, name, spec, expected } => {
+                self.put_shovel(&vhost, &name, spec, expected.as_ref())
+            }
             Command::SetPermissions { user, vhost, spec } => self.set_permissions(&user, &vhost, spec),
             Command::ClearPermissions { user, vhost } => self.clear_permissions(&user, &vhost),
             Command::SetTopicPermissions { user, vhost, exchange, spec } => {

@@ -129,6 +129,10 @@ impl Topology {
                 self.restore_internal_queue(&vhost, &exchange, id, home)?;
             }
             Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
+            Row::Shovel { vhost, name, spec } => {
+                let restored = self.put_shovel(&vhost, &name, Some(spec), None);
+                restored.map_err(|error| RestoreError::new(format!("shovel '{name}'"), error))?;
+            }
             Row::Binding { vhost, source, destination, routing_key, arguments } => {
                 self.restore_binding(&vhost, &source, &destination, &routing_key, &arguments)?;
             }

@@ -9,6 +9,7 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{ConnectionId, Home, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::shovel::ShovelSpec;
 use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
@@ -32,6 +33,7 @@ const USER_LIMITS: u8 = 9;
 const PARAMETER: u8 = 12;
 const PERMISSION: u8 = 10;
 const TOPIC_PERMISSION: u8 = 11;
+const SHOVEL: u8 = 13;
 const INTERNAL_QUEUE: u8 = 20;
 const CLUSTER: u8 = 64;
 
@@ -105,6 +107,8 @@ pub enum Row {
     Cluster { key: Vec<u8>, value: Vec<u8> },
     /// Each raise of the cluster version, with the ID of the next queue at that time. Since version 2.
     ClusterVersions(Vec<(ClusterVersion, QueueId)>),
+    /// A shovel. Since version 2.
+    Shovel { vhost: String, name: String, spec: ShovelSpec },
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -123,6 +127,7 @@ impl Row {
             }
             Self::Exchange { vhost, name, .. }
             | Self::Queue { vhost, name, .. }
+            | Self::Shovel { vhost, name, .. }
             | Self::InternalQueue { vhost, exchange: name, .. } => {
                 put_text(&mut key, vhost);
                 put_text(&mut key, name);
@@ -194,6 +199,7 @@ impl Row {
             Self::VhostSettings { .. } => VHOST_SETTINGS,
             Self::UserLimits { .. } => USER_LIMITS,
             Self::Parameter { .. } => PARAMETER,
+            Self::Shovel { .. } => SHOVEL,
             Self::Cluster { .. } => CLUSTER,
             Self::ClusterVersions(_) => CLUSTER_VERSIONS,
         }

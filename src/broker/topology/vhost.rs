@@ -129,6 +129,7 @@ impl Topology {
         }
         changes.extend(vhost.policies.rows(name).map(|row| Change::delete(&row)));
         changes.extend(self.remove_permissions(name));
+        changes.extend(self.remove_shovels(name));
         changes.extend(vhost.settings_row().map(|row| Change::delete(&row)));
         changes.push(Change::delete(&vhost.row()));
         self.version += 1;

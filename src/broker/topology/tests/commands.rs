@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use crate::broker::codec::{DecodeError, decode, encode};
 use crate::broker::ids::QueueId;
+use crate::broker::shovel::ShovelSpec;
 use crate::protocol::table::DEPTH_MAX;
 
 use super::rows::{any_destination, any_permissions, any_table, any_topic_permissions};
@@ -67,6 +68,8 @@ fn any_settings_command() -> impl Strategy<Value = Command> {
             limits: UserLimits { max_connections, max_channels }
         }),
         (text(), prop::option::of(text())).prop_map(|(name, value)| Command::PutParameter { name, value }),
+        (text(), text(), any_shovel(), any_shovel())
+            .prop_map(|(vhost, name, spec, expected)| Command::PutShovel { vhost, name, spec, expected }),
         (text(), any_scope(), text(), any_spec()).prop_map(|(vhost, scope, name, spec)| Command::SetPolicy {
             vhost,
             scope,
@@ -156,6 +159,12 @@ fn any_object_command() -> impl Strategy<Value = Command> {
             owner,
         }),
     ]
+}
+
+fn any_shovel() -> impl Strategy<Value = Option<ShovelSpec>> {
+    prop::option::of(
+        (text(), prop::option::of(text())).prop_map(|(definition, owner)| ShovelSpec { definition, owner }),
+    )
 }
 
 fn any_id_command() -> impl Strategy<Value = Command> {

@@ -1,0 +1,54 @@
+//! Hides the passwords in a definition, and restores them when a tool sends the definition back.
+
+use serde_json::Value;
+
+use crate::protocol::uri::{HIDDEN_PASSWORD, hide_password};
+
+const URI_KEYS: [&str; 2] = ["src-uri", "dest-uri"];
+
+/// Parses a definition and hides its passwords.
+#[must_use]
+pub fn hide_passwords(definition: &str) -> Value {
+    let mut definition = parse(definition);
+    for key in URI_KEYS {
+        uris(&mut definition, key).for_each(|uri| *uri = hide_password(uri));
+    }
+    definition
+}
+
+/// Parses a definition and takes its hidden passwords from the previous one. Only the options of such a URI may
+/// change; otherwise a user could send the password to another host.
+pub(super) fn restore(definition: &str, previous: &str) -> Result<Value, String> {
+    let (mut definition, mut previous) = (parse(definition), parse(previous));
+    let mark = format!(":{HIDDEN_PASSWORD}@");
+    for key in URI_KEYS {
+        for uri in uris(&mut definition, key).filter(|uri| uri.contains(&mark)) {
+            let hidden = without_options(uri);
+            let mut known = uris(&mut previous, key).map(|known| without_options(known));
+            let Some(known) = known.find(|known| hide_password(known) == hidden) else {
+                return Err(format!(
+                    "{key} contains a hidden password: replace {HIDDEN_PASSWORD} by the password"
+                ));
+            };
+            *uri = uri.replacen(hidden, known, 1);
+        }
+    }
+    Ok(definition)
+}
+
+fn without_options(uri: &str) -> &str {
+    uri.split_once('?').map_or(uri, |(front, _)| front)
+}
+
+fn parse(definition: &str) -> Value {
+    serde_json::from_str(definition).unwrap_or_default()
+}
+
+fn uris<'a>(definition: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut String> {
+    let values = match definition.get_mut(key) {
+        Some(Value::Array(list)) => list.as_mut_slice(),
+        Some(single) => std::slice::from_mut(single),
+        None => &mut [],
+    };
+    values.iter_mut().filter_map(|value| if let Value::String(uri) = value { Some(uri) } else { None })
+}
