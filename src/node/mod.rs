@@ -7,6 +7,7 @@
 //! - `metadata`: declarations of exchanges, queues, users and other objects
 //! - `cluster`: connects several nodes to one broker
 //! - `admin`: what operators use: statistics, events, logs, message jobs, and the interface for the HTTP API
+//! - `shovels`: tasks that move messages between brokers
 //! - `resources`: limits for memory, disk space and file descriptors
 //! - `shared`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
 //! - `clock`, `clock_monitor`, `timer`: time
@@ -26,6 +27,7 @@ mod metadata;
 mod queues;
 mod resources;
 mod shared;
+mod shovels;
 #[cfg(test)]
 #[path = "../../tests/simulation/mod.rs"]
 mod simulation;
@@ -65,5 +67,6 @@ pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,
 };
 pub use resources::machine::FileLimits;
+pub use shovels::status::{ShovelState, ShovelStatus};
 pub use start::{Node, StartError};
 pub use upgrade::NodeVersions;

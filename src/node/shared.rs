@@ -36,6 +36,7 @@ use crate::node::clients::replies::Replies;
 use crate::node::queues::full_queues::FullQueues;
 use crate::node::resources::large_message_budget::LargeMessageBudget;
 use crate::node::resources::resource_alarm::ResourceAlarms;
+use crate::node::shovels::supervisor::RunningShovels;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 use crate::storage::FormatFile;
@@ -94,6 +95,7 @@ pub(crate) struct Shared {
     pub(crate) tracing: TracedVhosts,
     /// Operators' jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
+    pub(crate) shovels: RunningShovels,
     pub(crate) statistics: Statistics,
     /// Password checks.
     pub(crate) passwords: Passwords,
@@ -153,6 +155,7 @@ impl Shared {
             logging: OnceLock::new(),
             tracing: TracedVhosts::default(),
             message_jobs: MessageJobs::default(),
+            shovels: RunningShovels::default(),
             statistics: Statistics::default(),
             passwords: Passwords::default(),
             login_attempts: LoginThrottle::default(),

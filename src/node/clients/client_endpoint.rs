@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use super::auth::Identity;
 use super::tls::TlsSession;
 
 /// Addresses and transport of a client connection.
@@ -18,6 +19,8 @@ pub(crate) struct ClientEndpoint {
     pub(crate) is_websocket: bool,
     /// A browser may have connected for a web page of another host.
     pub(crate) may_be_foreign_page: bool,
+    /// The user of a shovel that connects from inside this node and needs no password.
+    pub(crate) identity: Option<Box<Identity>>,
 }
 
 /// Origin of a login.
@@ -40,7 +43,7 @@ impl LoginSource {
 impl ClientEndpoint {
     /// Creates the endpoint of a direct TCP connection.
     pub(crate) fn new(peer: SocketAddr, local: Option<SocketAddr>) -> Self {
-        Self { peer, local, tls: None, is_websocket: false, may_be_foreign_page: false }
+        Self { peer, local, tls: None, is_websocket: false, may_be_foreign_page: false, identity: None }
     }
 
     /// Returns the origin of a login over this connection.

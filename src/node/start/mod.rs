@@ -37,6 +37,7 @@ use crate::node::cluster::formation::membership::Membership;
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::RecoveredState;
 use crate::node::resources::machine::FileLimits;
+use crate::node::shovels::supervisor;
 use crate::storage::{ColdOptions, DirectoryLock, LogHandle};
 use cluster::{ClusterMember, RecoveredGroups};
 use failure::Failure;
@@ -285,7 +286,7 @@ impl Node {
         }
     }
 
-    /// Opens the ports for AMQP clients. Until then, connections are refused.
+    /// Opens the ports for AMQP clients and starts the shovels. Until then, connections are refused.
     ///
     /// # Errors
     /// If another process listens on one of the addresses.
@@ -297,6 +298,7 @@ impl Node {
             let tls = self.tls.clone().filter(|_| is_tls);
             tokio::spawn(listener::run(Arc::clone(&self.shared), listener, tls));
         }
+        self.supervise("shovels", supervisor::run(Arc::clone(&self.shared)));
         Ok(())
     }
 
@@ -347,7 +349,7 @@ impl Node {
     /// # Errors
     /// Returns the failure that stopped the node.
     pub async fn stop(self) -> Result<(), String> {
-        self.cancel_jobs().await;
+        tokio::join!(self.cancel_jobs(), self.shared.shovels.stop());
         self.drain().await;
         self.shared.begin_stop();
         self.wait_for_clients().await;

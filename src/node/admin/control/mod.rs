@@ -9,6 +9,7 @@ mod lookup;
 mod messages;
 mod parameters;
 mod policies;
+mod shovels;
 pub(in crate::node) mod statistics;
 mod streams;
 mod topology;
@@ -104,6 +105,9 @@ impl Control {
     async fn change(&self, command: Command) -> Result<bool, ControlError> {
         if let Command::SetPolicy { vhost, spec, .. } = &command {
             self.check_match_time(vhost, &spec.pattern)?;
+        }
+        if matches!(command, Command::PutShovel { .. }) {
+            self.check_shovels_available()?;
         }
         let applied = self.shared.apply(&self.identity.name, command).await?;
         let shards: BTreeMap<_, _> =

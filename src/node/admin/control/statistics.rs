@@ -130,7 +130,10 @@ pub struct Overview {
 
 impl Control {
     /// Queries this node and all other nodes at the same time.
-    async fn query_nodes(&self, request: StatsRequest) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
+    pub(super) async fn query_nodes(
+        &self,
+        request: StatsRequest,
+    ) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
         let shared = &self.shared;
         let others = async {
             let Some(cluster) = &shared.cluster else { return Vec::new() };

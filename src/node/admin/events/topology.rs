@@ -4,6 +4,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::emit::{EventFields, number, text};
 use crate::broker::policy::{PolicyScope, PolicySpec};
+use crate::broker::shovel;
 use crate::broker::topology::{
     BindingEntry, Command, Destination, Outcome, QueueEntry, UserLimits, VhostLimits,
 };
@@ -64,6 +65,10 @@ impl PendingEvents {
             Command::SetUserLimits { name, limits } => vec![user_limit_event(&name, limits)],
             Command::PutParameter { name, value } => {
                 vec![json_parameter_event(None, "global", &name, value.as_deref())]
+            }
+            Command::PutShovel { vhost, name, spec, .. } => {
+                let value = spec.map(|spec| shovel::hide_passwords(&spec.definition).to_string());
+                vec![json_parameter_event(Some(&vhost), shovel::COMPONENT, &name, value.as_deref())]
             }
             Command::SetPermissions { user, vhost, spec } => {
                 let patterns = [("configure", spec.configure), ("write", spec.write), ("read", spec.read)];

@@ -20,6 +20,7 @@ use crate::node::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
 use crate::node::inputs::{MetadataInput, QueueStatsReplyTo, QueueStatsRequest, ShardInput};
 use crate::node::resources::resource_alarm::Resource;
 use crate::node::shared::Shared;
+use crate::node::shovels::status::ShovelStatus;
 
 /// Queues per request, so that a shard or group can do other work in between.
 const QUEUES_PER_REQUEST: usize = 512;
@@ -47,6 +48,7 @@ pub(crate) enum StatsRequest {
         of: HistoryOf,
         spans: Spans,
     },
+    Shovels,
 }
 
 /// An object with histories.
@@ -80,6 +82,7 @@ pub(crate) enum StatsResponse {
     Node(Box<NodeStats>),
     Vhosts(Vec<VhostStats>),
     History(Option<Series>),
+    Shovels(Vec<ShovelStatus>),
 }
 
 /// Answers a request with the data of this node.
@@ -101,6 +104,7 @@ pub(crate) async fn respond(shared: &Shared, request: StatsRequest) -> StatsResp
         StatsRequest::Node => StatsResponse::Node(Box::new(node_stats(shared).await)),
         StatsRequest::Vhosts { name } => StatsResponse::Vhosts(vhost_stats(shared, name.as_deref())),
         StatsRequest::History { of, spans } => StatsResponse::History(history(shared, of, spans)),
+        StatsRequest::Shovels => StatsResponse::Shovels(shared.shovels.statuses()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::rights::Scopes;
+use crate::broker::topology::User;
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +28,17 @@ impl Identity {
     /// Creates an identity without tags.
     pub(crate) fn named(name: &str) -> Self {
         Self { name: name.into(), tags: Vec::new(), token: None }
+    }
+
+    pub(crate) fn of(user: &User) -> Self {
+        Self { name: Arc::clone(&user.name), tags: user.tag_list().map(str::to_owned).collect(), token: None }
+    }
+
+    /// Creates an identity that has all permissions in all vhosts, and may publish with any `user_id`.
+    pub(crate) fn unrestricted(name: &str) -> Self {
+        let all = ["configure:*/*", "write:*/*/*", "read:*/*/*", "tag:impersonator"];
+        let token = Token { scopes: Scopes::new(all.into_iter(), ""), expires_ms: u64::MAX };
+        Self { name: name.into(), tags: token.scopes.tags.clone(), token: Some(Arc::new(token)) }
     }
 
     /// Returns when the login expires, in Unix milliseconds. Only logins with a token expire.

@@ -36,7 +36,7 @@ pub(crate) async fn authenticate(
         && shared.passwords.is_known(name, &user.password_hash, password)
     {
         record(shared, protocol, name, source, true);
-        return Ok(identity(user));
+        return Ok(Identity::of(user));
     }
     let turn = shared.login_attempts.turn(protocol, source.address, name, shared.clock.now_ms());
     let Ok(_turn) = tokio::time::timeout(TURN_TIMEOUT, turn.acquire()).await else {
@@ -63,7 +63,7 @@ async fn check_password(
     let (checker, password) = (Arc::clone(shared), password.to_vec());
     let (name, hash) = (Arc::clone(&user.name), user.password_hash.clone());
     let right = run_hashing(move || checker.passwords.verify(&name, &hash, &password)).await;
-    if right.unwrap_or(false) { Ok(identity(&user)) } else { Err(LoginError::new("wrong password")) }
+    if right.unwrap_or(false) { Ok(Identity::of(&user)) } else { Err(LoginError::new("wrong password")) }
 }
 
 /// Counts an attempt. Returns the delay of the refusal if it has failed.
@@ -113,7 +113,7 @@ pub(crate) fn authenticate_without_password(
     name: &str,
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    let found = find_user(shared, name, source).map(|user| identity(&user));
+    let found = find_user(shared, name, source).map(|user| Identity::of(&user));
     shared.login_attempts.record(
         LoginProtocol::Amqp,
         source.address,
@@ -142,8 +142,4 @@ fn check_source(shared: &Shared, name: &str, source: LoginSource) -> Result<(), 
     } else {
         "this user may only connect from this machine (security.loopback_users)"
     }))
-}
-
-fn identity(user: &User) -> Identity {
-    Identity { name: Arc::clone(&user.name), tags: user.tag_list().map(str::to_owned).collect(), token: None }
 }

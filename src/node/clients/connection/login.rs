@@ -25,9 +25,10 @@ const ANONYMOUS: &str = "ANONYMOUS";
 impl Session {
     pub(super) async fn login(&mut self, mechanism: &'static str, user: String, password: Vec<u8>) {
         let source = self.endpoint.login_source();
-        let found = match mechanism {
-            EXTERNAL => self.certificate_identity(),
-            ANONYMOUS => self.anonymous_identity(),
+        let found = match (self.endpoint.identity.take(), mechanism) {
+            (Some(identity), _) => Ok(*identity),
+            (None, EXTERNAL) => self.certificate_identity(),
+            (None, ANONYMOUS) => self.anonymous_identity(),
             _ => auth::authenticate(&self.shared, LoginProtocol::Amqp, &user, &password, source).await,
         };
         self.refresh_time();

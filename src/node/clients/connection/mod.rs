@@ -66,7 +66,7 @@ use crate::node::shared::{Shared, shutdown_error};
 use crate::node::timer::Timer;
 use crate::protocol::inbound::Inbound;
 use session::Session;
-pub(crate) use socket::Socket;
+pub(crate) use socket::{ByteStream, Socket};
 
 /// Size of a read. It grows while reads fill the buffer and shrinks while they return little.
 const READ_BYTES_MIN: usize = 4 * 1024;

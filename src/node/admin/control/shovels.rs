@@ -1,0 +1,102 @@
+//! Shovels.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::{Control, ControlError};
+use crate::broker::shovel::{Shovel, ShovelSettings, ShovelSpec};
+use crate::broker::topology::Command;
+use crate::broker::versions;
+use crate::node::admin::statistics::collector::{StatsRequest, StatsResponse};
+use crate::node::clients::auth::VhostAccess;
+use crate::node::shovels::status::ShovelStatus;
+
+impl Control {
+    /// Creates or replaces a shovel that has the permissions of this handle's user. Returns true if it is new.
+    ///
+    /// # Errors
+    /// Fails if the definition is invalid, or names a vhost of this broker that the user may not access.
+    pub async fn set_shovel(
+        &self,
+        vhost: &str,
+        name: &str,
+        definition: &Value,
+    ) -> Result<bool, ControlError> {
+        let settings = ShovelSettings::parse(definition).map_err(ControlError::Invalid)?;
+        settings
+            .owner_vhosts()
+            .try_for_each(|vhost| self.check_shovel_owner(vhost))
+            .map_err(ControlError::Invalid)?;
+        let spec =
+            ShovelSpec { definition: definition.to_string(), owner: Some(self.identity.name.to_string()) };
+        self.put_shovel(vhost, name, Some(spec), None).await
+    }
+
+    /// Deletes a shovel. It stops shortly afterwards.
+    ///
+    /// # Errors
+    /// Fails if the shovel does not exist.
+    pub async fn delete_shovel(&self, vhost: &str, name: &str) -> Result<(), ControlError> {
+        self.put_shovel(vhost, name, None, None).await.map(drop)
+    }
+
+    /// Restarts a shovel.
+    ///
+    /// # Errors
+    /// Fails if the shovel has been changed or deleted.
+    pub async fn restart_shovel(&self, shovel: &Shovel) -> Result<(), ControlError> {
+        let spec = Some(shovel.spec().clone());
+        self.put_shovel(shovel.vhost(), shovel.name(), spec.clone(), spec).await.map(drop)
+    }
+
+    /// Returns the shovels of a vhost, sorted by name.
+    #[must_use]
+    pub fn shovels(&self, vhost: &str) -> Vec<Arc<Shovel>> {
+        self.shared.topology().shovels().filter(|shovel| shovel.vhost() == vhost).cloned().collect()
+    }
+
+    /// Returns the status of the shovels on all nodes that respond, by vhost and name.
+    pub async fn running_shovels(&self) -> BTreeMap<(String, String), ShovelStatus> {
+        let responses = self.query_nodes(StatsRequest::Shovels).await.value;
+        let statuses = responses.into_iter().flat_map(|(_, response)| match response {
+            StatsResponse::Shovels(statuses) => statuses,
+            _ => Vec::new(),
+        });
+        statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
+    }
+
+    async fn put_shovel(
+        &self,
+        vhost: &str,
+        name: &str,
+        spec: Option<ShovelSpec>,
+        expected: Option<ShovelSpec>,
+    ) -> Result<bool, ControlError> {
+        let command = Command::PutShovel { vhost: vhost.to_owned(), name: name.to_owned(), spec, expected };
+        self.change(command).await.inspect(|_| self.shared.shovels.notify_change())
+    }
+
+    fn check_shovel_owner(&self, vhost: &str) -> Result<(), String> {
+        if self.identity.token.is_some() {
+            return Err(
+                "a shovel cannot use the permissions of a token: add a user and a password to its URIs"
+                    .to_owned(),
+            );
+        }
+        if !VhostAccess::of(&self.identity, vhost, &self.shared.topology()).may_access_vhost() {
+            return Err(format!("user \"{}\" may not connect to vhost \"{vhost}\"", self.identity.name));
+        }
+        Ok(())
+    }
+
+    /// Fails while nodes of a release without shovels may have to read the metadata.
+    pub(super) fn check_shovels_available(&self) -> Result<(), ControlError> {
+        if self.shared.topology().cluster_version() >= versions::SHOVELS {
+            return Ok(());
+        }
+        let remedy = "run `warren cluster finalize-upgrade`";
+        Err(ControlError::Invalid(format!("shovels need cluster version {}: {remedy}", versions::SHOVELS)))
+    }
+}

@@ -1,0 +1,289 @@
+//! An AMQP client with one channel. Errors are texts for the operator; each of them ends the connection.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use amq_protocol::protocol::{AMQPClass, channel, connection, queue};
+use amq_protocol::types::ShortString;
+use bytes::BytesMut;
+use serde_json::json;
+use tokio::io::AsyncReadExt;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use crate::broker::shovel::ShovelEnd;
+use crate::node::clients::connection::ByteStream;
+use crate::protocol::json::table_from_json;
+use crate::protocol::method::method_id;
+use crate::protocol::outbound::Outbound;
+use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::server_frames::{FRAME_MAX, ServerFrames, ServerInput};
+use crate::protocol::uri::AmqpUri;
+
+pub(super) const CHANNEL: u16 = 1;
+
+const DEFAULT_HEARTBEAT_S: u16 = 10;
+/// The timer ticks twice per heartbeat interval. The peer is dead after two intervals without input.
+const SILENT_TICKS_MAX: u8 = 4;
+const READ_BYTES_MIN: usize = 4 * 1024;
+const READ_BYTES_MAX: usize = 128 * 1024;
+/// Capacity that the output buffer keeps after a burst.
+const SPARE_OUTPUT_BYTES: usize = 512 * 1024;
+const REPLY_SUCCESS: u16 = 200;
+
+pub(super) struct AmqpClient {
+    stream: Pin<Box<dyn ByteStream>>,
+    received: BytesMut,
+    frames: ServerFrames,
+    output: Outbound,
+    /// Bytes at the beginning of the output that are written already.
+    written: usize,
+    heartbeat: Option<Interval>,
+    silent_ticks: u8,
+    is_blocked: bool,
+}
+
+impl AmqpClient {
+    /// Logs in and opens the channel. The broker shows `name` to its operators.
+    pub(super) async fn open(
+        stream: Pin<Box<dyn ByteStream>>,
+        uri: &AmqpUri,
+        name: &str,
+    ) -> Result<Self, String> {
+        use connection::AMQPMethod::{Open, StartOk, Tune, TuneOk};
+
+        let mut client = Self {
+            stream,
+            received: BytesMut::new(),
+            frames: ServerFrames::default(),
+            output: Outbound::new(FRAME_MAX),
+            written: 0,
+            heartbeat: None,
+            silent_ticks: 0,
+            is_blocked: false,
+        };
+        client.output.buf.extend_from_slice(b"AMQP\x00\x00\x09\x01");
+        let _start = client.next_method().await?;
+        client.send(&AMQPClass::Connection(StartOk(login(uri, name)?)));
+        let frame_max = match client.next_method().await? {
+            AMQPClass::Connection(Tune(tune)) if tune.frame_max == 0 => FRAME_MAX,
+            AMQPClass::Connection(Tune(tune)) => tune.frame_max.min(FRAME_MAX),
+            other => return Err(describe_unexpected(&other)),
+        };
+        let heartbeat =
+            uri.option("heartbeat").and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_HEARTBEAT_S);
+        client.output.set_frame_max(frame_max);
+        client.heartbeat = (heartbeat > 0).then(|| heartbeat_timer(heartbeat));
+        client.send(&AMQPClass::Connection(TuneOk(connection::TuneOk {
+            channel_max: CHANNEL,
+            frame_max,
+            heartbeat,
+        })));
+        client
+            .call(AMQPClass::Connection(Open(connection::Open { virtual_host: uri.vhost().into() })))
+            .await?;
+        client.open_channel().await.map(|()| client)
+    }
+
+    async fn open_channel(&mut self) -> Result<(), String> {
+        self.call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}))).await
+    }
+
+    /// Closes the connection. The channel comes first, because its reply proves that the broker has processed the
+    /// acknowledgements.
+    pub(super) async fn close(mut self) -> Result<(), String> {
+        let close = channel::Close { reply_code: REPLY_SUCCESS, ..channel::Close::default() };
+        self.call(AMQPClass::Channel(channel::AMQPMethod::Close(close))).await?;
+        let close = connection::Close { reply_code: REPLY_SUCCESS, ..connection::Close::default() };
+        self.call(AMQPClass::Connection(connection::AMQPMethod::Close(close))).await
+    }
+
+    /// Declares the queue of an end unless it exists, in which case its arguments do not matter.
+    pub(super) async fn ensure_queue(
+        &mut self,
+        end: &ShovelEnd,
+        name: &ShortString,
+    ) -> Result<queue::DeclareOk, String> {
+        self.probe_queue(name);
+        match self.next_method().await? {
+            AMQPClass::Queue(queue::AMQPMethod::DeclareOk(found)) => Ok(found),
+            AMQPClass::Channel(channel::AMQPMethod::Close(close))
+                if close.reply_code == ReplyCode::NotFound.id() && !end.is_predeclared =>
+            {
+                self.send(&AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})));
+                self.open_channel().await?;
+                let (queue, arguments) = (name.clone(), end.queue_arguments.clone());
+                self.declare_queue(queue::Declare { queue, durable: true, arguments, ..Default::default() })
+                    .await
+            }
+            other => Err(describe_unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn declare_queue(
+        &mut self,
+        declare: queue::Declare,
+    ) -> Result<queue::DeclareOk, String> {
+        self.send(&AMQPClass::Queue(queue::AMQPMethod::Declare(declare)));
+        match self.next_method().await? {
+            AMQPClass::Queue(queue::AMQPMethod::DeclareOk(declared)) => Ok(declared),
+            other => Err(describe_unexpected(&other)),
+        }
+    }
+
+    /// Queues a passive `queue.declare`.
+    pub(super) fn probe_queue(&mut self, name: &ShortString) {
+        let declare = queue::Declare { queue: name.clone(), passive: true, ..queue::Declare::default() };
+        self.send(&AMQPClass::Queue(queue::AMQPMethod::Declare(declare)));
+    }
+
+    /// Sends a method and waits for its reply, which must have the next method ID. Discards other input.
+    pub(super) async fn call(&mut self, request: AMQPClass) -> Result<(), String> {
+        self.send(&request);
+        let (class, method) = method_id(&request);
+        loop {
+            let reply = self.next_method().await?;
+            if method_id(&reply) == (class, method + 1) {
+                return Ok(());
+            }
+            close_reason(&reply).map_or(Ok(()), Err)?;
+        }
+    }
+
+    /// Queues a method.
+    pub(super) fn send(&mut self, method: &AMQPClass) {
+        self.output.method(if matches!(method, AMQPClass::Connection(_)) { 0 } else { CHANNEL }, method);
+    }
+
+    pub(super) fn output(&mut self) -> &mut Outbound {
+        &mut self.output
+    }
+
+    /// Returns whether the broker has stopped reading because of a resource alarm.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// Returns the next input that has been received.
+    pub(super) fn next_input(&mut self) -> Result<Option<ServerInput>, String> {
+        use connection::AMQPMethod::{Blocked, Unblocked};
+
+        loop {
+            match self.frames.next(&mut self.received)? {
+                Some(ServerInput::Method(AMQPClass::Connection(Blocked(_)))) => self.is_blocked = true,
+                Some(ServerInput::Method(AMQPClass::Connection(Unblocked(_)))) => self.is_blocked = false,
+                input => return Ok(input),
+            }
+        }
+    }
+
+    async fn next_method(&mut self) -> Result<AMQPClass, String> {
+        loop {
+            match self.next_input()? {
+                Some(ServerInput::Method(method)) => return Ok(method),
+                Some(ServerInput::Delivery(_)) => {}
+                None => poll_fn(|cx| self.poll_io(cx, true)).await.map_err(|error| error.to_string())?,
+            }
+        }
+    }
+
+    /// Writes output, sends heartbeats, and reads if `may_read` is set. Is ready if any of them made progress.
+    pub(super) fn poll_io(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<io::Result<()>> {
+        let has_ticked = self.try_heartbeat(cx, may_read)?;
+        let written = self.try_write(cx);
+        // Input comes before a write error, because it may contain the reason why the broker has closed the socket.
+        let has_read = may_read && self.try_read(cx)?;
+        if has_read || written? || has_ticked { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn try_heartbeat(&mut self, cx: &mut Context<'_>, may_read: bool) -> io::Result<bool> {
+        if self.heartbeat.as_mut().is_none_or(|timer| timer.poll_tick(cx).is_pending()) {
+            return Ok(false);
+        }
+        if self.output.length() == 0 {
+            self.output.heartbeat();
+        }
+        self.silent_ticks += u8::from(may_read);
+        if self.silent_ticks > SILENT_TICKS_MAX {
+            Err(io::Error::other("missed heartbeats"))
+        } else {
+            Ok(true)
+        }
+    }
+
+    fn try_write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        let (buffer, written_before) = (&mut self.output.buf, self.written);
+        while let Some(rest) = buffer.get(self.written..).filter(|rest| !rest.is_empty()) {
+            match self.stream.as_mut().poll_write(cx, rest)? {
+                Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Poll::Ready(count) => self.written += count,
+                Poll::Pending => break,
+            }
+        }
+        // TLS has a buffer too. If it is not empty yet, the next call continues.
+        let _ = self.stream.as_mut().poll_flush(cx)?;
+        let has_written = self.written > written_before;
+        if self.written > buffer.len() / 2 {
+            buffer.drain(..std::mem::take(&mut self.written));
+            buffer.shrink_to(SPARE_OUTPUT_BYTES);
+        }
+        Ok(has_written)
+    }
+
+    fn try_read(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        if self.received.capacity() - self.received.len() < READ_BYTES_MIN {
+            self.received.reserve(READ_BYTES_MAX);
+        }
+        match pin!(self.stream.read_buf(&mut self.received)).poll(cx)? {
+            Poll::Ready(0) => Err(io::Error::other("the broker closed the connection")),
+            Poll::Ready(_) => {
+                self.silent_ticks = 0;
+                Ok(true)
+            }
+            Poll::Pending => Ok(false),
+        }
+    }
+}
+
+fn login(uri: &AmqpUri, name: &str) -> Result<connection::StartOk, String> {
+    let (user, password) = uri.login();
+    let is_external = uri.option("auth_mechanism").is_some_and(|name| name.eq_ignore_ascii_case("external"));
+    let properties = json!({
+        "product": "Warren",
+        "version": env!("CARGO_PKG_VERSION"),
+        "connection_name": name,
+        "capabilities": {
+            "authentication_failure_close": true,
+            "connection.blocked": true,
+            "consumer_cancel_notify": true,
+        },
+    });
+    Ok(connection::StartOk {
+        client_properties: table_from_json(&properties)?,
+        mechanism: if is_external { "EXTERNAL" } else { "PLAIN" }.into(),
+        response: if is_external { String::new() } else { format!("\0{user}\0{password}") }.into(),
+        locale: "en_US".into(),
+    })
+}
+
+fn heartbeat_timer(interval_s: u16) -> Interval {
+    let period = Duration::from_secs(interval_s.into()) / 2;
+    let mut timer = tokio::time::interval_at(Instant::now() + period, period);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    timer
+}
+
+/// Returns the error for a method that the caller did not expect, which is usually a close.
+pub(super) fn describe_unexpected(method: &AMQPClass) -> String {
+    close_reason(method).unwrap_or_else(|| format!("unexpected method {:?}", method_id(method)))
+}
+
+fn close_reason(method: &AMQPClass) -> Option<String> {
+    match method {
+        AMQPClass::Connection(connection::AMQPMethod::Close(close)) => Some(close.reply_text.to_string()),
+        AMQPClass::Channel(channel::AMQPMethod::Close(close)) => Some(close.reply_text.to_string()),
+        _ => None,
+    }
+}

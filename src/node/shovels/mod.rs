@@ -1,0 +1,16 @@
+//! Runs shovels. Each is a task with two AMQP connections, so it is an ordinary client of both brokers. A connection
+//! to this broker is a pipe in memory.
+//!
+//! - `supervisor`: starts and stops the tasks; `placement`: selects the shovels of this node
+//! - `worker`: the task of one shovel, which connects and reconnects; `forwarder`: moves the messages
+//! - `client`: an AMQP client; `transport`, `tls`: its socket, TLS stream or pipe
+//! - `status`: state and counters for operators
+
+mod client;
+mod forwarder;
+mod placement;
+pub(crate) mod status;
+pub(crate) mod supervisor;
+mod tls;
+mod transport;
+mod worker;

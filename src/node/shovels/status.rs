@@ -1,0 +1,41 @@
+//! State and counters of a shovel.
+
+use serde::{Deserialize, Serialize};
+
+/// The state of a shovel, with RabbitMQ's names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ShovelState {
+    /// It connects for the first time, or no node runs it yet.
+    #[default]
+    Starting,
+    Running,
+    /// It has failed and has not reconnected since.
+    Terminated,
+}
+
+/// The status of a shovel. Counters begin when it starts on a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShovelStatus {
+    pub vhost: String,
+    pub name: String,
+    /// Empty if no node runs the shovel.
+    pub node: String,
+    pub state: ShovelState,
+    /// Time of the last change of the state, Unix milliseconds.
+    pub since_ms: u64,
+    /// Positions of the URIs in use, for the source and the destination.
+    pub uri_indexes: [usize; 2],
+    /// Whether the destination has blocked the connection or rejects messages.
+    pub is_blocked: bool,
+    /// Messages that were published and then acknowledged at the source.
+    pub forwarded: u64,
+    /// Forwarded messages per second.
+    pub rate: f64,
+    /// Messages that were published but not acknowledged yet.
+    pub pending: u64,
+    /// Messages until the shovel deletes itself.
+    pub remaining: Option<u64>,
+    pub last_error: Option<String>,
+}
