@@ -145,7 +145,7 @@ fn definitions_of_rabbitmq_4_are_imported_with_a_report_of_unsupported_objects()
         warren(&broker, &["list", "vhosts", "-f", "^four$", "-c", "protected_from_deletion", "-o", "json"]);
     assert_eq!(vhosts.json(), json!([{"protected_from_deletion": true}]));
     assert_eq!(outcome("permission", "missing-user").0, "failed");
-    assert!(outcome("parameter", "s").1.contains("shovel"));
+    assert_eq!(outcome("parameter", "shovel s").0, "imported");
     assert_eq!(outcome("parameter", "operator_policy op").0, "imported");
     assert!(outcome("policy", "bad").1.contains("not recognised"));
     assert_eq!(outcome("policy", "good").0, "imported");

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 17] = [
+const PATHS: [(&str, &str); 18] = [
     ("PUT", "/queues/%2F/f"),
     ("PUT", "/exchanges/%2F/f"),
     ("POST", "/bindings/%2F/e/amq.topic/e/amq.fanout"),
@@ -17,6 +17,7 @@ const PATHS: [(&str, &str); 17] = [
     ("PUT", "/topic-permissions/%2F/guest2"),
     ("PUT", "/policies/%2F/f"),
     ("PUT", "/operator-policies/%2F/f"),
+    ("PUT", "/parameters/shovel/%2F/f"),
     ("PUT", "/global-parameters/f"),
     ("PUT", "/vhost-limits/f/max-queues"),
     ("PUT", "/user-limits/guest2/max-channels"),

@@ -8,6 +8,7 @@ mod logins;
 mod overview;
 mod pagination;
 mod pausing;
+mod shovels;
 mod topology;
 mod users;
 mod vhosts;

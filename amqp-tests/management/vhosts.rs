@@ -100,10 +100,10 @@ fn global_parameters_can_be_set_read_and_deleted() {
     assert_eq!(http.put("/cluster-name", r#"{"name": "den"}"#).status, 204);
     assert_eq!(http.get("/cluster-name").body, json!({"name": "den"}));
     assert_eq!(http.get("/overview").body["cluster_name"], "den");
-    let refused = http.put("/parameters/shovel/%2F/s", r#"{"value": {}}"#);
+    let refused = http.put("/parameters/unknown/%2F/s", r#"{"value": {}}"#);
     assert_eq!(
         (refused.status, refused.reason()),
-        (400, "Validation failed\n\ncomponent shovel not found\n")
+        (400, "Validation failed\n\ncomponent unknown not found\n")
     );
 }
 

@@ -128,6 +128,28 @@ def test_an_invalid_policy_shows_the_reason(screen, unique):
     screen.wait_for("not recognised")
 
 
+def test_a_shovel_is_added_restarted_and_deleted(screen, api, unique):
+    name = unique("shovel")
+    screen.open("shovels")
+    screen.click("Add a shovel")
+    screen.fill("Name", name)
+    screen.fill("Source queue", f"{name}-from")
+    screen.fill("Destination URI", "amqp://ann:secret@127.0.0.1:1")
+    screen.fill("Destination queue", f"{name}-to")
+    screen.click("Add", "//dialog")
+    screen.closed()
+    screen.until(lambda: api("GET", "shovels", "vhost", "/", name)["state"] == "terminated", "the shovel to fail")
+    screen.open("shovels", query=f"?name={name}")
+    screen.wait_for("cannot connect to amqp://127.0.0.1:1")
+    for action in ("Restart", "Delete"):
+        screen.field(f"Select {name}").click()
+        screen.click(action)
+        screen.click(action, "//dialog")
+        screen.closed()
+        screen.until(lambda: "1 selected" not in screen.text(), "the selection to be cleared")
+    assert api("GET", "parameters", "shovel", "/", name) is None
+
+
 def test_the_cluster_page_shows_every_node(screen, api):
     screen.open("cluster")
     for node in api("GET", "nodes"):

@@ -11,13 +11,11 @@ use serde_json::json;
 
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Manager, Monitoring, reply};
 
-/// Lists that are always empty, because Warren has no federation, shovels, streams or traces.
-const EMPTY: [&str; 15] = [
+/// Lists that are always empty, because Warren has no federation, streams or traces.
+const EMPTY: [&str; 13] = [
     "/api/federation-links",
     "/api/federation-links/{vhost}",
     "/api/federation-links/state/down",
-    "/api/shovels",
-    "/api/shovels/{vhost}",
     "/api/stream/connections",
     "/api/stream/connections/{vhost}",
     "/api/stream/consumers",

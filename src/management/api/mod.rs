@@ -21,6 +21,7 @@ mod permissions;
 mod policies;
 mod queues;
 mod rights;
+mod shovels;
 mod users;
 mod vhosts;
 mod whoami;
@@ -51,6 +52,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(users::routes())
         .merge(policies::routes())
         .merge(queues::routes())
+        .merge(shovels::routes())
         .merge(vhosts::routes())
         .merge(whoami::routes())
 }

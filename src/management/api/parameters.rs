@@ -6,10 +6,11 @@ use axum::routing::get;
 use serde_json::{Value, json};
 
 use super::limits::{parse_vhost_limits, vhost_limits_object};
-use super::policies::{self, invalid};
+use super::policies::{self, invalid, validation_error};
 use crate::broker::policy::PolicyScope;
+use crate::broker::shovel;
 use crate::broker::topology::VhostLimits;
-use crate::management::definitions::policy_parameter;
+use crate::management::definitions::{policy_parameter, shovel_parameter};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Policymaker, reply,
 };
@@ -36,15 +37,16 @@ pub(super) fn routes() -> Router<Api> {
 enum Component {
     VhostLimits,
     Policy(PolicyScope),
+    Shovel,
 }
 
 impl Component {
     /// Components in the list of all parameters. Policies have separate lists.
-    const LISTED: [Self; 2] = [Self::VhostLimits, Self::Policy(PolicyScope::Operator)];
+    const LISTED: [Self; 3] = [Self::VhostLimits, Self::Policy(PolicyScope::Operator), Self::Shovel];
 
     fn of(name: &str) -> Option<Self> {
-        let all = [Self::VhostLimits, Self::Policy(PolicyScope::User), Self::Policy(PolicyScope::Operator)];
-        all.into_iter().find(|component| component.name() == name)
+        let mut all = Self::LISTED.into_iter().chain([Self::Policy(PolicyScope::User)]);
+        all.find(|component| component.name() == name)
     }
 
     fn name(self) -> &'static str {
@@ -52,6 +54,7 @@ impl Component {
             Self::VhostLimits => "vhost-limits",
             Self::Policy(PolicyScope::User) => "policy",
             Self::Policy(PolicyScope::Operator) => "operator_policy",
+            Self::Shovel => shovel::COMPONENT,
         }
     }
 
@@ -67,6 +70,9 @@ impl Component {
             Self::Policy(scope) => {
                 let policies = api.control.policies(vhost, scope).into_iter();
                 policies.map(|policy| policy_parameter(self.name(), vhost, &policy)).collect()
+            }
+            Self::Shovel => {
+                api.control.shovels(vhost).iter().map(|shovel| shovel_parameter(shovel)).collect()
             }
         }
     }
@@ -141,6 +147,12 @@ async fn put(
             let value = value.as_object().ok_or_else(|| invalid(&format!("not an object: {value}")))?;
             policies::set(&caller.control(&api), &vhost, scope, &name, &Body(value.clone())).await
         }
+        Component::Shovel => caller
+            .control(&api)
+            .set_shovel(&vhost, &name, value)
+            .await
+            .map(reply::put)
+            .map_err(validation_error),
     }
 }
 
@@ -161,12 +173,18 @@ async fn delete(
             Ok(reply::no_content())
         }
         Component::Policy(scope) => policies::clear(&caller.control(&api), &vhost, scope, &name).await,
+        Component::Shovel => {
+            caller.control(&api).delete_shovel(&vhost, &name).await?;
+            Ok(reply::no_content())
+        }
     }
 }
 
 /// Limits and operator policies need the tag `administrator`, whichever path is used.
 fn require_tag(caller: &Caller, component: Component) -> Result<(), ApiError> {
-    if caller.is_administrator() || component == Component::Policy(PolicyScope::User) {
+    if caller.is_administrator()
+        || matches!(component, Component::Policy(PolicyScope::User) | Component::Shovel)
+    {
         return Ok(());
     }
     Err(ApiError::not_authorised("Not administrator user"))

@@ -197,7 +197,7 @@ pub(super) fn invalid(reason: &str) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 
-fn validation_error(error: ControlError) -> ApiError {
+pub(super) fn validation_error(error: ControlError) -> ApiError {
     match error {
         ControlError::Invalid(reason) => invalid(&reason),
         other => other.into(),

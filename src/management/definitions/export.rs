@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::hashes;
 use crate::broker::policy::{Policy, PolicyScope};
+use crate::broker::shovel::{self, Shovel};
 use crate::broker::topology::{
     BindingEntry, Destination, ExchangeEntry, QueueEntry, Topology, User, VhostLimits, VhostSettings,
 };
@@ -74,7 +75,9 @@ fn insert_vhost_contents(file: &mut Map<String, Value>, topology: &Topology, vho
     let limits = vhosts.iter().filter_map(|vhost| vhost_limits(topology, vhost));
     let operator = policies(PolicyScope::Operator)
         .map(|(vhost, policy)| policy_parameter("operator_policy", &vhost, &policy));
-    insert_section(file, "parameters", limits.chain(operator));
+    let shovels = topology.shovels().filter(|shovel| vhosts.iter().any(|vhost| **vhost == *shovel.vhost()));
+    let shovels = shovels.map(|shovel| shovel_parameter(shovel));
+    insert_section(file, "parameters", limits.chain(operator).chain(shovels));
     insert_section(
         file,
         "policies",
@@ -168,6 +171,13 @@ fn show_limits(limits: [(&str, Option<u64>); 2]) -> Value {
 
 fn global_parameter(name: &str, value: &str) -> Value {
     json!({"name": name, "value": serde_json::from_str(value).unwrap_or(Value::Null)})
+}
+
+/// Formats a shovel as a parameter, with hidden passwords.
+#[must_use]
+pub fn shovel_parameter(shovel: &Shovel) -> Value {
+    let value = shovel.visible_definition();
+    json!({"value": value, "vhost": shovel.vhost(), "component": shovel::COMPONENT, "name": shovel.name()})
 }
 
 /// Formats a policy like RabbitMQ: as a parameter of this component.

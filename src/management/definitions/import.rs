@@ -123,7 +123,8 @@ async fn import_section(
     let typed_vhosts = target.vhosts_with_default_type();
     let context = Context { target_vhost, version: version.unwrap_or_default(), typed_vhosts: &typed_vhosts };
     for objects in objects.chunks(BATCH_SIZE) {
-        let steps: Vec<_> = objects.iter().map(|object| parse_object(section, object, context)).collect();
+        let objects = objects.iter().filter(|object| section.includes(object));
+        let steps: Vec<_> = objects.map(|object| parse_object(section, object, context)).collect();
         for reported in target.apply(steps, kind).await {
             report.add(reported);
         }

@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value};
 
+use crate::broker::shovel;
+
 /// A section of a definitions file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Section {
@@ -15,14 +17,16 @@ pub(super) enum Section {
     Exchanges,
     Queues,
     Bindings,
+    /// The parameters that define shovels.
+    Shovels,
 }
 
 /// The type of bindings in reports.
 pub(super) const BINDING: &str = "binding";
 
 /// All sections in import order. Policies come before queues and exchanges, so that new objects need no later
-/// change.
-pub(super) const SECTIONS: [(Section, &str, &str); 10] = [
+/// change. Shovels come last, because they would declare missing queues with other arguments.
+pub(super) const SECTIONS: [(Section, &str, &str); 11] = [
     (Section::Vhosts, "vhosts", "vhost"),
     (Section::Users, "users", "user"),
     (Section::Permissions, "permissions", "permission"),
@@ -33,6 +37,7 @@ pub(super) const SECTIONS: [(Section, &str, &str); 10] = [
     (Section::Exchanges, "exchanges", "exchange"),
     (Section::Queues, "queues", "queue"),
     (Section::Bindings, "bindings", BINDING),
+    (Section::Shovels, "parameters", "parameter"),
 ];
 
 /// Other keys of a file: the broker that wrote it, and the settings of a virtual host.
@@ -55,7 +60,24 @@ const METADATA_KEYS: [&str; 13] = [
 impl Section {
     /// Returns whether the section can be imported into a single virtual host.
     pub(super) fn is_per_vhost(self) -> bool {
-        matches!(self, Self::Parameters | Self::Policies | Self::Exchanges | Self::Queues | Self::Bindings)
+        matches!(
+            self,
+            Self::Parameters
+                | Self::Policies
+                | Self::Exchanges
+                | Self::Queues
+                | Self::Bindings
+                | Self::Shovels
+        )
+    }
+
+    /// Returns whether an object in the section's list is imported with this section.
+    pub(super) fn includes(self, object: &Value) -> bool {
+        match self {
+            Self::Parameters => object["component"] != shovel::COMPONENT,
+            Self::Shovels => object["component"] == shovel::COMPONENT,
+            _ => true,
+        }
     }
 }
 

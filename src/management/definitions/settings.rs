@@ -6,6 +6,7 @@ use super::fields::{Fields, limits};
 use super::step::ImportStep;
 use super::vhosts::LIMITS;
 use crate::broker::policy::{PolicyScope, PolicySpec};
+use crate::broker::shovel::{self, ShovelSpec};
 use crate::broker::topology::{Command, VhostLimits};
 use crate::management::json::table_from_json;
 
@@ -33,11 +34,13 @@ pub(super) fn parameter(fields: &Fields<'_>, only: Option<&str>) -> Result<Impor
         }
         "operator_policy" => PolicyScope::Operator,
         "policy" => PolicyScope::User,
-        "shovel" => {
-            return Err(
-                "component shovel not found: shovels are not supported; run them in RabbitMQ or another tool"
-                    .to_owned(),
-            );
+        shovel::COMPONENT => {
+            // Only administrators import, and they often have no permissions in the vhosts of the file.
+            let spec = Some(ShovelSpec { definition: value.to_string(), owner: None });
+            let commands =
+                vec![Command::PutShovel { vhost: vhost.clone(), name: name.clone(), spec, expected: None }];
+            let name = format!("{component} {name}");
+            return Ok(ImportStep { vhost: Some(vhost), name, commands, ..ImportStep::default() });
         }
         "federation-upstream" | "federation-upstream-set" => {
             return Err(format!("component {component} not found: federation is not supported"));

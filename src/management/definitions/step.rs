@@ -52,7 +52,7 @@ pub(super) fn parse_object(
         Section::Users => users::user(&fields, context.version),
         Section::Permissions => users::permissions(&fields),
         Section::TopicPermissions => users::topic_permissions(&fields),
-        Section::Parameters => settings::parameter(&fields, context.target_vhost),
+        Section::Parameters | Section::Shovels => settings::parameter(&fields, context.target_vhost),
         Section::GlobalParameters => settings::global_parameter(&fields),
         Section::Policies => settings::policy(&fields, context.target_vhost),
         Section::Exchanges => objects::exchange(&fields, context.target_vhost),

@@ -47,6 +47,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "pages/policies.js",
     "pages/queue.js",
     "pages/queues.js",
+    "pages/shovels.js",
     "pages/user.js",
     "pages/users.js",
     "pages/vhost.js",

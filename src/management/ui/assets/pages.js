@@ -18,6 +18,7 @@ export const PAGES = [
     { at: ['cluster'], name: 'cluster', title: 'Cluster', menu: 'Broker', needs: 'monitoring', load: () => import('./pages/cluster.js') },
     { at: ['cluster', ':name'], under: 'cluster', needs: 'monitoring', load: () => import('./pages/node.js') },
     { at: ['policies'], name: 'policies', title: 'Policies', menu: 'Administration', load: () => import('./pages/policies.js') },
+    { at: ['shovels'], name: 'shovels', title: 'Shovels', menu: 'Administration', load: () => import('./pages/shovels.js') },
     { at: ['vhosts'], name: 'vhosts', title: 'Virtual hosts', menu: 'Administration', load: () => import('./pages/vhosts.js') },
     { at: ['vhosts', ':name'], under: 'vhosts', load: () => import('./pages/vhost.js') },
     { at: ['users'], name: 'users', title: 'Users', menu: 'Administration', needs: 'administrator', load: () => import('./pages/users.js') },

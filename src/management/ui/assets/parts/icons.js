@@ -12,6 +12,7 @@ const PATHS = {
     users: 'M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM4 20c1-4 4-5.5 8-5.5s7 1.5 8 5.5',
     vhosts: 'M4 5h7v6H4zM13 5h7v6h-7zM4 13h7v6H4zM13 13h7v6h-7z',
     policies: 'M6 3h9l4 4v14H6zM14 3v5h5M9 12h7M9 16h7',
+    shovels: 'M6 5H3v14h3M18 5h3v14h-3M7 12h10M13 8l4 4-4 4',
     definitions: 'M12 3v11M8 10l4 4 4-4M4 17v3h16v-3',
     jobs: 'M12 4a8 8 0 1 0 0 16 8 8 0 0 0 0-16zM12 8v4l3 2',
     admin: 'M12 9a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM12 3v3M12 18v3M3 12h3M18 12h3M5.6 5.6l2.1 2.1M16.3 16.3l2.1 2.1M5.6 18.4l2.1-2.1M16.3 7.7l2.1-2.1',

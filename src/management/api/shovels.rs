@@ -1,0 +1,112 @@
+//! Status, restart and deletion of shovels. They are created as parameters.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::routing::{delete, get};
+use serde_json::{Value, json};
+
+use super::numbers::time_text;
+use crate::broker::shovel::Shovel;
+use crate::management::http::{
+    Api, ApiError, ApiResult, ListQuery, Manager, Policymaker, VisibleVhost, reply,
+};
+use crate::node::{ShovelState, ShovelStatus};
+
+pub(super) fn routes() -> Router<Api> {
+    Router::new()
+        .route("/api/shovels", get(list_all))
+        .route("/api/shovels/{vhost}", get(list_of_vhost))
+        .route("/api/shovels/vhost/{vhost}/{name}", get(show).delete(remove))
+        .route("/api/shovels/vhost/{vhost}/{name}/restart", delete(restart))
+}
+
+async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
+    let shovels = caller.vhosts(&api).iter().flat_map(|vhost| api.control.shovels(vhost)).collect();
+    query.reply(rows(&api, shovels).await)
+}
+
+async fn list_of_vhost(
+    State(api): State<Api>,
+    VisibleVhost(_, vhost): VisibleVhost,
+    query: ListQuery,
+) -> ApiResult {
+    query.reply(rows(&api, api.control.shovels(&vhost)).await)
+}
+
+async fn show(
+    State(api): State<Api>,
+    Manager(caller): Manager,
+    Path((vhost, name)): Path<(String, String)>,
+) -> ApiResult {
+    caller.require_visible(&api, &vhost)?;
+    let shovel = find(&api, &vhost, &name)?;
+    reply::found(rows(&api, vec![shovel]).await.pop())
+}
+
+async fn remove(
+    State(api): State<Api>,
+    Policymaker(caller): Policymaker,
+    Path((vhost, name)): Path<(String, String)>,
+) -> ApiResult {
+    caller.require_access(&api, &vhost)?;
+    find(&api, &vhost, &name)?;
+    caller.control(&api).delete_shovel(&vhost, &name).await?;
+    Ok(reply::no_content())
+}
+
+async fn restart(
+    State(api): State<Api>,
+    Policymaker(caller): Policymaker,
+    Path((vhost, name)): Path<(String, String)>,
+) -> ApiResult {
+    caller.require_access(&api, &vhost)?;
+    let shovel = find(&api, &vhost, &name)?;
+    caller.control(&api).restart_shovel(&shovel).await?;
+    Ok(reply::no_content())
+}
+
+fn find(api: &Api, vhost: &str, name: &str) -> Result<Arc<Shovel>, ApiError> {
+    api.control
+        .with_topology(|topology| topology.shovel(vhost, name).cloned())
+        .ok_or_else(ApiError::object_not_found)
+}
+
+async fn rows(api: &Api, shovels: Vec<Arc<Shovel>>) -> Vec<Value> {
+    if shovels.is_empty() {
+        return Vec::new();
+    }
+    let running = api.control.running_shovels().await;
+    let not_started = ShovelStatus { since_ms: api.control.now_ms(), ..ShovelStatus::default() };
+    let status_of = |shovel: &Shovel| running.get(&(shovel.vhost().to_owned(), shovel.name().to_owned()));
+    shovels.iter().map(|shovel| row(shovel, status_of(shovel).unwrap_or(&not_started))).collect()
+}
+
+fn row(shovel: &Shovel, status: &ShovelStatus) -> Value {
+    let mut row = json!({
+        "vhost": shovel.vhost(),
+        "name": shovel.name(),
+        "type": "dynamic",
+        "node": status.node,
+        "state": status.state,
+        "timestamp": time_text(status.since_ms),
+        "blocked_status": if status.is_blocked { "blocked" } else { "running" },
+        "forwarded": status.forwarded,
+        "forwarded_details": {"rate": status.rate},
+        "pending": status.pending,
+        "remaining": status.remaining.map_or_else(|| json!("unlimited"), Value::from),
+        "last_error": status.last_error,
+    });
+    if status.state == ShovelState::Terminated {
+        row["reason"] = json!(status.last_error);
+    }
+    let ends = [("src", &shovel.settings().source), ("dest", &shovel.settings().destination)];
+    for ((prefix, end), index) in ends.into_iter().zip(status.uri_indexes) {
+        let uri = end.uris.get(index).map(ToString::to_string).unwrap_or_default();
+        for (key, text) in end.names().chain([("protocol", end.protocol), ("uri", &uri)]) {
+            row[format!("{prefix}_{}", key.replace('-', "_"))] = text.into();
+        }
+    }
+    row
+}
