@@ -118,13 +118,18 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// Returns the directory for the user's files, usually `~/.config/warren`.
+pub(super) fn config_dir() -> Option<PathBuf> {
+    let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
+    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
+    config.or_else(home).map(|config| config.join("warren"))
+}
+
 /// Reads the file named by `WARREN_CLI_CONFIG`, which must exist, or the user's default file, which may be
 /// missing.
 fn read_config_file() -> Result<ConfigFile, CliError> {
     let named = std::env::var_os("WARREN_CLI_CONFIG").map(PathBuf::from);
-    let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
-    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
-    let own = || config.or_else(home).map(|config| config.join("warren/cli.toml"));
+    let own = || config_dir().map(|dir| dir.join("cli.toml"));
     let Some(path) = named.clone().or_else(own) else { return Ok(ConfigFile::default()) };
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, ValueEnum};
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
+use warren::protocol::uri::HIDDEN_PASSWORD;
 
 use super::access::{Access, Output};
 use super::error::CliError;
@@ -79,6 +80,7 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
         warnings = refused_by_rabbitmq(&file);
     }
     warnings.extend(hash_warning(&file));
+    warnings.extend(shovel_warning(&file));
     warnings.iter().for_each(|warning| print_warning(warning));
     let Some(to) = export.file.as_ref().filter(|path| path.as_os_str() != "-") else {
         print_json(&file);
@@ -104,6 +106,17 @@ fn hash_warning(file: &Value) -> Option<String> {
              cannot check {WARREN_HASHES} hashes: {}",
             names.join(", ")
         )
+    })
+}
+
+/// Returns a warning about shovels that another broker cannot run, because their passwords are hidden.
+fn shovel_warning(file: &Value) -> Option<String> {
+    let parameters = field(file, "parameters").as_array().into_iter().flatten();
+    let hidden =
+        parameters.filter(|parameter| parameter.to_string().contains(&format!(":{HIDDEN_PASSWORD}@")));
+    let names = hidden.map(|shovel| cell_text(field(shovel, "name"))).collect::<Vec<_>>().join(", ");
+    (!names.is_empty()).then(|| {
+        format!("for another broker, replace {HIDDEN_PASSWORD} by the passwords of these shovels: {names}")
     })
 }
 
@@ -166,19 +179,29 @@ pub(crate) fn import(import: &Import) -> Result<(), CliError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let file: Value = serde_json::from_str(text).map_err(|error| failed(&error))?;
     let node = ApiClient::new(import.access.target()?);
-    let path =
-        format!("{}?report=true&dry_run={}", definitions_path(import.vhost.as_deref()), import.dry_run);
-    let response = node.request("POST", &path, Some(&file))?;
+    let (report, result) = send_import(&node, &file, import.vhost.as_deref(), import.dry_run)?;
+    print_report(&report, import);
+    result
+}
+
+/// Imports definitions. Returns the node's report, together with an error if some objects have failed.
+pub(super) fn send_import(
+    node: &ApiClient,
+    file: &Value,
+    vhost: Option<&str>,
+    dry_run: bool,
+) -> Result<(Value, Result<(), CliError>), CliError> {
+    let path = format!("{}?report=true&dry_run={dry_run}", definitions_path(vhost));
+    let response = node.request("POST", &path, Some(file))?;
     let report = match response.body.get("report") {
         Some(report) => report.clone(),
         None if response.status.is_success() => response.body.clone(),
         None => return Err(node.rejection("POST", &path, &response)),
     };
-    print_report(&report, import);
     if response.status.is_success() {
-        return Ok(());
+        return Ok((report, Ok(())));
     }
-    Err(CliError::new(CliError::INCOMPLETE, reason(&response.body)))
+    Ok((report, Err(CliError::new(CliError::INCOMPLETE, reason(&response.body)))))
 }
 
 fn definitions_path(vhost: Option<&str>) -> String {

@@ -51,6 +51,7 @@ enum ObjectKind {
     OperatorPolicies,
     Parameters,
     GlobalParameters,
+    Shovels,
     Limits,
     Nodes,
 }
@@ -94,6 +95,7 @@ impl ObjectKind {
             }
             Self::Parameters => ("parameters", false, false, "vhost,component,name,value"),
             Self::GlobalParameters => ("global-parameters", false, false, "name,value"),
+            Self::Shovels => ("shovels", true, false, "vhost,name,state,forwarded,pending,node,reason"),
             Self::Limits => ("", false, false, "kind,name,limits"),
             Self::Nodes => {
                 ("nodes", false, false, "name,type,running,mem_used,mem_alarm,disk_free_alarm,uptime")

@@ -2,7 +2,7 @@
 //!
 //! - `access`: options that all of them share; `http`: the API client; `error`: errors and exit codes
 //! - `output`: tables, JSON and tab-separated lines
-//! - `list`, `declare`, `delete`, `messages`, `definitions`, `status`, `log_level`: the subcommands
+//! - `list`, `declare`, `delete`, `messages`, `definitions`, `migrate`, `status`, `log_level`: the subcommands
 //! - `cluster`, `cluster_table`: `warren cluster`, which can also reach a node without HTTP
 
 mod access;
@@ -16,6 +16,7 @@ mod http;
 mod list;
 mod log_level;
 mod messages;
+mod migrate;
 mod output;
 mod status;
 
@@ -120,6 +121,12 @@ pub(crate) enum ClientCommand {
         after_help = "Examples:\n  warren import definitions.json --dry-run\n  warren import prod.json --vhost test"
     )]
     Import(definitions::Import),
+    /// Moves a running RabbitMQ to Warren: definitions, then consumers, then publishers
+    #[command(
+        after_help = "Examples:\n  warren migrate amqp://admin:secret@old --http http://old:15672 --dry-run\n  \
+        warren migrate amqp://admin:secret@old --http http://old:15672\n  warren migrate --status\n  warren migrate --reverse"
+    )]
+    Migrate(migrate::Migrate),
     /// Prints a completion script for a shell
     #[command(after_help = "Examples:\n  warren completions bash > /etc/bash_completion.d/warren\n  \
         warren completions zsh > ~/.zfunc/_warren\n  warren completions fish > ~/.config/fish/completions/warren.fish")]
@@ -153,6 +160,7 @@ pub(crate) fn run(command: ClientCommand, program: Command) -> Result<(), CliErr
         ClientCommand::LogLevel(args) => log_level::run(&args),
         ClientCommand::Export(args) => definitions::export(&args),
         ClientCommand::Import(args) => definitions::import(&args),
+        ClientCommand::Migrate(args) => migrate::run(&args),
         ClientCommand::Completions(Completions { shell }) => {
             let (mut program, mut script) = (program, Vec::new());
             clap_complete::generate(shell, &mut program, "warren", &mut script);

@@ -1,0 +1,118 @@
+//! Lists everything on the old broker that matters for a migration, as `ok`, `differs` or `unsupported`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::progress::{clients, publish_rate};
+use super::{Migration, links};
+use crate::cli::definitions::send_import;
+use crate::cli::error::CliError;
+use crate::cli::list::fetch_all;
+use crate::cli::output::cell_text;
+
+pub(super) const COLUMNS: [&str; 5] = ["result", "kind", "vhost", "name", "details"];
+
+const OK: &str = "ok";
+const DIFFERS: &str = "differs";
+const UNSUPPORTED: &str = "unsupported";
+
+/// Parts of the names of listeners for protocols that Warren lacks.
+const MISSING_PROTOCOLS: [&str; 3] = ["mqtt", "stomp", "stream"];
+
+/// Returns rows with [`COLUMNS`].
+pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec<Value>, CliError> {
+    let (old, node) = (migration.old.api(), &migration.node);
+    let overview = old.get("overview")?;
+    let (report, _) = send_import(node, definitions, None, true)?;
+    let mut rows = vec![version("old", &overview), version("new", &node.get("overview")?)];
+    rows.extend(listeners(&overview));
+    rows.extend(imports(&report));
+    rows.extend(cautions(migration, definitions));
+    rows.extend(fetch_all(old, "queues", true)?.iter().map(queue));
+    rows.extend(clients(old)?.iter().map(client));
+    Ok(rows)
+}
+
+fn finding(result: &str, kind: &str, object: &Value, details: &str) -> Value {
+    json!({"result": result, "kind": kind, "vhost": object["vhost"], "name": object["name"], "details": details})
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn version(name: &str, overview: &Value) -> Value {
+    let product = overview["product_name"].as_str().unwrap_or("RabbitMQ");
+    let version = overview.get("product_version").unwrap_or_else(|| &overview["rabbitmq_version"]);
+    finding(OK, "broker", &json!({"name": name}), &format!("{product} {}", cell_text(version)))
+}
+
+fn listeners(overview: &Value) -> impl Iterator<Item = Value> {
+    let names: BTreeSet<_> =
+        items(&overview["listeners"]).map(|listener| cell_text(&listener["protocol"])).collect();
+    let missing = names.into_iter().filter(|name| MISSING_PROTOCOLS.iter().any(|part| name.contains(part)));
+    missing
+        .map(|name| finding(UNSUPPORTED, "listener", &json!({"name": name}), "clients must use AMQP 0-9-1"))
+}
+
+/// Counts the definitions that can be imported unchanged, and lists the others.
+fn imports(report: &Value) -> Vec<Value> {
+    let (mut counts, mut problems) = (BTreeMap::<_, u64>::new(), Vec::new());
+    for object in items(&report["objects"]) {
+        let kind = cell_text(&object["kind"]);
+        match object["reason"].as_str() {
+            None => *counts.entry(kind).or_default() += 1,
+            Some(reason) if object["outcome"] == "failed" => {
+                problems.push(finding(UNSUPPORTED, &kind, object, reason))
+            }
+            Some(reason) => problems.push(finding(DIFFERS, &kind, object, reason)),
+        }
+    }
+    let count_row =
+        |(kind, count)| finding(OK, "definitions", &json!({"name": kind}), &format!("{count} to import"));
+    counts.into_iter().map(count_row).chain(problems).collect()
+}
+
+/// Returns definitions that can be imported, but need the operator's attention while both brokers run.
+fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
+    let mut rows = Vec::new();
+    let mut add = |kind: &str, details: &str, applies: &dyn Fn(&Value) -> bool| {
+        let objects = items(&definitions[format!("{kind}s")]).filter(|object| applies(object));
+        rows.extend(objects.map(|object| finding(DIFFERS, kind, object, details)));
+    };
+    add("parameter", "the shovel runs on both brokers until you delete the old one", &|parameter| {
+        parameter["component"] == "shovel"
+    });
+    add("exchange", "delayed messages are not counted: wait until all are due", &|exchange| {
+        exchange["type"] == "x-delayed-message"
+    });
+    let (old_login, own_login) = (migration.old.api().login(), migration.node.login());
+    add("user", "this command's user gets the password and tags of the old broker", &|user| {
+        own_login != old_login && own_login.is_some_and(|(name, _)| user["name"] == name)
+    });
+    let (link_user, _) = old_login.unwrap_or_default();
+    add("vhost", "the user in AMQP_URI needs permissions here, or the links fail", &|vhost| {
+        !items(&definitions["permissions"])
+            .any(|granted| granted["user"] == link_user && granted["vhost"] == vhost["name"])
+    });
+    rows
+}
+
+fn queue(queue: &Value) -> Value {
+    let [messages, consumers] =
+        ["messages", "consumers"].map(|name| queue[name].as_u64().unwrap_or_default());
+    let details = format!("{messages} messages, {} published/s, {consumers} consumers", publish_rate(queue));
+    match links::obstacle(queue) {
+        None => finding(OK, "queue", queue, &details),
+        Some(obstacle) => finding(DIFFERS, "queue", queue, &format!("{details}; {obstacle}")),
+    }
+}
+
+fn client(client: &Value) -> Value {
+    let [count, user, protocol] = ["connections", "user", "protocol"].map(|name| cell_text(&client[name]));
+    // RabbitMQ reports the protocol of a new connection only after some seconds.
+    let result = if protocol.is_empty() || protocol.contains(" 0-9") { OK } else { UNSUPPORTED };
+    let object = json!({"vhost": client["vhost"], "name": client["address"]});
+    finding(result, "client", &object, &format!("{count} connections of {user}, {protocol}"))
+}

@@ -1,0 +1,113 @@
+//! Links: shovels in Warren between the queues with the same name on both brokers. They are the only state of a
+//! migration.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::{Migration, QueueKey, key_of};
+use crate::cli::definitions::send_import;
+use crate::cli::error::CliError;
+use crate::cli::http::{ApiClient, encode_segment};
+use crate::cli::list::fetch_all;
+use crate::cli::output::{cell_text, field};
+
+/// The name of a link is this prefix and the name of its queue.
+const PREFIX: &str = "migrate:";
+/// Limits the messages that wait at the destination while consumers at the source could take them.
+const ON_DEMAND_PREFETCH: u16 = 200;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Direction {
+    ToWarren,
+    Back,
+}
+
+impl Direction {
+    pub(super) fn of(link: &Value) -> Self {
+        if link["dest_protocol"] == "local" { Self::ToWarren } else { Self::Back }
+    }
+
+    /// Returns the source first and the destination second.
+    pub(super) fn order<T>(self, old: T, warren: T) -> (T, T) {
+        if self == Self::ToWarren { (old, warren) } else { (warren, old) }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Pace {
+    /// Messages move while the destination has consumers with free prefetch.
+    OnDemand,
+    Unlimited,
+}
+
+/// Returns why a queue cannot have a link.
+pub(super) fn obstacle(queue: &Value) -> Option<&'static str> {
+    if is_stream(queue) {
+        return Some("the messages of a stream are not moved");
+    }
+    // A link cannot consume from an exclusive queue, and would keep or delete an auto-delete queue.
+    let is_temporary = queue["exclusive"] == true || queue["auto_delete"] == true;
+    is_temporary.then_some("a temporary queue has no link: move its consumer together with the publishers")
+}
+
+pub(super) fn is_stream(queue: &Value) -> bool {
+    queue["type"] == "stream"
+}
+
+/// Returns whether a connection belongs to a link.
+pub(super) fn owns(connection: &Value) -> bool {
+    cell_text(field(connection, "client_properties.connection_name")).starts_with(&format!("Shovel {PREFIX}"))
+}
+
+/// Returns the status of all links.
+pub(super) fn list(node: &ApiClient) -> Result<BTreeMap<QueueKey, Value>, CliError> {
+    let with_key = |shovel: Value| {
+        let (vhost, name) = key_of(&shovel);
+        Some(((vhost, name.strip_prefix(PREFIX)?.to_owned()), shovel))
+    };
+    Ok(fetch_all(node, "shovels", false)?.into_iter().filter_map(with_key).collect())
+}
+
+/// Links the queues that exist on both brokers, and deletes other links. Returns the number of links.
+pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) -> Result<usize, CliError> {
+    let Migration { node, old, .. } = migration;
+    let queues = &linkable_queues(old.api())? & &linkable_queues(node)?;
+    let parameter = |(vhost, queue): &QueueKey| {
+        let local = ("local", format!("amqp:///{}", encode_segment(vhost)));
+        let (from, to) = direction.order(("amqp091", old.uri(vhost)), local);
+        let is_on_demand = pace == Pace::OnDemand;
+        let value = json!({
+            "src-protocol": from.0, "src-uri": from.1, "src-queue": queue, "src-predeclared": true,
+            "dest-protocol": to.0, "dest-uri": to.1, "dest-queue": queue, "dest-predeclared": true,
+            "dest-on-demand": is_on_demand, "src-prefetch-count": is_on_demand.then_some(ON_DEMAND_PREFETCH),
+        });
+        json!({"component": "shovel", "vhost": vhost, "name": format!("{PREFIX}{queue}"), "value": value})
+    };
+    list(node)?
+        .keys()
+        .filter(|queue| !queues.contains(*queue))
+        .try_for_each(|queue| delete_one(node, queue))?;
+    // Imported shovels may use all vhosts, and keep the `user_id` of messages.
+    let file = json!({"parameters": queues.iter().map(parameter).collect::<Value>()});
+    let (_, result) = send_import(node, &file, None, false)?;
+    result.map(|()| queues.len())
+}
+
+fn linkable_queues(broker: &ApiClient) -> Result<BTreeSet<QueueKey>, CliError> {
+    Ok(fetch_all(broker, "queues", true)?
+        .iter()
+        .filter(|queue| obstacle(queue).is_none())
+        .map(key_of)
+        .collect())
+}
+
+/// Deletes all links.
+pub(super) fn delete(node: &ApiClient) -> Result<(), CliError> {
+    list(node)?.keys().try_for_each(|queue| delete_one(node, queue))
+}
+
+fn delete_one(node: &ApiClient, (vhost, queue): &QueueKey) -> Result<(), CliError> {
+    let path = format!("shovels/vhost/{}/{PREFIX}{}", encode_segment(vhost), encode_segment(queue));
+    node.call("DELETE", &path, None).map(drop)
+}

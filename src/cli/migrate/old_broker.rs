@@ -1,0 +1,84 @@
+//! The addresses of the old broker. Nodes never reveal a password, so later commands find them in a file of the user.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use warren::protocol::uri::{AmqpUri, with_vhost};
+
+use crate::cli::access::{Target, config_dir};
+use crate::cli::error::CliError;
+use crate::cli::http::{ApiClient, encode_segment};
+use crate::cli::output::print_warning;
+
+pub(super) struct OldBroker {
+    amqp: String,
+    api: ApiClient,
+    /// There is one file for each node address.
+    file: Option<PathBuf>,
+}
+
+impl OldBroker {
+    /// Uses the given addresses for AMQP and HTTP, or else those that were saved for this node.
+    pub(super) fn new(addresses: Option<(String, String)>, node: &Target) -> Result<Self, CliError> {
+        let file = config_dir().map(|dir| dir.join("migrations").join(encode_segment(&node.node)));
+        let saved = || serde_json::from_slice(&fs::read(file.as_ref()?).ok()?).ok();
+        let (amqp, http) = addresses.or_else(saved).ok_or_else(|| {
+            CliError::usage(format!(
+                "no migration to {} was started here: add AMQP_URI and --http",
+                node.node
+            ))
+        })?;
+        let invalid = |reason| CliError::usage(format!("AMQP_URI is not valid: {reason}"));
+        let uri: AmqpUri = amqp.parse().map_err(invalid)?;
+        uri.address().ok_or_else(|| invalid("the host is missing"))?;
+        let (user, password) = uri.login();
+        let api = ApiClient::new(Target {
+            node: http.trim_end_matches('/').trim_end_matches("/api").to_owned(),
+            user: user.to_owned(),
+            password: password.to_owned(),
+            token: None,
+            authorities: node.authorities.clone(),
+        });
+        // The usual remedies name the options for the node, not those for the old broker.
+        api.get("whoami").map_err(|error| {
+            let reason = error.text.split(". ").next().unwrap_or_default();
+            CliError::new(
+                error.code,
+                format!("old broker: {reason}. Check --http, and the login in AMQP_URI."),
+            )
+        })?;
+        Ok(Self { amqp, api, file })
+    }
+
+    pub(super) fn api(&self) -> &ApiClient {
+        &self.api
+    }
+
+    /// Returns the AMQP address of a vhost, with the password.
+    pub(super) fn uri(&self, vhost: &str) -> String {
+        with_vhost(&self.amqp, &encode_segment(vhost))
+    }
+
+    /// Saves the addresses in a file that only the user can read.
+    pub(super) fn save(&self) {
+        if let Err(error) = self.write_file() {
+            print_warning(&format!(
+                "cannot save the addresses, so --status and --reverse need them too: {error}"
+            ));
+        }
+    }
+
+    fn write_file(&self) -> io::Result<()> {
+        let path = self.file.as_ref().ok_or_else(|| io::Error::other("HOME is not set"))?;
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        Ok(serde_json::to_writer(file, &(&self.amqp, self.api.address()))?)
+    }
+
+    /// Deletes the saved addresses, if there are any.
+    pub(super) fn forget(&self) {
+        let _ = self.file.as_ref().map(fs::remove_file);
+    }
+}
