@@ -67,6 +67,10 @@ mod management;
 mod message_jobs;
 mod metrics;
 
+// Messages between brokers
+mod migration;
+mod shovels;
+
 // Startup, shutdown and crashes
 mod crash_recovery;
 mod damaged_files;

@@ -156,3 +156,13 @@ fn data_of_a_later_release_is_refused_and_unchanged() {
     assert!(error.contains("install Warren 9.1.0"), "{error}");
     assert!(!before.is_empty() && checksums() == before);
 }
+
+#[test]
+fn shovels_wait_for_cluster_version_2() {
+    let Some(broker) = broker_with_data_of(1) else { return };
+    let definition = r#"{"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}"#;
+    let create = || warren(&broker, &["set", "parameter", "shovel", "s", definition]);
+    assert!(create().err.contains("shovels need cluster version 2"));
+    warren(&broker, &["cluster", "finalize-upgrade", "--yes"]).expect_success();
+    create().expect_success();
+}

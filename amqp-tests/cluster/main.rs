@@ -11,7 +11,7 @@
 //! - `minority`: nodes without a majority
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates
-//! - `consumers`, `dead_letters`, `large_messages`, `reply_to`: these features across nodes
+//! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `shovels`: these features across nodes
 //! - `http_api`: client of the nodes' HTTP API
 //! - `events`, `message_jobs`, `metrics`, `permissions`: administration of several nodes
 //!
@@ -44,6 +44,7 @@ mod partitions;
 mod permissions;
 mod queue_migration;
 mod reply_to;
+mod shovels;
 mod small_disk;
 mod upgrades;
 

@@ -1,0 +1,91 @@
+//! `warren migrate`, with a second Warren as the old broker. `rabbitmq/` has the tests with RabbitMQ.
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::shovels::{fill, numbers, uri};
+use crate::support::program::{CommandOutput, run};
+use crate::support::wire::{Broker, HttpApi, eventually};
+
+struct Brokers {
+    old: Broker,
+    new: Broker,
+    config_dir: TempDir,
+}
+
+impl Brokers {
+    fn start() -> Option<Self> {
+        Some(Self {
+            old: Broker::own()?,
+            new: Broker::own()?,
+            config_dir: TempDir::new().expect("a directory"),
+        })
+    }
+
+    fn migrate(&self, options: &[&str]) -> CommandOutput {
+        let dir = self.config_dir.path().to_string_lossy();
+        run(
+            &[("WARREN_NODE", self.new.management()), ("XDG_CONFIG_HOME", &dir)],
+            &[&["migrate"], options].concat(),
+            "",
+        )
+    }
+
+    fn migrate_with_addresses(&self, options: &[&str]) -> CommandOutput {
+        let (amqp, http) = (uri(&self.old), format!("http://{}", self.old.management()));
+        self.migrate(&[&[amqp.as_str(), "--http", &http], options].concat()).expect_success()
+    }
+
+    fn await_first_queue(&self, state: &str) -> Value {
+        let status = || self.migrate(&["--status", "-o", "json"]).json();
+        eventually(state, || Some(status()).filter(|status| status["queues"][0]["state"] == state))
+    }
+}
+
+#[test]
+fn a_dry_run_lists_queues_and_clients_and_changes_nothing() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "orders", 0..3);
+    let client = brokers.old.connect();
+    client.channel(1).queue_declare("replies").exclusive().ok();
+    let report = brokers.migrate_with_addresses(&["--dry-run", "-o", "tsv"]).out;
+    for line in ["ok\tqueue\t/\torders\t3 messages", "differs\tqueue\t/\treplies", "ok\tclient\t/\t127.0.0.1"]
+    {
+        assert!(report.contains(line), "{report}");
+    }
+    assert_eq!(HttpApi::of(&brokers.new).get("/queues").1, json!([]));
+    assert!(brokers.migrate(&["--status"]).err.contains("no migration"));
+}
+
+#[test]
+fn messages_follow_the_consumers_in_both_directions() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "orders", 0..300);
+    let old_client = brokers.old.connect();
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    let status = brokers.await_first_queue("waiting");
+    assert_eq!([&status["queues"][0]["messages"], &status["clients"][0]["connections"]], [300, 1]);
+    let new_client = brokers.new.connect();
+    let (old, new) = (old_client.channel(1), new_client.channel(1));
+    new.consume("orders", "c").no_ack().ok();
+    assert_eq!(new.texts(300), numbers(0..300));
+    brokers.await_first_queue("empty");
+
+    new.cancel("c").ok();
+    fill(&brokers.new, "orders", 300..310);
+    brokers.migrate(&["--reverse", "--no-wait"]).expect_success();
+    assert_eq!(brokers.await_first_queue("waiting")["reversed"], true);
+    old.consume("orders", "c").no_ack().ok();
+    assert_eq!(old.texts(10), numbers(300..310));
+}
+
+#[test]
+fn queues_without_consumers_move_last_and_the_links_are_removed() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "parked", 0..20);
+    let output = brokers.migrate_with_addresses(&["--quiet-time", "0"]).out;
+    assert!(output.contains("finished"), "{output}");
+    assert_eq!(brokers.new.connect().channel(1).pull_all("parked"), numbers(0..20));
+    assert_eq!(HttpApi::of(&brokers.new).get("/shovels").1, json!([]));
+    assert!(brokers.migrate(&["--status"]).err.contains("no migration"), "the password is deleted");
+}
