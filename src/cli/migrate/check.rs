@@ -64,7 +64,7 @@ fn imports(report: &Value) -> Vec<Value> {
         match object["reason"].as_str() {
             None => *counts.entry(kind).or_default() += 1,
             Some(reason) if object["outcome"] == "failed" => {
-                problems.push(finding(UNSUPPORTED, &kind, object, reason))
+                problems.push(finding(UNSUPPORTED, &kind, object, reason));
             }
             Some(reason) => problems.push(finding(DIFFERS, &kind, object, reason)),
         }

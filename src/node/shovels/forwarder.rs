@@ -117,10 +117,10 @@ impl<'a> Forwarder<'a> {
             let ServerInput::Method(method) = input else { return Err("unexpected delivery".to_owned()) };
             match (method, &mut self.demand) {
                 (AMQPClass::Basic(Basic::Ack(ack)), _) => {
-                    self.window.confirm(ack.delivery_tag, ack.multiple, true)
+                    self.window.confirm(ack.delivery_tag, ack.multiple, true);
                 }
                 (AMQPClass::Basic(Basic::Nack(nack)), _) => {
-                    self.window.confirm(nack.delivery_tag, nack.multiple, false)
+                    self.window.confirm(nack.delivery_tag, nack.multiple, false);
                 }
                 (AMQPClass::Basic(Basic::Return(_)), _) => return Err("the queue was deleted".to_owned()),
                 (AMQPClass::Queue(queue::AMQPMethod::DeclareOk(queue)), Some(demand)) => {
