@@ -89,7 +89,7 @@ def rabbitmq(tmp_path_factory, request):
         "RABBITMQ_ENABLED_PLUGINS_FILE": folder / "plugins",
         "RABBITMQ_CONF_ENV_FILE": folder / "no-environment",
         "RABBITMQ_CONFIG_FILE": folder / "rabbitmq.conf",
-        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none -kernel inet_dist_use_interface {127,0,0,1}",
     }
     request.addfinalizer(subprocess.Popen(["epmd", "-port", mapper_port, "-address", "127.0.0.1"]).kill)
     request.addfinalizer(broker.kill)
