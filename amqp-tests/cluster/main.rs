@@ -11,7 +11,7 @@
 //! - `minority`: nodes without a majority
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates
-//! - `consumers`, `dead_letters`, `large_messages`, `reply_to`: these features across nodes
+//! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `shovels`: these features across nodes
 //! - `ordering`: streams, message groups, tenants and producer sequences
 //! - `waiting_messages`: named delayed messages and transactional messages
 //! - `http_api`: client of the nodes' HTTP API
@@ -45,6 +45,7 @@ mod partitions;
 mod permissions;
 mod queue_migration;
 mod reply_to;
+mod shovels;
 mod small_disk;
 #[path = "../support/mod.rs"]
 #[expect(dead_code, unused_imports, reason = "the tests of a single node use the rest")]

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 24] = [
+const PATHS: [(&str, &str); 25] = [
     ("PUT", "/queues/%2F/s/offsets/f"),
     ("POST", "/queues/%2F/s/messages/search"),
     ("PUT", "/queues/%2F/f"),
@@ -19,6 +19,7 @@ const PATHS: [(&str, &str); 24] = [
     ("PUT", "/topic-permissions/%2F/guest2"),
     ("PUT", "/policies/%2F/f"),
     ("PUT", "/operator-policies/%2F/f"),
+    ("PUT", "/parameters/shovel/%2F/f"),
     ("PUT", "/global-parameters/f"),
     ("PUT", "/vhost-limits/f/max-queues"),
     ("PUT", "/user-limits/guest2/max-channels"),

@@ -5,7 +5,7 @@
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `half_queues`: queues in which exchanges store transactional messages
 //! - `large_arguments`: limits the memory for arguments
-//! - `vhost`, `users`, `exchanges`, `queues`, `bindings`: one kind of object each
+//! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
 //! - `parameters`: global parameters; `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
 //! - `settings`, `policies`: settings and limits of vhosts and users; policies for queues and exchanges
@@ -37,6 +37,7 @@ mod restore;
 mod route;
 mod row;
 mod settings;
+mod shovels;
 mod users;
 mod vhost;
 
@@ -45,6 +46,7 @@ use std::sync::Arc;
 
 use crate::broker::ids::{MailboxLayout, QueueId};
 use crate::broker::maps::Map;
+use crate::broker::shovel::Shovel;
 use crate::protocol::error::AmqpError;
 
 pub use change::Change;
@@ -75,6 +77,8 @@ pub struct Topology {
     users: Map<Arc<str>, User>,
     /// Global parameters by name; the values are JSON.
     parameters: BTreeMap<String, String>,
+    /// By vhost and name.
+    shovels: BTreeMap<(String, String), Arc<Shovel>>,
     queues: Queues,
     versions: VersionHistory,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
@@ -90,6 +94,7 @@ impl Topology {
             vhosts: Map::default(),
             users: Map::default(),
             parameters: BTreeMap::new(),
+            shovels: BTreeMap::new(),
             queues: Queues::new(layout),
             versions: VersionHistory::default(),
             vhosts_with_new_policies: BTreeSet::new(),
@@ -134,6 +139,9 @@ impl Topology {
             Command::SetVhostLimits { name, limits } => self.set_vhost_limits(&name, limits),
             Command::SetUserLimits { name, limits } => self.set_user_limits(&name, limits),
             Command::PutParameter { name, value } => self.put_parameter(name, value),
+            Command::PutShovel { vhost, name, spec, expected } => {
+                self.put_shovel(&vhost, &name, spec, expected.as_ref())
+            }
             Command::SetPermissions { user, vhost, spec } => self.set_permissions(&user, &vhost, spec),
             Command::ClearPermissions { user, vhost } => self.clear_permissions(&user, &vhost),
             Command::SetTopicPermissions { user, vhost, exchange, spec } => {

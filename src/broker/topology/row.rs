@@ -9,6 +9,7 @@ use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{ConnectionId, Home, QueueId};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::shovel::ShovelSpec;
 use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
@@ -32,6 +33,7 @@ const USER_LIMITS: u8 = 9;
 const PARAMETER: u8 = 12;
 const PERMISSION: u8 = 10;
 const TOPIC_PERMISSION: u8 = 11;
+const SHOVEL: u8 = 13;
 const INTERNAL_QUEUE: u8 = 20;
 const HALF_QUEUE: u8 = 21;
 const CLUSTER: u8 = 64;
@@ -108,6 +110,8 @@ pub enum Row {
     ClusterVersions(Vec<(ClusterVersion, QueueId)>),
     /// The queue for the half messages of an exchange. Since version 2.
     HalfQueue { vhost: String, exchange: String, id: QueueId, home: Option<Home> },
+    /// A shovel. Since version 2.
+    Shovel { vhost: String, name: String, spec: ShovelSpec },
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -126,6 +130,7 @@ impl Row {
             }
             Self::Exchange { vhost, name, .. }
             | Self::Queue { vhost, name, .. }
+            | Self::Shovel { vhost, name, .. }
             | Self::InternalQueue { vhost, exchange: name, .. }
             | Self::HalfQueue { vhost, exchange: name, .. } => {
                 put_text(&mut key, vhost);
@@ -199,6 +204,7 @@ impl Row {
             Self::VhostSettings { .. } => VHOST_SETTINGS,
             Self::UserLimits { .. } => USER_LIMITS,
             Self::Parameter { .. } => PARAMETER,
+            Self::Shovel { .. } => SHOVEL,
             Self::Cluster { .. } => CLUSTER,
             Self::ClusterVersions(_) => CLUSTER_VERSIONS,
         }

@@ -48,6 +48,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "pages/policies.js",
     "pages/queue.js",
     "pages/queues.js",
+    "pages/shovels.js",
     "pages/transactions.js",
     "pages/user.js",
     "pages/users.js",
