@@ -199,7 +199,7 @@ fn a_message_is_in_doubt_after_15_checks() {
         ("transaction.in_doubt", "a")
     );
     (1..=15).for_each(|count| {
-        assert_eq!(ch.pull_soon("expired").props.header("x-transaction-check-count").int(), count)
+        assert_eq!(ch.pull_soon("expired").props.header("x-transaction-check-count").int(), count);
     });
     ch.expect_silence();
     assert_eq!(["checks", "expired", "q"].map(|queue| ch.counts(queue).0), [0; 3]);

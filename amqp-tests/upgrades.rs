@@ -129,7 +129,7 @@ fn new_features_are_refused_until_the_upgrade_is_finalized() {
     let Some(broker) = broker_with_data_of(OLDEST) else { return };
     let (conn, api, text) = (broker.connect(), HttpApi::of(&broker), format!("...{REASON}"));
     let refused = |(status, body): (u16, serde_json::Value)| {
-        assert!(status == 400 && body.to_string().contains(REASON), "{status} {body}")
+        assert!(status == 400 && body.to_string().contains(REASON), "{status} {body}");
     };
     let set_policy =
         |key: &str, value| api.put("/policies/%2F/p", &json!({"pattern": "^x", "definition": {key: value}}));

@@ -192,7 +192,7 @@ impl Queue {
             Change::Offset(name, None) => drop(tables.offsets.get_or_insert_default().remove(&name)),
             Change::TrackProducers(is_on) => tables.producers = is_on.then(Producers::default),
             Change::Sequences(name, ranges, at_ms) => {
-                tables.producers.get_or_insert_default().record(&name, &ranges, at_ms)
+                tables.producers.get_or_insert_default().record(&name, &ranges, at_ms);
             }
             Change::ForgetProducer(name) => tables.producers.get_or_insert_default().forget(&name),
             Change::SplitLanes => {
@@ -200,7 +200,7 @@ impl Queue {
                 self.messages.lanes.split();
             }
             Change::LaneTenant(lane, name) => {
-                drop(tables.lane_tenants.get_or_insert_default().insert(lane, name))
+                drop(tables.lane_tenants.get_or_insert_default().insert(lane, name));
             }
             Change::Remove(_) => {}
             Change::Release(seq) => {

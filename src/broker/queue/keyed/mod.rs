@@ -157,9 +157,9 @@ impl KeyedDelivery {
             match result {
                 Ok(choice) => {
                     if self.tenants.is_some() {
-                        lanes.push_back(lane)
+                        lanes.push_back(lane);
                     } else {
-                        lanes.push_front(lane)
+                        lanes.push_front(lane);
                     }
                     return Ok(choice);
                 }

@@ -204,7 +204,7 @@ impl Tenants {
                 if self.by_name.len() >= TENANTS_MAX {
                     return OVERFLOW_LANE;
                 }
-                self.by_name.entry(name.into()).or_insert(Tenant {
+                self.by_name.entry(name.into()).or_insert_with(|| Tenant {
                     lane: lanes.shortest(count),
                     end: 0,
                     is_unrecorded: false,

@@ -81,15 +81,15 @@ fn sequence_of<'a>(message: &Message<'a>) -> Result<(&'a [u8], u64), bool> {
     for field in table::fields(properties::headers(message.header)).flatten() {
         match field.name {
             b"x-producer-name" => {
-                name = Some(field.as_bytes().filter(|name| (1..=255).contains(&name.len())))
+                name = Some(field.as_bytes().filter(|name| (1..=255).contains(&name.len())));
             }
             b"x-sequence-number" => {
-                number = Some(field.as_i64().and_then(|number| u64::try_from(number).ok()))
+                number = Some(field.as_i64().and_then(|number| u64::try_from(number).ok()));
             }
             _ => {}
         }
     }
-    name.flatten().zip(number.flatten()).ok_or(name.is_some() || number.is_some())
+    name.flatten().zip(number.flatten()).ok_or_else(|| name.is_some() || number.is_some())
 }
 
 /// Returns the message numbers, producers and sequence numbers of records that begin with the number `first`.
@@ -102,7 +102,7 @@ fn sequences(first: u64, records: &[u8]) -> impl Iterator<Item = (u64, &[u8], u6
 /// Removes the new messages of one producer from the start of `rest`, as long as their numbers increase and it may
 /// have more gaps. Returns their numbers too.
 fn split_new(rest: &mut Batch, name: &[u8], known: Option<&Producer>, now_ms: u64) -> (Batch, Vec<SeqRange>) {
-    let mut free_ranges = known.unwrap_or(&Producer::default()).free_ranges(now_ms);
+    let mut free_ranges = known.map_or(numbers::RANGES_MAX, |known| known.free_ranges(now_ms));
     let (mut numbers, end) = (Vec::<SeqRange>::new(), known.map_or(0, Producer::end));
     let run = rest.split_while(|message| {
         let Some((_, number)) = sequence_of(message).ok().filter(|(other, _)| *other == name) else {

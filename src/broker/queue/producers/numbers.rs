@@ -12,7 +12,7 @@ use crate::broker::queue::operations::first_by_key;
 /// A missing range is forgotten when it is older than this and more than [`RANGES_KEPT`] are missing.
 const RANGE_AGE_MS: u64 = 60_000;
 const RANGES_KEPT: usize = 64;
-const RANGES_MAX: usize = 10_000;
+pub(super) const RANGES_MAX: usize = 10_000;
 /// Two connections share a name if both send new numbers within this time.
 const SHARING_MS: u64 = 10_000;
 

@@ -68,10 +68,10 @@ impl Stream {
         match command {
             QueueCommand::Consume(spec) => self.add_consumer(queue, spec, now_ms, effects),
             QueueCommand::Ack(id, ranges) | QueueCommand::Reject(id, ranges) => {
-                self.settle(queue, id, &ranges, false, now_ms)
+                self.settle(queue, id, &ranges, false, now_ms);
             }
             QueueCommand::Requeue(id, ranges) | QueueCommand::Fail(id, ranges) => {
-                self.settle(queue, id, &ranges, true, now_ms)
+                self.settle(queue, id, &ranges, true, now_ms);
             }
             QueueCommand::RecoverDeliveries(id, ranges) => {
                 let count = self.readers.get_mut(&id).map_or(0, |reader| reader.recover(&ranges));
@@ -104,7 +104,7 @@ impl Stream {
             }
             QueueCommand::Synced => drop(self.unsynced.pop_front()),
             QueueCommand::ChunkLoaded(first, _) => {
-                self.retention.add_loaded(queue, *first, self.readers.len())
+                self.retention.add_loaded(queue, *first, self.readers.len());
             }
             QueueCommand::ReleaseReservation(_) => {}
             _ => return,

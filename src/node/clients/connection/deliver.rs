@@ -29,7 +29,7 @@ impl Session {
                     }
                 }
                 ClientInput::Confirmed(confirm, accepted) if confirm.channel == REQUEST_CHANNEL => {
-                    self.on_request_result(&confirm, accepted)
+                    self.on_request_result(&confirm, accepted);
                 }
                 ClientInput::Confirmed(confirm, accepted) => self.on_confirmed(&confirm, accepted),
                 ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),

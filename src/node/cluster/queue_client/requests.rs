@@ -246,7 +246,7 @@ impl QueueClient {
             _ if matches!(pending.reply, ReplyHandle::Recover(_)) => {}
             // The consumer was cancelled before the server replied.
             operation if operation.started_consumer().is_some_and(|id| !self.consumers.is_requested(id)) => {
-                self.fail(pending)
+                self.fail(pending);
             }
             _ if pending.is_abandoned() => self.fail(pending),
             _ => self.in_flight.push(pending),

@@ -20,10 +20,10 @@ impl Shard {
                     self.send_to_consumer(delivery.consumer, ClientInput::Deliver(delivery));
                 }
                 Effect::DeliverCopies(delivery) => {
-                    self.send_to_consumer(delivery.consumer, ClientInput::Deliver(delivery))
+                    self.send_to_consumer(delivery.consumer, ClientInput::Deliver(delivery));
                 }
                 Effect::StreamPosition(consumer, offset) => {
-                    self.send_to_consumer(consumer, ClientInput::StreamPosition(consumer, offset))
+                    self.send_to_consumer(consumer, ClientInput::StreamPosition(consumer, offset));
                 }
                 Effect::AwaitSync => {
                     let mailbox = Arc::clone(&self.mailbox);

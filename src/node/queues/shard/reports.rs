@@ -35,7 +35,7 @@ impl Shard {
             match effect {
                 Effect::Trace(event, seq, record) => write(*event, *seq, record.as_deref()),
                 Effect::ReplyToGet(GetReply::Message { seq, record, .. }) => {
-                    write(Event::Delivered, *seq, Some(record))
+                    write(Event::Delivered, *seq, Some(record));
                 }
                 Effect::Deliver(delivery) => {
                     for entry in &delivery.entries {
@@ -85,7 +85,7 @@ impl Shard {
                 );
             }
             Notice::SharedProducerName(producer) => {
-                emit("queue.sequence.shared_name", vec![("producer", text(&producer))])
+                emit("queue.sequence.shared_name", vec![("producer", text(&producer))]);
             }
             Notice::ProducerRefused(producer, reason) => {
                 tracing::warn!(vhost, queue = name, producer, "messages of a producer are refused: {reason}");

@@ -81,7 +81,9 @@ impl Model {
                 self.stored.apply(QueueCommand::Fail(id, held.collect()));
             }
             Step::Ack(which) => {
-                drop(self.settle(which, QueueCommand::Ack).map(|number| self.open.remove(&number)))
+                if let Some(number) = self.settle(which, QueueCommand::Ack) {
+                    self.open.remove(&number);
+                }
             }
             Step::Reject(which) => drop(self.settle(which, QueueCommand::Reject)),
             Step::Requeue(which) => drop(self.settle(which, QueueCommand::Requeue)),

@@ -91,7 +91,7 @@ impl StoredQueue {
                 self.requests.push_back(effect);
             }
             Effect::LoadChunk(_) | Effect::LoadDueMessages(_) | Effect::AwaitSync => {
-                self.requests.push_back(effect)
+                self.requests.push_back(effect);
             }
             Effect::DeleteChunk(first) => drop(self.chunks.remove(first)),
             _ => self.other_effects.push(effect),

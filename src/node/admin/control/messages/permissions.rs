@@ -29,7 +29,7 @@ impl Control {
         match spec.name.source {
             MessageSource::Queue => self.check_source(&spec.name, Right::Read)?,
             MessageSource::Delayed | MessageSource::Transactions => {
-                self.check_source(&spec.name, Right::Write)?
+                self.check_source(&spec.name, Right::Write)?;
             }
         }
         match &spec.action {

@@ -27,7 +27,7 @@ impl RemoteSession {
             }
             Operation::Consume(consumer) => self.consume(number, queue, consumer_spec(&consumer, None), send),
             Operation::ConsumeStream(consumer, stream) => {
-                self.consume(number, queue, consumer_spec(&consumer, Some(stream)), send)
+                self.consume(number, queue, consumer_spec(&consumer, Some(stream)), send);
             }
             Operation::RecoverDeliveries { consumer, ranges } => {
                 // Later the messages have been delivered again, possibly to others.

@@ -401,7 +401,7 @@ impl RemoteSession {
             match input {
                 ClientInput::Deliver(delivery) => self.deliver(delivery),
                 ClientInput::StreamPosition(id, offset) => {
-                    self.responses.push(Response::StreamPosition(id, offset))
+                    self.responses.push(Response::StreamPosition(id, offset));
                 }
                 ClientInput::Confirmed(confirm, accepted) => {
                     for (first, count) in confirm.ranges {
