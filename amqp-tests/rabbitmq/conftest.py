@@ -36,7 +36,7 @@ class Broker:
     def start(self):
         with open(self.folder / "output", "a") as log:
             variables = {"PATH": os.environ["PATH"], **self.variables}
-            self.process = subprocess.Popen(self.command, env=variables, stdout=log, stderr=log, start_new_session=True)
+            self.process = subprocess.Popen(self.command, env=variables, stdout=log, stderr=log, process_group=0)
         eventually(self.connect).close()
         eventually(lambda: self.api("GET", "overview"))
 

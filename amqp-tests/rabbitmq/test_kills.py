@@ -1,5 +1,6 @@
 """A shovel moves a million messages from RabbitMQ while the two brokers are killed in turn."""
 
+import bisect
 import collections
 import os
 
@@ -36,20 +37,28 @@ def test_kills_lose_no_message(rabbitmq, warren):
     fill(rabbitmq)
     shovel = {"src-uri": rabbitmq.uri, "src-queue": "q", "dest-uri": "amqp://", "dest-queue": "q", "src-prefetch-count": PREFETCH}
     warren.api("PUT", "parameters/shovel/%2F/s", {"value": shovel})
+    # Positions in the destination queue. A kill of Warren may cut off unconfirmed messages before its position.
+    kills = []
     for kill in range(1, KILLS + 1):
-        eventually(lambda: warren.ready_messages("q") > MESSAGES * kill // (KILLS + 1))
+        position = max([MESSAGES * kill // (KILLS + 2), *(last + 3 * PREFETCH for last in kills)])
+        eventually(lambda: warren.ready_messages("q") > position)
+        kills.append(warren.ready_messages("q"))
         victim = (warren, rabbitmq)[kill % 2]
         victim.kill()
         victim.start()
     eventually(lambda: rabbitmq.ready_messages("q") == 0 and rabbitmq.api("GET", "queues/%2F/q")["messages"] == 0)
-    expected, duplicates = 0, collections.Counter()
-    for number, is_marked in drain(warren):
+    expected, previous, duplicates = 0, -1, collections.Counter()
+    for position, (number, is_marked) in enumerate(drain(warren)):
         if number == expected:
             expected += 1
         else:
             assert number < expected, "a message is lost or overtaken"
             assert is_marked
-            duplicates[expected] += 1
-    print("duplicates, by the number of messages before the kill:", dict(duplicates))
+        # The step back counts, because the repetition after one kill may last beyond the next.
+        if number <= previous:
+            duplicates[bisect.bisect(kills, position + PREFETCH)] += previous - number + 1
+        previous = number
+    print("duplicates by kill (odd: RabbitMQ, even: Warren):", dict(duplicates))
     assert expected == MESSAGES
-    assert all(count <= PREFETCH for count in duplicates.values())
+    # A killed source also repeats messages whose acknowledgements were not on its disk, which no shovel can prevent.
+    assert all(duplicates[kill] <= PREFETCH for kill in range(2, KILLS + 1, 2))
