@@ -47,14 +47,17 @@ def test_kills_lose_no_message(rabbitmq, warren):
         victim.kill()
         victim.start()
     eventually(lambda: rabbitmq.ready_messages("q") == 0 and rabbitmq.api("GET", "queues/%2F/q")["messages"] == 0)
-    expected, duplicates = 0, collections.Counter()
+    expected, previous, duplicates = 0, -1, collections.Counter()
     for position, (number, is_marked) in enumerate(drain(warren)):
         if number == expected:
             expected += 1
         else:
             assert number < expected, "a message is lost or overtaken"
             assert is_marked
-            duplicates[bisect.bisect(kills, position + PREFETCH)] += 1
+        # The step back counts, because the repetition after one kill may last beyond the next.
+        if number <= previous:
+            duplicates[bisect.bisect(kills, position + PREFETCH)] += previous - number + 1
+        previous = number
     print("duplicates by kill (odd: RabbitMQ, even: Warren):", dict(duplicates))
     assert expected == MESSAGES
     # A killed source also repeats messages whose acknowledgements were not on its disk, which no shovel can prevent.
