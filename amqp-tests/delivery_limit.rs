@@ -248,8 +248,8 @@ fn delivery_counts_survive_a_restart() {
             [("poison".to_owned(), expected + 1), ("held".to_owned(), i64::from(expected > 2))]
         );
         ch.nack(poison.tag).requeue().send();
-        // A publish may overtake a nack that arrives in the same packet.
-        ch.await_ready("q", 1);
+        // A publish may overtake a nack that arrives in the same packet. The last nack exceeds the limit.
+        ch.await_ready("q", (expected < 6).into());
         // This confirm proves that the earlier requeues are on disk too.
         ch.publish("", "q", "behind").persistent().expiration("0").send();
         ch.confirms(1, 1);

@@ -77,7 +77,7 @@ fn examples<T: Debug>(values: &impl Strategy<Value = T>) -> Vec<T> {
         let text: String = text.replace("\"\"", "").split('"').step_by(2).collect::<Vec<_>>().join(" text ");
         let words: Vec<_> =
             text.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty()).collect();
-        let is_first = seen.insert(String::new());
+        let is_first = seen.insert(words.first().copied().unwrap_or_default().to_owned());
         words.windows(2).filter(|pair| seen.insert(pair.join(" "))).count() > 0 || is_first
     });
     candidates

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs::File;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -294,6 +295,16 @@ impl Nodes {
             .expect("the command runs");
         let text = [output.stdout, output.stderr].concat();
         assert!(output.status.success(), "the cluster does not recover:\n{}", String::from_utf8_lossy(&text));
+        // A node opens its port for clients a moment later.
+        let end = Instant::now() + Duration::from_secs(10);
+        for node in self.nodes.iter().filter(|node| node.process.is_some()) {
+            let address = format!("{}:{CLIENT_PORT}", node.host).parse().expect("an IP address");
+            while Instant::now() < end
+                && TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err()
+            {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
     }
 
     /// Fails if a node has ended unexpectedly.

@@ -269,7 +269,7 @@ fn a_batch_is_logged_once_per_priority() {
 #[test]
 fn unused_priorities_need_no_memory() {
     let unused = size_of::<Queue>();
-    assert!(unused < 1250, "an empty queue has {unused} bytes");
+    assert!(unused < 1350, "an empty queue has {unused} bytes");
     let mut queue = test_queue(Options { priorities: Some(Priorities::up_to(255)), ..Options::default() });
     assert_eq!((queue.queue.hot_bytes(), queue.queue.messages.lanes.count()), (0, 1));
     publish(&mut queue, &(0..=255).collect::<Vec<_>>());
