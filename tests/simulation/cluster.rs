@@ -575,6 +575,11 @@ impl<P: NodeProcess> SimulatedCluster<P> {
         found.stalled_until_us = 0;
         match P::start(&self.setup, &found.host) {
             Ok(process) => found.process = Some(process),
+            // This fault was injected while the node was down. A node must refuse to start with it.
+            Err(StorageError::Cold { reason, .. }) if reason == "the simulated disk fails" => {
+                found.host.cold_files.crash(0);
+                return self.start_process(node);
+            }
             Err(error) => {
                 self.failure.get_or_insert_with(|| format!("node {node} does not start: {error}"));
                 return;
