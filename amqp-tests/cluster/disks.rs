@@ -107,7 +107,11 @@ fn a_volume_that_was_reset_to_a_snapshot_is_rejected() {
     let mut nodes = Nodes::on_loopback(3);
     let mut load = Load::on(&mut nodes);
     nodes.copy_data(2);
-    load.await_progress();
+    // The node was paused for the copy. Leaders must see it store newer entries, or the copy is not outdated.
+    for _ in 0..2 {
+        load.await_progress();
+        load.await_healthy(&mut nodes);
+    }
     load.fault("volume reset to a snapshot");
     nodes.kill(2);
     nodes.reset_volume(2);
