@@ -132,45 +132,45 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-                #[test]
-                fn matches_only_records_that_differ_in_body_and_arrival_time(
-                    fields in prop::collection::vec(
-                        ("[ab]{0,2}", "[ab]{0,2}", "[ab]{0,2}", 0u8..2, any::<bool>()),
-                        2,
-                    ),
-                    bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..30), 2),
-                    times in (any::<u64>(), any::<u64>()),
-                ) {
-                    let header = |at: usize| {
-                        let size = (bodies[at].len() as u64).to_be_bytes();
-                        [&[0, 60, 0, 0], &size[..], fields[at].2.as_bytes()].concat()
-                    };
-                    let headers = [header(0), header(1)];
-                    let message = |at: usize, enqueued_ms| Message {
-    role: Default::default(),
-                        exchange: fields[at].0.as_bytes(),
-                        routing_key: fields[at].1.as_bytes(),
-                        header: &headers[at],
-                        body: &bodies[at],
-                        enqueued_ms,
-                        due_at_ms: None,
-                        priority: Some(fields[at].3),
-                        persistent: fields[at].4,
-        may_be_duplicate: false,
-                    };
-                    let (mut first, mut second) = (Vec::new(), Vec::new());
-                    message(0, times.0).encode(&mut first);
-                    message(1, times.1).encode(&mut second);
-                    let length = second.len();
-                    second.extend_from_slice(b"behind");
-                    let template = DeliveryTemplate::new(&first, &batch::read(&first).unwrap().0).unwrap();
-                    let expected = (fields[0] == fields[1]).then_some((bodies[1].as_slice(), length));
-                    prop_assert_eq!(template.match_record(&second), expected);
-                    for cut in 0..length {
-                        prop_assert_eq!(template.match_record(&second[..cut]), None);
-                    }
+            #[test]
+            fn matches_only_records_that_differ_in_body_and_arrival_time(
+                fields in prop::collection::vec(
+                    ("[ab]{0,2}", "[ab]{0,2}", "[ab]{0,2}", 0u8..2, any::<bool>()),
+                    2,
+                ),
+                bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..30), 2),
+                times in (any::<u64>(), any::<u64>()),
+            ) {
+                let header = |at: usize| {
+                    let size = (bodies[at].len() as u64).to_be_bytes();
+                    [&[0, 60, 0, 0], &size[..], fields[at].2.as_bytes()].concat()
+                };
+                let headers = [header(0), header(1)];
+                let message = |at: usize, enqueued_ms| Message {
+                    role: Default::default(),
+                    exchange: fields[at].0.as_bytes(),
+                    routing_key: fields[at].1.as_bytes(),
+                    header: &headers[at],
+                    body: &bodies[at],
+                    enqueued_ms,
+                    due_at_ms: None,
+                    priority: Some(fields[at].3),
+                    persistent: fields[at].4,
+    may_be_duplicate: false,
+                };
+                let (mut first, mut second) = (Vec::new(), Vec::new());
+                message(0, times.0).encode(&mut first);
+                message(1, times.1).encode(&mut second);
+                let length = second.len();
+                second.extend_from_slice(b"behind");
+                let template = DeliveryTemplate::new(&first, &batch::read(&first).unwrap().0).unwrap();
+                let expected = (fields[0] == fields[1]).then_some((bodies[1].as_slice(), length));
+                prop_assert_eq!(template.match_record(&second), expected);
+                for cut in 0..length {
+                    prop_assert_eq!(template.match_record(&second[..cut]), None);
                 }
             }
+        }
 
     proptest! {
         #[test]
