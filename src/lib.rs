@@ -1,6 +1,6 @@
 //! Warren, an AMQP 0-9-1 message broker.
 //!
-//! Layers; each may use only itself and the ones above it in this list:
+//! Layers; each may use only itself and the ones above it in this list. The first four are in `crates/`.
 //!
 //! - [`protocol`]: AMQP encoding and decoding, and the state of one connection; no I/O
 //! - [`broker`]: queues, exchanges, channels as pure state machines
@@ -10,13 +10,13 @@
 //! - [`node`]: a running broker with its tasks, sockets and clock
 //! - [`management`]: the HTTP API, metrics and web UI
 
-pub mod broker;
 pub mod config;
 #[cfg(test)]
 #[path = "../tests/golden.rs"]
 mod golden;
 pub mod management;
 pub mod node;
-pub mod protocol;
-pub mod replication;
-pub mod storage;
+
+pub use warren_core::{broker, protocol};
+pub use warren_replication as replication;
+pub use warren_storage as storage;

@@ -67,8 +67,10 @@ fn named_tests_exist() {
 /// `cargo test` succeeds without running anything if its filter matches no test.
 #[test]
 fn filters_in_documented_commands_match_tests() {
-    let source = root().join("src");
-    let modules = files(&source).into_iter().map(|file| module(file.strip_prefix(&source).unwrap()));
+    let modules = ["src", "crates"]
+        .iter()
+        .flat_map(|folder| files(&root().join(folder)))
+        .map(|file| module(file.strip_prefix(root()).unwrap()));
     let known: Vec<_> = tests().into_keys().chain(modules).collect();
     let is_unknown = |filter: &&str| filter.contains("::") && !known.iter().any(|name| name.contains(filter));
     let documents = files(&root().join("docs")).into_iter().chain([root().join("CONTRIBUTING.md")]);

@@ -1,5 +1,5 @@
 //! Golden files: encoded values of every cluster version, in `tests/fixtures/wire/VERSION/FORMAT.txt`. This module is
-//! compiled into the unit tests of the library. `docs/internals/formats.md` says what to do if a check fails.
+//! compiled into the unit tests of each crate. `docs/internals/formats.md` says what to do if a check fails.
 //!
 //! Each value has two lines: its bytes, and what they mean. The second one reveals fields and variants that have
 //! changed places.
@@ -13,7 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 
-use crate::broker::versions::{self, ClusterVersion};
+use warren_core::broker::versions::{self, ClusterVersion};
 
 /// Number of random values from which those for a new file are chosen.
 const CANDIDATES: usize = 3000;
@@ -55,7 +55,9 @@ pub(crate) fn check<T: Debug>(
 }
 
 fn file(version: ClusterVersion, format: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/wire/{version}/{format}.txt"))
+    let mut folders =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|dir| dir.join("tests/fixtures/wire"));
+    folders.find(|folder| folder.exists()).unwrap().join(format!("{version}/{format}.txt"))
 }
 
 /// Escapes all characters outside ASCII, because `Debug` escapes other ones in each version of Rust.

@@ -14,7 +14,7 @@ fn errors_and_log_lines_name_existing_settings() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let settings = settings(&fs::read_to_string(root.join("config/warren.toml")).unwrap());
     let mut problems = Vec::new();
-    for file in rust_files(&root.join("src")) {
+    for file in ["src", "crates"].iter().flat_map(|folder| rust_files(&root.join(folder))) {
         let text = fs::read_to_string(&file).unwrap();
         // Tests also contain wrong names.
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();

@@ -7,14 +7,22 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The modules of the library in their order. Each may use only itself and those before it.
-const LAYERS: [&str; 7] = ["protocol", "broker", "storage", "replication", "config", "node", "management"];
+/// The layers in their order. Each may use only itself and those before it.
+const LAYERS: [&str; 7] = [
+    "crates/core/src/protocol",
+    "crates/core/src/broker",
+    "crates/storage",
+    "crates/replication",
+    "src/config",
+    "src/node",
+    "src/management",
+];
 
 /// The commands of the program. They are no part of the library and use nodes only over HTTP.
 const CLI: &str = "cli";
 
 /// Layers without side effects: the same inputs give the same results, so that simulations can be repeated.
-const PURE_LAYERS: [&str; 3] = ["protocol", "broker", "replication"];
+const PURE_LAYERS: [&str; 3] = [LAYERS[0], LAYERS[1], LAYERS[3]];
 /// Names that these layers must not use, because they stand for I/O, threads, clocks or random numbers.
 const SIDE_EFFECTS: [&str; 8] =
     ["tokio::", "std::fs", "std::net", "std::thread", "std::env", "Instant", "SystemTime", "getrandom"];
@@ -23,7 +31,7 @@ const SIDE_EFFECTS: [&str; 8] =
 const UNFINISHED: [&str; 9] =
     ["todo!", "unimplemented!", "dbg!", "#[ignore", "TODO", "FIXME", "XXX", "HACK", "WIP"];
 
-/// Maximum length of a Rust file in `src`.
+/// Maximum length of a Rust file in `src` and `crates`.
 const LINES_MAX: usize = 600;
 
 /// Words and phrases that make readers stop. Use plain English and the terms of AMQP, RabbitMQ and Raft
@@ -85,10 +93,14 @@ const README_WORDS_MAX: usize = 900;
 fn layers_use_only_themselves_and_those_before_them() {
     let mut problems = Vec::new();
     for (rank, layer) in LAYERS.iter().enumerate() {
-        for file in rust_files(&format!("src/{layer}")) {
+        for file in rust_files(layer) {
             let text = read(&file);
             for named in layers_named(&text, depth(&file)) {
-                if LAYERS.iter().position(|known| *known == named).is_some_and(|other| other > rank) {
+                if LAYERS
+                    .iter()
+                    .position(|known| name(Path::new(known)) == named)
+                    .is_some_and(|other| other > rank)
+                {
                     problems.push(format!("{} uses {named}", file.display()));
                 }
             }
@@ -100,7 +112,7 @@ fn layers_use_only_themselves_and_those_before_them() {
 #[test]
 fn every_folder_of_src_is_a_layer() {
     let folders = entries("src").into_iter().filter(|path| path.is_dir());
-    let known = |path: &PathBuf| LAYERS.contains(&name(path)) || name(path) == CLI;
+    let known = |path: &PathBuf| LAYERS.iter().any(|layer| path.ends_with(layer)) || name(path) == CLI;
     let unknown: Vec<_> =
         folders.filter(|path| !known(path)).map(|path| path.display().to_string()).collect();
     assert_none(&unknown);
@@ -109,7 +121,7 @@ fn every_folder_of_src_is_a_layer() {
 #[test]
 fn pure_layers_have_no_side_effects() {
     let mut problems = Vec::new();
-    for file in PURE_LAYERS.iter().flat_map(|layer| rust_files(&format!("src/{layer}"))) {
+    for file in PURE_LAYERS.iter().flat_map(|layer| rust_files(layer)) {
         let code = without_comments(&read(&file));
         let named = SIDE_EFFECTS.iter().filter(|word| has_word(&code, word));
         problems.extend(named.map(|word| format!("{} uses {word}", file.display())));
@@ -119,7 +131,7 @@ fn pure_layers_have_no_side_effects() {
 
 #[test]
 fn files_are_small() {
-    let sizes = rust_files("src").into_iter().map(|file| (read(&file).lines().count(), file));
+    let sizes = source_files().into_iter().map(|file| (read(&file).lines().count(), file));
     let large: Vec<_> = sizes
         .filter(|(lines, _)| *lines > LINES_MAX)
         .map(|(lines, file)| format!("{} has {lines} lines", file.display()))
@@ -185,7 +197,8 @@ fn refused_words_are_found_in_texts_and_names() {
 
 #[test]
 fn paths_in_documents_exist() {
-    let folders = ["scripts/", "config/", "docs/", "examples/", "amqp-tests/", "src/", "tests/", ".ci/"];
+    let folders =
+        ["scripts/", "config/", "docs/", "examples/", "amqp-tests/", "crates/", "src/", "tests/", ".ci/"];
     let mut problems = Vec::new();
     for document in documents() {
         let text = read(&document);
@@ -257,9 +270,9 @@ fn links_anchors_and_programs_are_found_in_documents() {
 #[test]
 fn the_code_map_contains_every_layer() {
     let map = read(&root().join("ARCHITECTURE.md"));
-    let folders = entries("src").into_iter().filter(|path| path.is_dir());
-    let missing: Vec<_> = folders
-        .map(|path| format!("`src/{}`", name(&path)))
+    let missing: Vec<_> = LAYERS
+        .iter()
+        .map(|layer| format!("`{layer}`"))
         .filter(|layer| !map.contains(layer.as_str()))
         .collect();
     assert_none(&missing);
@@ -382,9 +395,9 @@ fn identifier(text: &str) -> &str {
     &text[..end]
 }
 
-/// Returns the number of `super` from the file's module to the crate; 1 for `src/broker/mod.rs`.
+/// Returns the number of `super` from the file's module to the crate; 1 for `crates/core/src/broker/mod.rs`.
 fn depth(file: &Path) -> usize {
-    let inside = file.strip_prefix(root().join("src")).unwrap().components().count();
+    let inside = file.iter().rev().take_while(|part| *part != "src").count();
     if file.ends_with("mod.rs") { inside - 1 } else { inside }
 }
 
@@ -478,8 +491,12 @@ fn text_files() -> Vec<PathBuf> {
     files
 }
 
+fn source_files() -> Vec<PathBuf> {
+    [rust_files("src"), rust_files("crates")].concat()
+}
+
 fn all_rust_files() -> Vec<PathBuf> {
-    ["src", "tests", "amqp-tests", "benches", "examples", "fuzz"]
+    ["src", "crates", "tests", "amqp-tests", "benches", "examples", "fuzz"]
         .iter()
         .flat_map(|folder| rust_files(folder))
         .collect()

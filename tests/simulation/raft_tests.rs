@@ -390,6 +390,7 @@ fn groups_stay_consistent_under_all_faults() {
 }
 
 #[test]
+#[cfg(feature = "simulation")]
 fn a_seed_reproduces_the_same_run() {
     for seed in 1..4 {
         assert_eq!(run(seed, InjectedBug::None).hash, run(seed, InjectedBug::None).hash, "seed {seed}");

@@ -225,10 +225,10 @@ mod tests {
     use crate::broker::ids::QueueId;
     use crate::node::mailbox::Mailbox;
     use crate::node::queues::cold::{ColdLink, ColdThreads, SteppedColdThreads};
-    use crate::storage::{ColdOptions, SNAPSHOT_PIECE_BYTES};
+    use crate::storage::SNAPSHOT_PIECE_BYTES;
 
     fn start(dir: &Path) -> (Arc<ColdStore>, ColdThreads, ColdLink) {
-        let store = Arc::new(ColdStore::open(dir, &ColdOptions::default()).unwrap());
+        let store = Arc::new(ColdStore::in_memory(Arc::default(), dir).unwrap());
         let threads = ColdThreads::start(Arc::clone(&store), |error| panic!("{error}")).unwrap();
         let link = threads.link(Arc::new(Mailbox::new(1000)));
         (store, threads, link)

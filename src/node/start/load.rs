@@ -1,12 +1,11 @@
 //! Opens log and cold store and recovers the state that the tasks start with.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::failure::{Failure, StartError};
 use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, QueueId};
-use crate::broker::queue::part_count;
 use crate::config::Config;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
@@ -45,14 +44,7 @@ pub(super) fn load(
 ) -> Result<(ColdStore, RecoveredState), StartError> {
     let (log_dir, cold_dir) = (directory.log_dir(), directory.cold_dir());
     let has_log = Log::exists(&log_dir)?;
-    if has_log && !ColdStore::exists(&cold_dir) {
-        require_salvage(cold_dir.clone(), "metadata and messages older than the log", salvage)?;
-    }
-    let (cold, damaged_queues) = if salvage {
-        ColdStore::salvage(&cold_dir, cold, part_count)?
-    } else {
-        (ColdStore::open(&cold_dir, cold)?, BTreeSet::new())
-    };
+    let (cold, damaged_queues) = open_cold_store(&cold_dir, cold, has_log, salvage)?;
     let is_new = cold.applied()?.is_empty() && cold.metadata().next().is_none();
     if !has_log && !is_new {
         require_salvage(log_dir, "changes confirmed since the last checkpoint", salvage)?;
@@ -66,6 +58,36 @@ pub(super) fn load(
         record_log_exists(&cold)?;
     }
     Ok((cold, recovered))
+}
+
+/// Also returns the queues that have lost messages in a salvage.
+#[cfg(feature = "rocksdb")]
+fn open_cold_store(
+    dir: &Path,
+    options: &ColdOptions,
+    has_log: bool,
+    salvage: bool,
+) -> Result<(ColdStore, BTreeSet<u64>), StorageError> {
+    if has_log && !ColdStore::exists(dir) {
+        require_salvage(dir.to_path_buf(), "metadata and messages older than the log", salvage)?;
+    }
+    if salvage {
+        return ColdStore::salvage(dir, options, crate::broker::queue::part_count);
+    }
+    Ok((ColdStore::open(dir, options)?, BTreeSet::new()))
+}
+
+#[cfg(not(feature = "rocksdb"))]
+fn open_cold_store(
+    _: &Path,
+    _: &ColdOptions,
+    _: bool,
+    _: bool,
+) -> Result<(ColdStore, BTreeSet<u64>), StorageError> {
+    Err(StorageError::Cold {
+        action: "open its files",
+        reason: "built without the feature rocksdb".to_owned(),
+    })
 }
 
 /// Fails, or warns if `salvage` is set. Without the missing part, the node would start as if it were new, and

@@ -322,5 +322,5 @@ fn damaged_topology(reason: &str) -> StorageError {
     StorageError::Cold { action: "read the metadata in", reason: reason.to_owned() }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "rocksdb"))]
 mod tests;

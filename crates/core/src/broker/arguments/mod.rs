@@ -1,0 +1,38 @@
+//! Declaration arguments: validation, typed settings and equivalence checks.
+
+mod deduplication;
+mod equivalence;
+mod keys;
+mod producers;
+mod retry;
+mod settings;
+mod stream;
+mod transactions;
+mod validate;
+mod value;
+
+pub(crate) use deduplication::{
+    ARGUMENTS as DEDUPLICATION_ARGUMENTS, cache_settings as deduplication_cache,
+    check as check_deduplication, read as read_deduplication,
+};
+pub use equivalence::{Comparison, check_equivalence};
+pub(crate) use keys::PROPERTIES as KEY_PROPERTIES;
+pub use keys::{KeySettings, MessageKey};
+pub use producers::ProducerSettings;
+pub(crate) use producers::{MODES as PRODUCER_MODES, PRODUCERS_MAX};
+pub use retry::{RequeueCause, RetrySchedule, RetrySettings, RetryType};
+pub(crate) use settings::merge_delivery_limits;
+pub use settings::{Features, Overflow, QueueSettings, QueueType};
+pub(crate) use stream::age_ms;
+pub use stream::{FILTER_VALUE, OFFSET, StreamConsumer, StreamSettings, StreamStart};
+pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
+pub use transactions::{CHECK_QUEUE, TransactionSettings};
+pub(crate) use validate::{ArgumentCheck, known_arguments, newer_argument, unacceptable};
+pub(crate) use value::erlang_term;
+pub use value::{integer, type_name};
+
+/// Describes an object for error texts as RabbitMQ does, for example `queue 'q' in vhost '/'`.
+#[must_use]
+pub fn describe_object(kind: &str, name: &str, vhost: &str) -> String {
+    format!("{kind} '{name}' in vhost '{vhost}'")
+}

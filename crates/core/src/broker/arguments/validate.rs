@@ -1,0 +1,310 @@
+//! The known arguments of queues and their valid values. See
+//! <https://www.rabbitmq.com/docs/queues#optional-arguments>.
+
+use std::borrow::Cow;
+
+use amq_protocol::types::{AMQPValue, FieldTable};
+
+use super::retry::{jitter_percent, multiplier_milli};
+use super::value::{integer, number_or_digits, type_name};
+use super::{KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms};
+use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
+use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
+
+/// Maximum time to live and queue expiry, as in RabbitMQ: ten years.
+const EXPIRY_MAX_MS: i64 = 315_360_000_000;
+
+/// Maximum number of IDs in the deduplication cache.
+pub(super) const CACHE_SIZE_MAX: i64 = 1_000_000;
+
+/// Maximum length of an AMQP short string (AMQP 0-9-1, section 4.2.5.3).
+const NAME_BYTES_MAX: usize = 255;
+
+pub(crate) struct ArgumentSpec {
+    pub name: &'static str,
+    pub check: ArgumentCheck,
+    /// The types of queues that accept the argument.
+    pub types: &'static [QueueType],
+    /// Queues that were declared before this cluster version ignore it.
+    since: ClusterVersion,
+}
+
+/// Constraint on the value of an argument.
+#[derive(Clone, Copy)]
+pub(crate) enum ArgumentCheck {
+    Any,
+    Integer,
+    NotNegative,
+    Positive,
+    TimeToLive,
+    Expiry,
+    Priority,
+    /// A number above 1, also with a fraction.
+    Multiplier,
+    Percent,
+    Text,
+    /// A string that is sent as an AMQP short string.
+    Name,
+    Bool,
+    /// A string that requires `x-dead-letter-exchange`.
+    DeadLetterRoutingKey,
+    /// One of these strings; the second field is the error text.
+    OneOf(&'static [&'static str], &'static str),
+    QueueType,
+    QueueVersion,
+    /// A non-empty string.
+    Tag,
+    /// A number, also written as a string.
+    CacheSize,
+    /// Milliseconds, also written as a string.
+    CacheTtl,
+    /// An integer from 0 or 1 up to a maximum.
+    Between(i64, i64),
+    /// From 1 to this number. Other types are reported as `unacceptable_type`.
+    UpTo(i64),
+    /// A string of 1 to 255 bytes.
+    Identifier,
+    /// A number with a unit of time.
+    MaxAge,
+}
+
+/// In the order in which RabbitMQ checks and compares them.
+pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
+    both("x-expires", ArgumentCheck::Expiry),
+    both("x-message-ttl", ArgumentCheck::TimeToLive),
+    both("x-dead-letter-exchange", ArgumentCheck::Name),
+    both("x-dead-letter-routing-key", ArgumentCheck::DeadLetterRoutingKey),
+    quorum_only(
+        "x-dead-letter-strategy",
+        ArgumentCheck::OneOf(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
+    ),
+    both("x-max-length", ArgumentCheck::NotNegative),
+    all("x-max-length-bytes", ArgumentCheck::NotNegative),
+    quorum_only("x-max-in-memory-length", ArgumentCheck::NotNegative),
+    quorum_only("x-max-in-memory-bytes", ArgumentCheck::NotNegative),
+    classic_only("x-max-priority", ArgumentCheck::Priority),
+    both(
+        "x-overflow",
+        ArgumentCheck::OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow"),
+    ),
+    classic_only("x-queue-mode", ArgumentCheck::Any),
+    classic_only("x-queue-version", ArgumentCheck::QueueVersion),
+    both("x-single-active-consumer", ArgumentCheck::Bool),
+    all("x-queue-type", ArgumentCheck::QueueType),
+    quorum_only("x-quorum-initial-group-size", ArgumentCheck::Positive),
+    stream_only("x-max-age", ArgumentCheck::MaxAge),
+    stream_only("x-stream-max-segment-size-bytes", ArgumentCheck::NotNegative),
+    stream_only("x-stream-filter-size-bytes", ArgumentCheck::NotNegative),
+    stream_only("x-initial-cluster-size", ArgumentCheck::Positive),
+    // Quorum queues only in RabbitMQ. Here it also applies to classic queues.
+    both("x-delivery-limit", ArgumentCheck::Integer),
+    // Quorum queues only in RabbitMQ, which accepts any value. An unusable value disables the delay.
+    both("x-delayed-retry-type", ArgumentCheck::Any),
+    both("x-delayed-retry-min", ArgumentCheck::Any),
+    both("x-delayed-retry-max", ArgumentCheck::Any),
+    both("x-delayed-retry-multiplier", ArgumentCheck::Multiplier),
+    both("x-delayed-retry-jitter", ArgumentCheck::Percent),
+    // Quorum queues only in RabbitMQ.
+    all("x-consumer-timeout", ArgumentCheck::NotNegative),
+    all("x-queue-leader-locator", ArgumentCheck::Text),
+    classic_only("x-queue-master-locator", ArgumentCheck::Text),
+    quorum_only("x-consumer-disconnected-timeout", ArgumentCheck::NotNegative),
+    quorum_only("x-member-placement-tag", ArgumentCheck::Tag),
+    all("x-message-deduplication", ArgumentCheck::Bool),
+    all("x-cache-size", ArgumentCheck::CacheSize),
+    all("x-cache-ttl", ArgumentCheck::CacheTtl),
+    all("x-deduplication-header", ArgumentCheck::Name),
+    stream_only("x-stream-initial-offset", ArgumentCheck::Between(0, (1 << 62) - 1)).since(QUEUE_TABLES),
+    both("x-message-group-header", ArgumentCheck::Identifier).since(QUEUE_TABLES),
+    both("x-message-group-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_message_group_property"))
+        .since(QUEUE_TABLES),
+    both("x-message-group-max-unacked", ArgumentCheck::Between(1, 65_535)).since(QUEUE_TABLES),
+    both("x-tenant-header", ArgumentCheck::Identifier).since(QUEUE_TABLES),
+    both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_tenant_property"))
+        .since(QUEUE_TABLES),
+    both("x-tenant-max-unacked", ArgumentCheck::Between(0, 65_535)).since(QUEUE_TABLES),
+    all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "invalid_producer_sequences"))
+        .since(QUEUE_TABLES),
+    all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)).since(QUEUE_TABLES),
+];
+
+const fn all(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &QueueType::ALL, since: versions::FIRST }
+}
+
+/// Defines an argument of classic and quorum queues.
+const fn both(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &[QueueType::Classic, QueueType::Quorum], since: versions::FIRST }
+}
+
+const fn classic_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &[QueueType::Classic], since: versions::FIRST }
+}
+
+const fn quorum_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &[QueueType::Quorum], since: versions::FIRST }
+}
+
+const fn stream_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
+    ArgumentSpec { name, check, types: &[QueueType::Stream], since: versions::FIRST }
+}
+
+impl ArgumentSpec {
+    const fn since(self, since: ClusterVersion) -> Self {
+        Self { since, ..self }
+    }
+}
+
+/// Returns an argument that nodes with this cluster version do not know, and the version that it needs.
+pub(crate) fn newer_argument(
+    arguments: &FieldTable,
+    version: ClusterVersion,
+) -> Option<(&'static str, ClusterVersion)> {
+    let spec =
+        QUEUE_ARGUMENTS.iter().find(|spec| spec.since > version && arguments.contains_key(spec.name))?;
+    Some((spec.name, spec.since))
+}
+
+/// Returns the arguments that count for a queue that was declared at this cluster version. All nodes must read them
+/// in the same way, whatever their release.
+pub(crate) fn known_arguments(arguments: &FieldTable, version: ClusterVersion) -> Cow<'_, FieldTable> {
+    let mut known = Cow::Borrowed(arguments);
+    while let Some((name, _)) = newer_argument(&known, version) {
+        let mut fields = known.inner().clone();
+        fields.remove(name);
+        known = Cow::Owned(fields.into());
+    }
+    known
+}
+
+/// Returns RabbitMQ's error for an invalid argument of this object.
+pub(super) fn invalid_argument(name: &str, object: &str, reason: &str) -> AmqpError {
+    AmqpError::channel(ReplyCode::PreconditionFailed, format!("invalid arg '{name}' for {object}: {reason}"))
+}
+
+impl ArgumentCheck {
+    /// Checks the argument with this name, if it is present.
+    pub(crate) fn require(self, name: &str, arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
+        let reason = arguments.inner().get(name).and_then(|value| self.error(value, arguments));
+        reason.map_or(Ok(()), |reason| Err(invalid_argument(name, object, &reason)))
+    }
+
+    /// Returns the reason why a value is invalid, as the Erlang term that RabbitMQ prints.
+    pub(crate) fn error(self, value: &AMQPValue, arguments: &FieldTable) -> Option<String> {
+        match self {
+            Self::Any => None,
+            Self::Between(min, max) => number(value).and_then(|number| between(number, min, max)).err(),
+            Self::UpTo(max) => integer(value)
+                .map_or_else(|| Some(unacceptable(value)), |number| between(number, 1, max).err()),
+            Self::Identifier => name(value).and_then(not_empty).err(),
+            Self::MaxAge => {
+                text(value).and_then(|age| age_ms(age).ok_or_else(|| "invalid_max_age".to_owned())).err()
+            }
+            Self::Integer => number(value).err(),
+            Self::NotNegative => number(value).and_then(not_negative).err(),
+            Self::Positive | Self::Expiry => number(value).and_then(not_zero).and_then(expiry).err(),
+            Self::TimeToLive => number(value).and_then(expiry).err(),
+            Self::Priority => number(value).and_then(|number| between(number, 0, 255)).err(),
+            Self::Multiplier => multiplier_milli(value)
+                .is_none()
+                .then(|| "\"expected a number above 1, up to 1000000\"".to_owned()),
+            Self::Percent => {
+                jitter_percent(value).is_none().then(|| "\"expected an integer from 0 to 100\"".to_owned())
+            }
+            Self::Text => text(value).err(),
+            Self::Name => name(value).err(),
+            Self::Bool => {
+                matches!(value, AMQPValue::Boolean(_)).then_some(()).ok_or_else(|| unacceptable(value)).err()
+            }
+            Self::DeadLetterRoutingKey => name(value).and_then(|_| has_dead_letter_exchange(arguments)).err(),
+            Self::OneOf(words, reason) => match text(value) {
+                Ok(word) => {
+                    (!words.iter().any(|allowed| allowed.as_bytes() == word)).then(|| reason.to_owned())
+                }
+                Err(reason) => Some(reason),
+            },
+            Self::QueueType => text(value).and_then(queue_type).err(),
+            Self::QueueVersion => number(value).and_then(queue_version).err(),
+            Self::Tag => text(value).and_then(not_empty).err(),
+            Self::CacheSize => number_or_text(value).and_then(|size| between(size, 1, CACHE_SIZE_MAX)).err(),
+            Self::CacheTtl => number_or_text(value).and_then(not_zero).and_then(expiry).err(),
+        }
+    }
+}
+
+fn number(value: &AMQPValue) -> Result<i64, String> {
+    integer(value).ok_or_else(|| format!("\"expected integer, got {}\"", type_name(value)))
+}
+
+/// Reads a number, also one written as a string.
+fn number_or_text(value: &AMQPValue) -> Result<i64, String> {
+    number_or_digits(value).map_or_else(|| number(value), Ok)
+}
+
+fn between(number: i64, min: i64, max: i64) -> Result<i64, String> {
+    if number > max {
+        return Err(format!("{{max_value_exceeded,{number}}}"));
+    }
+    not_negative(if min > 0 { not_zero(number)? } else { number })
+}
+
+fn not_negative(number: i64) -> Result<i64, String> {
+    if number < 0 { Err(format!("{{value_negative,{number}}}")) } else { Ok(number) }
+}
+
+fn not_zero(number: i64) -> Result<i64, String> {
+    if number == 0 { Err("{value_zero,0}".to_owned()) } else { Ok(number) }
+}
+
+fn expiry(number: i64) -> Result<i64, String> {
+    if number > EXPIRY_MAX_MS { Err(format!("{{value_too_big,{number}}}")) } else { not_negative(number) }
+}
+
+fn text(value: &AMQPValue) -> Result<&[u8], String> {
+    match value {
+        AMQPValue::LongString(text) => Ok(text.as_bytes()),
+        other => Err(unacceptable(other)),
+    }
+}
+
+/// Reads a string that fits into an AMQP short string.
+fn name(value: &AMQPValue) -> Result<&[u8], String> {
+    let name = text(value)?;
+    if name.len() > NAME_BYTES_MAX {
+        Err(format!("{{max_length_exceeded,{}}}", name.len()))
+    } else {
+        Ok(name)
+    }
+}
+
+/// Returns the reason for a value of the wrong type.
+pub(crate) fn unacceptable(value: &AMQPValue) -> String {
+    format!("{{unacceptable_type,{}}}", type_name(value))
+}
+
+fn has_dead_letter_exchange(arguments: &FieldTable) -> Result<(), String> {
+    if arguments.contains_key("x-dead-letter-exchange") {
+        Ok(())
+    } else {
+        Err("routing_key_but_no_dlx_defined".to_owned())
+    }
+}
+
+fn not_empty(text: &[u8]) -> Result<(), String> {
+    if text.is_empty() { Err("empty_string".to_owned()) } else { Ok(()) }
+}
+
+fn queue_type(name: &[u8]) -> Result<(), String> {
+    match name {
+        b"classic" | b"quorum" | b"stream" => Ok(()),
+        other => Err(format!("\"unsupported queue type '{}'\"", String::from_utf8_lossy(other))),
+    }
+}
+
+fn queue_version(number: i64) -> Result<(), String> {
+    match number {
+        1 | 2 => Ok(()),
+        other => Err(format!("\"unsupported queue version '{other}'\"")),
+    }
+}

@@ -1,0 +1,40 @@
+//! The broker as pure state machines: they receive commands, return effects, and get the time as an argument.
+//!
+//! - [`batch`]: record format of messages
+//! - [`delivery_templates`]: cache for records that differ only in their bodies
+//! - [`topology`], [`exchange`], [`arguments`]: declarations and routing
+//! - [`policy`]: settings for queues and exchanges by name
+//! - [`rights`]: permissions of users
+//! - [`shovel`]: definitions of shovels, and their messages in transfer
+//! - [`queue`]: messages and consumers of one queue
+//! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
+//! - [`deduplication`]: detection of repeated messages
+//! - [`named`]: headers of delayed messages with an ID and of transactional messages
+//! - [`trace`]: entries that describe the life of a message
+//! - [`counts`]: message counters
+//! - [`channel`]: publishes, confirms, deliveries and acknowledgements of one channel
+//! - [`codec`]: encoding of stored and sent values; [`versions`]: which encodings a cluster uses
+//! - [`ids`]: IDs of queues, nodes and groups; `maps`: hash maps; `seq_set`: sets of message numbers
+
+pub mod arguments;
+pub mod batch;
+pub mod channel;
+pub mod codec;
+pub mod counts;
+pub mod dead_letter;
+pub mod deduplication;
+pub mod delay;
+pub mod delivery_count;
+pub mod delivery_templates;
+pub mod exchange;
+pub mod ids;
+pub mod maps;
+pub mod named;
+pub mod policy;
+pub mod queue;
+pub mod rights;
+pub mod seq_set;
+pub mod shovel;
+pub mod topology;
+pub mod trace;
+pub mod versions;

@@ -1,0 +1,174 @@
+//! Commands that change the topology.
+
+use amq_protocol::types::FieldTable;
+use serde::{Deserialize, Serialize};
+
+use crate::broker::codec::field_table;
+use crate::broker::ids::{ConnectionId, NodeId, QueueId};
+use crate::broker::policy::{PolicyScope, PolicySpec};
+use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::shovel::ShovelSpec;
+use crate::broker::versions::ClusterVersion;
+
+use super::settings::{UserLimits, VhostLimits};
+
+/// A change (or check) of vhosts, users, exchanges, queues, bindings or policies.
+///
+/// Carriage returns and line feeds are removed from the names of exchanges and queues, as RabbitMQ does.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Command {
+    /// Creates a vhost with its predeclared exchanges. No effect if it exists.
+    CreateVhost { name: String },
+    /// Deletes a vhost and everything in it.
+    DeleteVhost { name: String },
+    /// Creates a user, or replaces the password and tags of an existing one.
+    PutUser { name: String, password_hash: String, tags: String },
+    /// Deletes a user.
+    DeleteUser { name: String },
+    /// Sets a vhost's description, tags and default queue type.
+    UpdateVhostMetadata {
+        name: String,
+        description: String,
+        tags: String,
+        default_queue_type: Option<String>,
+    },
+    /// Protects a vhost from deletion, or removes the protection.
+    ProtectVhost { name: String, is_protected: bool },
+    /// Sets the limits of a vhost.
+    SetVhostLimits { name: String, limits: VhostLimits },
+    /// Sets the limits of a user.
+    SetUserLimits { name: String, limits: UserLimits },
+    /// Sets a global parameter to a JSON value; `None` deletes it.
+    PutParameter { name: String, value: Option<String> },
+    /// Sets a user's permissions in a vhost.
+    SetPermissions { user: String, vhost: String, spec: PermissionSpec },
+    /// Removes a user's permissions in a vhost.
+    ClearPermissions { user: String, vhost: String },
+    /// Restricts the routing keys that a user may use with a topic exchange. The exchange need not exist.
+    SetTopicPermissions { user: String, vhost: String, exchange: String, spec: TopicPermissionSpec },
+    /// Removes the restrictions of a user for one topic exchange, or for all.
+    ClearTopicPermissions { user: String, vhost: String, exchange: Option<String> },
+    /// Creates or replaces a policy, which takes effect immediately.
+    SetPolicy { vhost: String, scope: PolicyScope, name: String, spec: PolicySpec },
+    /// Deletes a policy.
+    ClearPolicy { vhost: String, scope: PolicyScope, name: String },
+    /// `exchange.declare`.
+    DeclareExchange {
+        vhost: String,
+        name: String,
+        kind: String,
+        passive: bool,
+        durable: bool,
+        auto_delete: bool,
+        internal: bool,
+        #[serde(with = "field_table")]
+        arguments: FieldTable,
+    },
+    /// `exchange.delete`.
+    DeleteExchange { vhost: String, name: String, if_unused: bool },
+    /// `queue.declare`. `name` is never empty; `generated` means that the broker chose it.
+    DeclareQueue {
+        vhost: String,
+        name: String,
+        generated: bool,
+        passive: bool,
+        durable: bool,
+        exclusive: bool,
+        auto_delete: bool,
+        #[serde(with = "field_table")]
+        arguments: FieldTable,
+        owner: ConnectionId,
+    },
+    /// `queue.delete`. `consumers` and `messages` are the counts reported by the queue's shard.
+    DeleteQueue {
+        vhost: String,
+        name: String,
+        owner: ConnectionId,
+        if_unused: bool,
+        consumers: u32,
+        if_empty: bool,
+        messages: u64,
+    },
+    /// Finds a queue for consume, get or purge. Fails if it does not exist or another connection owns it.
+    CheckQueue { vhost: String, name: String, owner: ConnectionId },
+    /// Pauses or resumes the deliveries of a queue.
+    PauseQueue { vhost: String, name: String, paused: bool },
+    /// `queue.bind` and `exchange.bind`.
+    Bind {
+        vhost: String,
+        source: String,
+        destination: Destination,
+        routing_key: String,
+        #[serde(with = "field_table")]
+        arguments: FieldTable,
+        owner: ConnectionId,
+    },
+    /// `queue.unbind` and `exchange.unbind`.
+    Unbind {
+        vhost: String,
+        source: String,
+        destination: Destination,
+        routing_key: String,
+        #[serde(with = "field_table")]
+        arguments: FieldTable,
+        owner: ConnectionId,
+    },
+    /// Deletes the exclusive queues of a closed connection.
+    DeleteExclusiveQueues { owner: ConnectionId },
+    /// Deletes a queue that its shard reported as unused (auto-delete) or expired. No effect if it does not
+    /// exist.
+    DeleteQueueById { id: QueueId },
+    /// Deletes the transient and exclusive queues of a stopped node.
+    DeleteTransientQueues { node: NodeId },
+    /// Deletes the queues of a node that will never return. Internal queues of exchanges are recreated empty
+    /// on `replacement`.
+    ForgetNode { node: NodeId, replacement: NodeId },
+    /// Creates a replicated successor for a queue with a single replica. No effect if the queue does not
+    /// exist or has a successor already.
+    StartMigration { id: QueueId },
+    /// Marks a migration as complete: the successor has received all messages. No effect if the queue does
+    /// not exist.
+    CompleteMigration { id: QueueId },
+    /// Switches to newer formats. The caller has checked that all nodes support them. No effect if the version is
+    /// in use already. Since version 2.
+    RaiseClusterVersion { version: ClusterVersion },
+    /// Creates a shovel, or replaces and restarts it; `None` deletes it. With `expected`, fails unless that is the
+    /// stored shovel. Since version 2.
+    PutShovel { vhost: String, name: String, spec: Option<ShovelSpec>, expected: Option<ShovelSpec> },
+}
+
+/// The destination of a binding.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Destination {
+    /// Name of a queue.
+    Queue(String),
+    /// Name of an exchange.
+    Exchange(String),
+}
+
+impl Destination {
+    /// The name of the queue or exchange.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Queue(name) | Self::Exchange(name) => name,
+        }
+    }
+}
+
+impl Command {
+    /// Declares a queue without arguments.
+    pub fn declare_queue(vhost: &str, name: &str, durable: bool) -> Self {
+        Self::DeclareQueue {
+            vhost: vhost.to_owned(),
+            name: name.to_owned(),
+            generated: false,
+            passive: false,
+            durable,
+            exclusive: false,
+            auto_delete: false,
+            arguments: FieldTable::default(),
+            owner: 1,
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Errors shared by several commands, with RabbitMQ's texts, and the rules for names behind them.
+
+use std::borrow::Cow;
+
+use crate::broker::arguments::describe_object;
+use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
+
+/// Removes carriage returns and line feeds, as RabbitMQ does. Permissions are checked for the resulting name.
+pub fn without_line_breaks<'a>(name: impl Into<Cow<'a, str>>) -> Cow<'a, str> {
+    let name = name.into();
+    if name.contains(['\r', '\n']) { name.replace(['\r', '\n'], "").into() } else { name }
+}
+
+pub(super) fn is_reserved(name: &str) -> bool {
+    name.starts_with("amq.")
+}
+
+pub(super) fn reserved_name(kind: &str, name: &str) -> AmqpError {
+    let text = format!("{kind} name '{name}' contains reserved prefix 'amq.*'");
+    AmqpError::channel(ReplyCode::AccessRefused, text)
+}
+
+pub(super) fn check_not_default_exchange(name: &str) -> Result<(), AmqpError> {
+    if name.is_empty() {
+        let text = "operation not permitted on the default exchange";
+        return Err(AmqpError::channel(ReplyCode::AccessRefused, text));
+    }
+    Ok(())
+}
+
+pub(super) fn no_vhost(name: &str) -> AmqpError {
+    AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {name} not found"))
+}
+
+pub(super) fn no_user(name: &str) -> AmqpError {
+    AmqpError::channel(ReplyCode::NotFound, format!("no user '{name}'"))
+}
+
+pub(super) fn no_exchange(name: &str, vhost: &str) -> AmqpError {
+    AmqpError::channel(ReplyCode::NotFound, format!("no {}", describe_object("exchange", name, vhost)))
+}
+
+pub(super) fn no_queue(name: &str, vhost: &str) -> AmqpError {
+    AmqpError::channel(ReplyCode::NotFound, format!("no {}", describe_object("queue", name, vhost)))
+}
+
+pub(super) fn node_is_leaving(name: &str, vhost: &str) -> AmqpError {
+    let queue = describe_object("queue", name, vhost);
+    let text = format!(
+        "{queue} cannot be declared on a node that is leaving the cluster: declare it through another node"
+    );
+    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+}
+
+pub(super) fn queue_is_locked(name: &str, vhost: &str) -> AmqpError {
+    let queue = describe_object("queue", name, vhost);
+    let text = format!(
+        "cannot obtain exclusive access to locked {queue}. It could be originally declared on another connection or \
+         the exclusive property value does not match that of the original declaration."
+    );
+    AmqpError::channel(ReplyCode::ResourceLocked, text)
+}
+
+pub(super) fn precondition_failed(text: impl Into<String>) -> AmqpError {
+    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+}

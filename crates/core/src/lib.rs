@@ -1,0 +1,18 @@
+//! The parts of Warren that make decisions. They use no socket, file, clock or task, so the same inputs always give
+//! the same results.
+//!
+//! - [`protocol`]: AMQP encoding and decoding, and the state of one connection
+//! - [`broker`]: queues, exchanges and channels; uses `protocol`
+
+// All crates share the module `golden`, which uses this name.
+#[cfg(test)]
+extern crate self as warren_core;
+
+pub mod broker;
+#[cfg(test)]
+#[path = "../../../tests/golden.rs"]
+mod golden;
+pub mod protocol;
+
+/// Tests and simulations use small limits, so that they reach them with few messages.
+const HAS_SMALL_LIMITS: bool = cfg!(any(test, feature = "simulation"));

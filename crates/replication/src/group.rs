@@ -1,0 +1,461 @@
+//! A member of a Raft group.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft::{Config, RawNode, StateRole};
+
+use super::entries::Entries;
+use super::lease::{Lease, VotePromise};
+use super::members::TargetMembers;
+use super::options::GroupOptions;
+use super::persistent_state::PersistentState;
+use super::raft_storage::RaftStorage;
+use super::record::shard_of;
+use super::snapshot::SnapshotTransfers;
+use warren_core::broker::ids::NodeId;
+use warren_storage::StorageError;
+use warren_storage::log::ReadableLog;
+
+/// A member of a group, or a node that may become one. It performs no I/O and has no clock.
+///
+/// The task that owns it calls [`tick`](Self::tick) at every tick and reports messages and other events.
+/// After that it calls [`collect_work`](Self::collect_work) and carries out the work in this order: appends
+/// to the node's log, messages, committed entries, the role.
+pub struct Group {
+    pub(super) options: GroupOptions,
+    pub(super) raw: RawNode<RaftStorage>,
+    pub(super) next_log_index: u64,
+    /// The group's records are synced up to this index of the node's log.
+    pub(super) synced: u64,
+    pub(super) state_records: StateRecordPositions,
+    /// Numbers of the `raft` crate's `Ready`s that are not synced, with the log index up to which each needs
+    /// a sync.
+    pub(super) unsynced_readies: VecDeque<(u64, u64)>,
+    /// Messages that must wait until the log is synced up to an index.
+    pub(super) held_messages: VecDeque<(u64, NodeId, Bytes)>,
+    /// Data of new entries that the `raft` crate has not returned for persisting yet: index, term, data.
+    pub(super) incoming_data: Vec<(u64, u64, Bytes)>,
+    /// Index of the last committed entry that was emitted to the host.
+    pub(super) emitted: u64,
+    /// Index of the last committed entry that may be emitted.
+    pub(super) emittable: u64,
+    pub(super) role: Role,
+    /// The role that was last reported to the host.
+    pub(super) reported_role: Role,
+    pub(super) lease: Lease,
+    pub(super) vote_promise: VotePromise,
+    /// The term in which this leader ordered another member to take over.
+    pub(super) transfer_term: u64,
+    pub(super) last_led_term: u64,
+    pub(super) restoring: bool,
+    /// Whether the host accepts no committed entries at the moment.
+    pub(super) holds_committed: bool,
+    pub(super) snapshots: SnapshotTransfers,
+    pub(super) target_members: Option<TargetMembers>,
+    /// Nodes that may believe to be members, to be checked by the leader.
+    pub(super) membership_checks: BTreeSet<NodeId>,
+    /// See `StateRecord::vote_floor`.
+    pub(super) vote_floor: (u64, u64),
+    /// Whether this node has been removed from the group.
+    pub(super) is_removed: bool,
+    /// Nodes whose process has probably ended.
+    pub(super) dead_nodes: BTreeSet<NodeId>,
+    pub(super) campaign_at_ms: Option<u64>,
+    pub(super) is_disk_stalled: bool,
+    pub(super) last_contact_ms: BTreeMap<NodeId, u64>,
+    pub(super) now_ms: u64,
+    pub(super) ticked_ms: u64,
+    pub(super) election_timeouts: ElectionTimeouts,
+    pub(super) failure: Option<StorageError>,
+}
+
+/// A node's role in a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Role {
+    /// Not a member, as far as this node knows.
+    #[default]
+    NonMember,
+    /// A follower, a candidate or a learner.
+    Follower,
+    /// The leader, which has emitted everything committed by its predecessors. A different term means that
+    /// leadership was lost in between.
+    Leader {
+        /// The term of the leadership.
+        term: u64,
+    },
+}
+
+/// State of the connection to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkState {
+    /// Connected.
+    Up,
+    /// Disconnected.
+    Down,
+    /// Disconnected, and the node's process has probably ended, because its machine refuses connections. A
+    /// firewall may refuse them too, so nothing that must be true can rely on this.
+    Dead,
+}
+
+/// Reason why a group rejects a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupError {
+    /// This member is not the leader.
+    NotLeader,
+    /// Too many bytes are not committed yet.
+    Full,
+    /// Leadership is being transferred to another member.
+    Transferring,
+    /// The node is not a voter, or the request is not possible in the current state.
+    Invalid,
+    /// The change was planned for members that are no longer current, or another change is in progress.
+    Outdated,
+}
+
+/// Positions of the group's state records in the node's log.
+#[derive(Debug, Default)]
+pub(super) struct StateRecordPositions {
+    /// Whether a new record must be written.
+    pub(super) is_due: bool,
+    /// Whether the next record makes all earlier entries void.
+    pub(super) resets_log: bool,
+    /// Whether all entries must be written again before the next record.
+    pub(super) rewrites_entries: bool,
+    /// Term and vote in the last record.
+    pub(super) written: (u64, u64),
+    /// Index of the last membership change that was written, and the log index of its first record.
+    pub(super) members: (u64, u64),
+    /// The records that are still needed: log index, and log index of the first entry needed with the record.
+    /// Only the first one may be synced.
+    pub(super) records: VecDeque<(u64, u64)>,
+}
+
+impl StateRecordPositions {
+    /// Returns whether the members of this version are in a synced record.
+    pub(super) fn has_synced_members(&self, version: u64, synced: u64) -> bool {
+        self.members.0 == version && self.members.1 <= synced
+    }
+
+    /// Returns the log index of the last record.
+    pub(super) fn last(&self) -> u64 {
+        self.records.back().map_or(0, |(log_index, _)| *log_index)
+    }
+}
+
+/// Election timeouts derived from a seed.
+#[derive(Debug, Default)]
+pub(super) struct ElectionTimeouts {
+    key: (u64, u8),
+    count: u64,
+    pub(super) timeout: usize,
+}
+
+impl ElectionTimeouts {
+    /// Returns the current timeout, which changes with the term and the role.
+    pub(super) fn timeout_for(&mut self, options: &GroupOptions, term: u64, state: StateRole) -> usize {
+        let key = (term, state as u8);
+        if key != self.key || self.timeout == 0 {
+            self.key = key;
+            self.count += 1;
+            let node = u64::from(options.node) << 32 | u64::from(options.group);
+            let number = mix(options.seed ^ mix(node) ^ mix(self.count) ^ term);
+            let range = options.election_ticks as u64;
+            self.timeout = options.election_ticks + usize::try_from(number % range).unwrap_or(0);
+        }
+        self.timeout
+    }
+}
+
+/// The finalizer of SplitMix64.
+fn mix(number: u64) -> u64 {
+    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ (number >> 31)
+}
+
+impl Group {
+    /// Creates the group from its persistent state.
+    ///
+    /// # Errors
+    /// If options and persistent state are inconsistent.
+    pub fn new(
+        options: GroupOptions,
+        persisted: PersistentState,
+        log: Arc<dyn ReadableLog>,
+        now_ms: u64,
+    ) -> Result<Self, StorageError> {
+        let shard = shard_of(options.group);
+        let is_new = persisted.state_log_index == 0;
+        let hard_state = persisted.hard_state();
+        let (base, last) = (persisted.entries.base_index, persisted.entries.last_index());
+        let entries = Entries::new(shard, log, persisted.entries);
+        let first_entry = entries.first_log_index().unwrap_or(u64::MAX);
+        let (vote_floor, members_version) = (persisted.state.vote_floor, persisted.state.members.index);
+        let storage = RaftStorage::new(entries, hard_state, persisted.state.members);
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&config(&options, base), storage, &logger).map_err(|error| {
+            StorageError::invalid_entry(shard, persisted.next_log_index, error.to_string())
+        })?;
+        // After a restart it is unknown whether this member has promised its vote to a leader, and to which
+        // one. So it waits.
+        let vote_promise = VotePromise::new(0, now_ms + options.election_ms());
+        let state_records = StateRecordPositions {
+            is_due: is_new && last > 0,
+            written: (persisted.state.term, persisted.state.vote),
+            members: (members_version, 0),
+            records: (!is_new).then_some((persisted.state_log_index, first_entry)).into_iter().collect(),
+            ..StateRecordPositions::default()
+        };
+        let mut group = Self {
+            options,
+            raw,
+            next_log_index: persisted.next_log_index.max(1),
+            synced: persisted.next_log_index.saturating_sub(1),
+            state_records,
+            unsynced_readies: VecDeque::new(),
+            held_messages: VecDeque::new(),
+            incoming_data: Vec::new(),
+            emitted: persisted.applied.clamp(base, last),
+            emittable: base,
+            role: Role::NonMember,
+            reported_role: Role::NonMember,
+            lease: Lease::default(),
+            vote_promise,
+            transfer_term: 0,
+            last_led_term: 0,
+            restoring: persisted.restoring,
+            holds_committed: false,
+            snapshots: SnapshotTransfers::default(),
+            target_members: None,
+            membership_checks: BTreeSet::new(),
+            vote_floor,
+            is_removed: false,
+            dead_nodes: BTreeSet::new(),
+            campaign_at_ms: None,
+            is_disk_stalled: false,
+            last_contact_ms: BTreeMap::new(),
+            now_ms,
+            ticked_ms: now_ms,
+            election_timeouts: ElectionTimeouts::default(),
+            failure: None,
+        };
+        group.align_timeout();
+        if group.is_sole_voter() {
+            group.campaign(now_ms);
+        }
+        Ok(group)
+    }
+
+    /// Appends data to the group's log and returns its index. The data is committed only when it is emitted
+    /// as committed.
+    ///
+    /// # Errors
+    /// If this member is not the leader or accepts no proposals at the moment; see
+    /// [`can_propose`](Self::can_propose).
+    pub fn propose(&mut self, data: impl Into<Bytes>) -> Result<u64, GroupError> {
+        self.can_propose()?;
+        self.refill_budget();
+        self.raw.propose(Vec::new(), Vec::new()).map_err(|_| GroupError::NotLeader)?;
+        let index = self.raw.raft.raft_log.last_index();
+        self.incoming_data.push((index, self.raw.raft.term, data.into()));
+        self.limit_inflight();
+        Ok(index)
+    }
+
+    /// Returns whether a proposal of any size would be accepted now.
+    ///
+    /// # Errors
+    /// The same as for [`propose`](Self::propose).
+    pub fn can_propose(&self) -> Result<(), GroupError> {
+        if !self.is_current_leader() {
+            Err(GroupError::NotLeader)
+        } else if self.raw.raft.lead_transferee.is_some() {
+            Err(GroupError::Transferring)
+        } else if self.uncommitted_bytes() >= self.options.uncommitted_bytes_max {
+            Err(GroupError::Full)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the size of all uncommitted entries, in bytes.
+    #[must_use]
+    pub fn uncommitted_bytes(&self) -> u64 {
+        let entries = &self.raw.store().entries;
+        let appended = entries.bytes_between(self.commit(), entries.last_index());
+        appended + self.incoming_data.iter().map(|(.., data)| data.len() as u64).sum::<u64>()
+    }
+
+    /// Returns this node's role in the group.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
+    /// Returns whether this member is the leader and has emitted everything committed by its predecessors.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        matches!(self.role, Role::Leader { .. })
+    }
+
+    /// Returns whether this member is the leader in its role, and still is in the `raft` crate's state.
+    pub(super) fn is_current_leader(&self) -> bool {
+        let raft = &self.raw.raft;
+        raft.state == StateRole::Leader && self.role == Role::Leader { term: raft.term }
+    }
+
+    /// Returns whether this member is the leader and transfers its role to another one.
+    #[must_use]
+    pub fn is_transferring(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
+    }
+
+    /// Returns the leader known to this member; 0 if there is none.
+    #[must_use]
+    pub fn leader(&self) -> NodeId {
+        NodeId::try_from(self.raw.raft.leader_id).unwrap_or(0)
+    }
+
+    /// Returns the current term.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.raw.raft.term
+    }
+
+    /// Returns the index of the last committed entry.
+    #[must_use]
+    pub fn commit(&self) -> u64 {
+        self.raw.raft.raft_log.committed
+    }
+
+    /// Returns the index of the last entry, committed or not.
+    #[must_use]
+    pub fn last_index(&self) -> u64 {
+        self.raw.raft.raft_log.last_index()
+    }
+
+    /// Returns the index of the first entry in the log, or of the next one if the log is empty.
+    #[must_use]
+    pub fn first_index(&self) -> u64 {
+        self.raw.store().entries.base().0 + 1
+    }
+
+    /// Returns the index of the last committed entry that was emitted to the host.
+    #[must_use]
+    pub fn emitted(&self) -> u64 {
+        self.emitted
+    }
+
+    /// Returns the size of the recent entries in memory, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.raw.store().entries.recent_bytes()
+    }
+
+    /// Returns until when no other member can be leader; 0 if that is unknown. The lease may end early, so
+    /// ask again in every round, after [`collect_work`](Self::collect_work) and before its messages are sent.
+    #[must_use]
+    pub fn lease_until_ms(&self, now_ms: u64) -> u64 {
+        if !self.is_current_leader() || self.raw.raft.lead_transferee.is_some() || self.is_disk_stalled {
+            return 0;
+        }
+        if self.is_sole_voter() {
+            return u64::MAX;
+        }
+        if self.transfer_term == self.term() {
+            return 0;
+        }
+        let members = &self.raw.store().members.state;
+        // The leader itself votes for another node only after losing leadership.
+        let own_until_ms = self.vote_promise.supports_lease(now_ms).then_some(u64::MAX);
+        let own = (self.own_id(), own_until_ms);
+        self.lease.valid_until_ms(own, members).filter(|until_ms| *until_ms > now_ms).unwrap_or(0)
+    }
+
+    /// Emits the entries after `applied` again, for a host that restarts from its persisted state.
+    pub fn rewind(&mut self, applied: u64) {
+        self.emitted = applied.clamp(self.first_index() - 1, self.emitted.max(self.first_index() - 1));
+    }
+
+    /// Sets whether the host accepts no committed entries at the moment. While it does not, none are emitted,
+    /// and this member cannot become leader if any are pending.
+    pub fn hold_committed(&mut self, holds: bool) {
+        self.holds_committed = holds;
+    }
+
+    /// Returns when the next tick is due; `None` while the passing of time has no effect.
+    #[must_use]
+    pub fn next_tick_ms(&self) -> Option<u64> {
+        let is_alone = self.is_sole_voter() && self.is_leader() && self.raw.raft.prs().iter().count() == 1;
+        let is_idle = is_alone || self.raw.raft.prs().iter().all(|(id, _)| *id != self.own_id());
+        (!is_idle).then(|| self.ticked_ms + self.options.tick_ms)
+    }
+
+    pub(super) fn own_id(&self) -> u64 {
+        u64::from(self.options.node)
+    }
+
+    /// Returns whether this member is the only voter.
+    #[must_use]
+    pub fn is_sole_voter(&self) -> bool {
+        let members = &self.raw.store().members.state;
+        // While only learners change, the outgoing voters are the same.
+        let is_me = |voters: &[u64]| voters == [self.own_id()];
+        is_me(&members.voters) && (members.voters_outgoing.is_empty() || is_me(&members.voters_outgoing))
+    }
+
+    /// Replaces the random election timeout of the `raft` crate by the one derived from the seed.
+    pub(super) fn align_timeout(&mut self) {
+        let raft = &mut self.raw.raft;
+        let timeout = self.election_timeouts.timeout_for(&self.options, raft.term, raft.state);
+        if raft.randomized_election_timeout() != timeout {
+            raft.set_randomized_election_timeout(timeout);
+        }
+        if raft.state == StateRole::Leader && self.last_led_term != raft.term {
+            self.last_led_term = raft.term;
+            self.lease.begin(raft.term);
+            // A new leader appends an empty entry to find out what is committed.
+            self.incoming_data.push((raft.raft_log.last_index(), raft.term, Bytes::new()));
+        }
+    }
+
+    pub(super) fn refill_budget(&self) {
+        self.raw.store().budget_bytes.set(self.options.inflight_bytes_max);
+    }
+}
+
+fn config(options: &GroupOptions, base: u64) -> Config {
+    Config {
+        id: u64::from(options.node),
+        election_tick: options.election_ticks,
+        heartbeat_tick: options.heartbeat_ticks,
+        min_election_tick: options.election_ticks,
+        max_election_tick: options.election_ticks * 2,
+        // The `raft` crate goes through all entries, which is cheap without their data. Entries that the host
+        // has applied are skipped here.
+        applied: base,
+        max_size_per_msg: options.message_bytes_max,
+        max_inflight_msgs: options.inflight_messages_max,
+        check_quorum: true,
+        pre_vote: true,
+        skip_bcast_commit: !options.broadcasts_commits,
+        max_committed_size_per_ready: 1 << 20,
+        ..Config::default()
+    }
+}
+
+impl std::fmt::Debug for Group {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Group")
+            .field("group", &self.options.group)
+            .field("node", &self.options.node)
+            .field("role", &self.role)
+            .field("term", &self.term())
+            .field("commit", &self.commit())
+            .field("last", &self.last_index())
+            .finish_non_exhaustive()
+    }
+}

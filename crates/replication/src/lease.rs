@@ -1,0 +1,130 @@
+//! Leader leases: how long a leader can be sure to be the only one, based on the vote promises of the
+//! members.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::ConfState;
+use serde::{Deserialize, Serialize};
+
+use warren_core::broker::codec;
+use warren_core::broker::ids::NodeId;
+
+/// Version of [`HeartbeatContext`].
+const VERSION: u8 = 1;
+
+/// The leader's side: until when, by its own clock, each member votes for no other node.
+#[derive(Debug, Default)]
+pub(super) struct Lease {
+    term: u64,
+    until_ms: BTreeMap<u64, u64>,
+}
+
+impl Lease {
+    /// Starts a lease for a new term. Responses to heartbeats of earlier terms are ignored.
+    pub(super) fn begin(&mut self, term: u64) {
+        self.term = term;
+        self.until_ms.clear();
+    }
+
+    pub(super) fn on_heartbeat_response(&mut self, node: u64, context: HeartbeatContext) {
+        if context.term == self.term {
+            if context.promised_ms == 0 {
+                return;
+            }
+            // Subtract a tenth, because clocks run at different speeds.
+            let until_ms = context.sent_ms.saturating_add(context.promised_ms / 10 * 9);
+            let latest = self.until_ms.entry(node).or_default();
+            *latest = until_ms.max(*latest);
+        }
+    }
+
+    /// Returns until when a majority votes for no other node. During a membership change, both majorities
+    /// count. `own` is the promise of the leader itself.
+    pub(super) fn valid_until_ms(&self, own: (u64, Option<u64>), members: &ConfState) -> Option<u64> {
+        let voter_sets = [&members.voters, &members.voters_outgoing];
+        voter_sets
+            .iter()
+            .filter(|voters| !voters.is_empty())
+            .map(|voters| self.majority_until_ms(own, voters))
+            .min()?
+    }
+
+    fn majority_until_ms(&self, own: (u64, Option<u64>), voters: &[u64]) -> Option<u64> {
+        let promise_of = |node: &u64| if *node == own.0 { own.1 } else { self.until_ms.get(node).copied() };
+        let mut times: Vec<_> = voters.iter().map(promise_of).collect();
+        times.sort_unstable_by(|a, b| b.cmp(a));
+        times.get(voters.len() / 2).copied().flatten()
+    }
+}
+
+/// Data in the context of a heartbeat. The member returns it in its response with its own promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct HeartbeatContext {
+    pub(super) term: u64,
+    pub(super) sent_ms: u64,
+    /// How long the member votes for no other node, whatever the leader's settings are. 0 means no promise:
+    /// in the leader's heartbeat, and while the lease of a former leader may rely on this member.
+    pub(super) promised_ms: u64,
+}
+
+impl HeartbeatContext {
+    pub(super) fn encode(self) -> Vec<u8> {
+        codec::encode(VERSION, &self)
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        codec::decode(VERSION, bytes).ok()
+    }
+}
+
+/// The member's side: its promise to vote for no node other than the leader.
+#[derive(Debug, Default)]
+pub(super) struct VotePromise {
+    leader: NodeId,
+    until_ms: u64,
+    /// The lease of a former leader may rely on this member until then.
+    former_until_ms: u64,
+}
+
+impl VotePromise {
+    /// Creates a promise to a leader; 0 for an unknown leader from before a restart.
+    pub(super) fn new(leader: NodeId, until_ms: u64) -> Self {
+        Self { leader, until_ms, former_until_ms: 0 }
+    }
+
+    /// Renews the promise after a heartbeat.
+    pub(super) fn renew(&mut self, leader: NodeId, until_ms: u64) {
+        (self.leader, self.until_ms) = (leader, until_ms);
+    }
+
+    /// Returns whether this member may vote for a node.
+    pub(super) fn allows(&self, candidate: NodeId, now_ms: u64) -> bool {
+        now_ms >= self.until_ms || (candidate == self.leader && candidate != 0)
+    }
+
+    /// Allows votes for other nodes, because the leader refuses connections. Its process has probably ended,
+    /// but a firewall may refuse them too. So the next leader can be elected at once, but gets no lease before
+    /// that of this one has expired.
+    pub(super) fn release_from(&mut self, leader: NodeId) {
+        if leader != 0 && self.leader == leader {
+            self.former_until_ms = self.former_until_ms.max(self.until_ms);
+            self.until_ms = 0;
+        }
+    }
+
+    /// Returns whether the lease of the current leader may rely on this member.
+    pub(super) fn supports_lease(&self, now_ms: u64) -> bool {
+        now_ms >= self.former_until_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_unchanged() {
+        let context = proptest::strategy::Just(HeartbeatContext { term: 1, sent_ms: 2000, promised_ms: 400 });
+        crate::golden::check("raft-heartbeat", context, |context| context.encode(), HeartbeatContext::decode);
+    }
+}

@@ -1,0 +1,301 @@
+//! Log compaction, and snapshots for members that lack compacted entries.
+//!
+//! The `raft` crate never sends a snapshot. Snapshots consist of rows of the cold store and are sent by the
+//! host to the members named by the leader. The receiver installs the snapshot and reports by its commit
+//! index that it continues from there.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft::StateRole;
+use raft::eraftpb::{Snapshot, SnapshotMetadata};
+
+use super::group::{Group, GroupError};
+use super::record::{EntryHeader, Membership, RAFT_REWRITTEN_ENTRY};
+use super::work::Work;
+use warren_core::broker::ids::NodeId;
+
+/// Position and members of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotMeta {
+    /// The snapshot contains the effects of all entries up to this one, and possibly of later ones.
+    pub index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The members of the group, encoded.
+    pub members: Bytes,
+}
+
+/// Snapshots in progress.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotTransfers {
+    /// As leader: the receivers, and for each the index after which the log is kept for it.
+    in_progress: BTreeMap<NodeId, u64>,
+    /// The same for delivered snapshots. Until the member responds, its progress is unknown.
+    delivered: BTreeMap<NodeId, u64>,
+    retry_at_ms: BTreeMap<NodeId, u64>,
+    /// As receiver: the installed snapshot.
+    pub(super) installation: Option<SnapshotInstallation>,
+}
+
+#[derive(Debug)]
+pub(super) struct SnapshotInstallation {
+    pub(super) index: u64,
+    pub(super) members: Membership,
+    /// Log index of the state record with the snapshot; `None` until it is written.
+    pub(super) log_index: Option<u64>,
+    pub(super) is_reported: bool,
+}
+
+impl SnapshotTransfers {
+    /// Returns the index of the snapshot that a member is receiving, or has received and not caught up after.
+    fn index_of(&self, to: NodeId) -> Option<u64> {
+        self.in_progress.get(&to).or_else(|| self.delivered.get(&to)).copied()
+    }
+
+    pub(super) fn is_in_progress(&self, to: NodeId) -> bool {
+        self.in_progress.contains_key(&to)
+    }
+
+    pub(super) fn failed(&mut self, to: NodeId, retry_at_ms: u64) {
+        if self.in_progress.remove(&to).is_some() {
+            self.retry_at_ms.insert(to, retry_at_ms);
+        }
+    }
+
+    pub(super) fn begin(&mut self, to: NodeId, now_ms: u64) -> bool {
+        let must_wait = self.retry_at_ms.get(&to).is_some_and(|retry_at_ms| *retry_at_ms > now_ms);
+        if must_wait || self.is_in_progress(to) {
+            return false;
+        }
+        self.retry_at_ms.remove(&to);
+        self.delivered.remove(&to);
+        self.in_progress.insert(to, 0);
+        true
+    }
+
+    /// Discards all transfers, because only a leader sends snapshots.
+    pub(super) fn stop(&mut self) {
+        self.in_progress.clear();
+        self.delivered.clear();
+        self.retry_at_ms.clear();
+    }
+}
+
+impl Group {
+    /// Returns the metadata for a snapshot of the host's state after the entry `index`.
+    #[must_use]
+    pub fn snapshot_meta(&self, index: u64) -> Option<SnapshotMeta> {
+        let storage = self.raw.store();
+        let term = storage.entries.term(index).filter(|_| index <= self.emitted)?;
+        Some(SnapshotMeta { index, term, members: storage.members.encode().into() })
+    }
+
+    /// Records that a snapshot at `index` is being sent to a member. Later entries are kept for it (see
+    /// `GroupOptions::snapshot_lag_bytes_max`).
+    pub fn snapshot_started(&mut self, to: NodeId, index: u64) {
+        if let Some(kept_after) = self.snapshots.in_progress.get_mut(&to) {
+            *kept_after = index;
+        }
+    }
+
+    /// Records that the member has received the complete snapshot.
+    pub fn snapshot_done(&mut self, to: NodeId) {
+        if let Some(kept_after) = self.snapshots.in_progress.get(&to) {
+            self.snapshots.delivered.insert(to, *kept_after);
+        }
+        // Messages that the member sent earlier must not trigger another snapshot.
+        let retry_at_ms = self.now_ms + 2 * self.options.election_ms();
+        self.snapshots.failed(to, retry_at_ms);
+    }
+
+    /// Records that a transfer failed. The snapshot is requested again after a while.
+    pub fn snapshot_failed(&mut self, to: NodeId) {
+        self.snapshots.failed(to, self.now_ms + self.options.election_ms());
+    }
+
+    /// Handles a member's message that it needs a snapshot.
+    pub(super) fn on_snapshot_needed(&self, from: NodeId) {
+        let storage = self.raw.store();
+        let mut requests = storage.snapshot_requests.borrow_mut();
+        let id = u64::from(from);
+        let is_member = self.raw.raft.prs().get(id).is_some();
+        if self.raw.raft.state == StateRole::Leader && is_member && !requests.contains(&id) {
+            requests.push(id);
+        }
+    }
+
+    /// Returns whether a snapshot at `index` is of use. Others must not be installed, because the member
+    /// would be unavailable in the meantime. The transfer counts as done.
+    #[must_use]
+    pub fn needs_snapshot(&self, index: u64) -> bool {
+        self.restoring || index > self.emitted
+    }
+
+    /// Begins to replace this node's state by a snapshot. The host has durably recorded that before. Until
+    /// [`finish_restore`](Self::finish_restore), also after restarts, this member neither campaigns nor
+    /// acknowledges entries. It does vote, because a leader may depend on its vote and be the only one with a
+    /// snapshot.
+    ///
+    /// # Errors
+    /// If this member is the leader.
+    pub fn begin_restore(&mut self) -> Result<(), GroupError> {
+        match self.raw.raft.state {
+            StateRole::Leader => return Err(GroupError::Invalid),
+            StateRole::Candidate | StateRole::PreCandidate => {
+                let term = self.term();
+                self.raw.raft.become_follower(term, 0);
+                self.align_timeout();
+            }
+            StateRole::Follower => {}
+        }
+        self.restoring = true;
+        self.snapshots.installation = None;
+        self.held_messages.clear();
+        Ok(())
+    }
+
+    /// Installs a complete and persisted snapshot. When it is recorded in the log, `Work::installed_snapshot`
+    /// contains its index. Then the host deletes its record and calls
+    /// [`finish_restore`](Self::finish_restore).
+    ///
+    /// # Errors
+    /// If no restore was begun, or the log begins after the snapshot.
+    pub fn install_snapshot(&mut self, meta: &SnapshotMeta) -> Result<(), GroupError> {
+        let members = Membership::decode(&meta.members).ok_or(GroupError::Invalid)?;
+        if !self.restoring || meta.index == 0 {
+            return Err(GroupError::Invalid);
+        }
+        let log = &mut self.raw.raft.raft_log;
+        let log_index = if meta.index <= log.committed || log.match_term(meta.index, meta.term) {
+            if meta.index + 1 < log.first_index() {
+                return Err(GroupError::Invalid);
+            }
+            log.commit_to(meta.index);
+            Some(self.next_log_index - 1)
+        } else {
+            let mut snapshot = Snapshot::default();
+            let mut metadata = SnapshotMetadata::default();
+            (metadata.index, metadata.term) = (meta.index, meta.term);
+            metadata.conf_state = Some(members.state.clone());
+            snapshot.metadata = Some(metadata);
+            if !self.raw.raft.restore(snapshot) {
+                return Err(GroupError::Invalid);
+            }
+            None
+        };
+        self.snapshots.installation =
+            Some(SnapshotInstallation { index: meta.index, members, log_index, is_reported: false });
+        Ok(())
+    }
+
+    /// Completes the restore after the host has deleted its record. This member takes part in the group
+    /// again, and emits the entries after the snapshot.
+    pub fn finish_restore(&mut self) {
+        let Some(installation) = self.snapshots.installation.take_if(|installation| installation.is_reported)
+        else {
+            return;
+        };
+        self.restoring = false;
+        self.emitted = installation.index;
+    }
+
+    /// Returns whether a snapshot is being installed.
+    #[must_use]
+    pub fn is_restoring(&self) -> bool {
+        self.restoring
+    }
+
+    /// Records that the host has persisted the effects of all entries up to `index`. They are kept for a
+    /// while for slow members.
+    pub fn checkpointed(&mut self, index: u64) {
+        let mut delivered = std::mem::take(&mut self.snapshots.delivered);
+        delivered.retain(|node, _| !self.has_caught_up(u64::from(*node)));
+        self.snapshots.delivered = delivered;
+        let index = index.min(self.emitted).min(self.raw.raft.raft_log.applied);
+        let compact_to = self.compaction_index(index);
+        if compact_to > self.raw.store().entries.base().0 {
+            self.raw.mut_store().entries.compact(compact_to);
+        }
+        self.state_records.is_due = true;
+        self.state_records.rewrites_entries = self.blocks_log_release();
+    }
+
+    fn compaction_index(&self, index: u64) -> u64 {
+        if self.raw.raft.state != StateRole::Leader {
+            return index;
+        }
+        let entries = &self.raw.store().entries;
+        let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.own_id());
+        let needed = others.filter_map(|(id, progress)| {
+            let node = NodeId::try_from(*id).ok().filter(|node| self.is_active(*node))?;
+            let snapshot_index = self.snapshots.index_of(node);
+            let (after, bytes_max) = match snapshot_index {
+                Some(snapshot_index) => {
+                    (progress.matched.max(snapshot_index), self.options.snapshot_lag_bytes_max)
+                }
+                None => (progress.matched, self.options.lag_bytes_max),
+            };
+            (entries.bytes_between(after, index) <= bytes_max).then_some(after)
+        });
+        needed.chain([index]).min().unwrap_or(index)
+    }
+
+    /// Returns whether entries that must stay were already in the log at the last state record, and are small
+    /// enough to be written again. Uncommitted entries stay while there is no majority. Committed ones may
+    /// exceed the memory, but can be compacted at the next checkpoint.
+    fn blocks_log_release(&self) -> bool {
+        let entries = &self.raw.store().entries;
+        let (base, last) = (entries.base().0, entries.last_index());
+        let is_old = entries.first_log_index().is_some_and(|log_index| log_index < self.state_records.last());
+        // A leader accepts this many uncommitted bytes and one more entry of any size. The same amount may be
+        // in flight.
+        let bytes_max = 2 * self.options.uncommitted_bytes_max;
+        is_old && entries.bytes_between(base, last.saturating_sub(1)) <= bytes_max
+    }
+
+    /// Writes all entries to the log again. The node's log can only release its oldest part, so one old entry
+    /// would keep everything that all groups and shards have written after it. Returns whether this was
+    /// possible.
+    ///
+    /// A crash loses no entries, because the rewritten ones become valid all at once with the state record
+    /// after them (`StateRecord::rewrites_entries`):
+    /// - Without that record, recovery uses the original records of the entries and ignores the rewritten
+    ///   ones, however many there are. The original ones are still there, because the log is released only up
+    ///   to what the last *synced* state record needs.
+    /// - With that record, all rewritten entries are there, because the log keeps its order, and the original
+    ///   ones are not needed. Some of them may remain, because only whole segments are released; they are
+    ///   void.
+    /// - Entries that a new leader removes or adds are recorded after either of them and apply to whichever
+    ///   is valid.
+    /// - Rewritten entries begin directly after the base in their state record. Rewritten entries that remain
+    ///   from an earlier crash are before that base, or not contiguous with it.
+    /// - Entries that are known to be synced remain synced: their original records are valid until the
+    ///   rewritten ones are synced.
+    pub(super) fn rewrite_entries(&mut self, out: &mut Work) -> bool {
+        let entries = &self.raw.store().entries;
+        let (base, last) = (entries.base().0, entries.last_index());
+        let mut all = Vec::new();
+        let read = entries.read(base + 1, last, &mut |index, data| {
+            let (term, kind) = (entries.term(index).unwrap_or(0), entries.kind(index));
+            all.push((EntryHeader { index, term, kind }, data));
+        });
+        if let Err(failure) = read {
+            self.failure = Some(failure);
+            return false;
+        }
+        self.raw.mut_store().entries.truncate(base + 1);
+        all.into_iter().for_each(|(head, data)| self.write_entry(RAFT_REWRITTEN_ENTRY, head, data, out));
+        true
+    }
+
+    /// Returns the log index before which the group needs no records any more.
+    #[must_use]
+    pub fn first_needed_log_index(&self) -> u64 {
+        match self.state_records.records.front() {
+            Some((log_index, _)) if *log_index > self.synced => 0,
+            Some((log_index, first_entry)) => (*log_index).min(*first_entry),
+            None => self.next_log_index,
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! Events of a member: ticks, messages and changes of connections.
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+use raft::{CAMPAIGN_TRANSFER, ProgressState, StateRole};
+
+use super::group::{Group, GroupError, LinkState};
+use super::lease::HeartbeatContext;
+use super::wire::{self, ReceivedMessage};
+use warren_core::broker::ids::NodeId;
+
+/// Maximum number of missed ticks that are made up for. A longer pause of this process does not mean that the
+/// others were silent.
+const CATCH_UP_TICKS_MAX: u64 = 2;
+
+/// A message that no member would send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvalidMessage;
+
+impl Group {
+    /// Advances the time. Call it about once per tick; more often is harmless.
+    pub fn tick(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        let due = self.now_ms.saturating_sub(self.ticked_ms) / self.options.tick_ms;
+        if due == 0 {
+            return;
+        }
+        self.ticked_ms =
+            if due > CATCH_UP_TICKS_MAX { self.now_ms } else { self.ticked_ms + due * self.options.tick_ms };
+        self.refill_budget();
+        for _ in 0..due.min(CATCH_UP_TICKS_MAX) {
+            self.tick_once();
+        }
+        self.campaign_after_leader_death();
+        self.advance_members_change();
+        self.limit_inflight();
+    }
+
+    fn tick_once(&mut self) {
+        let is_leader = self.raw.raft.state == StateRole::Leader;
+        if !is_leader && !self.may_start_election() {
+            // Count the time without a leader, which matters for votes too, but do not campaign yet.
+            self.raw.raft.election_elapsed += 1;
+            return;
+        }
+        self.raw.tick();
+        self.align_timeout();
+        self.end_transfer();
+    }
+
+    /// Starts a new term after a failed leadership transfer. Otherwise the other member could still take over
+    /// when the message arrives.
+    fn end_transfer(&mut self) {
+        let raft = &self.raw.raft;
+        let is_over = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
+        // As the only voter it could not be replaced without its own vote.
+        if !is_over || self.is_sole_voter() || (self.transfer_term != raft.term && !self.is_disk_stalled) {
+            return;
+        }
+        self.step_down_and_campaign();
+    }
+
+    /// Steps down as leader and campaigns again. Until this member is leader in the new term, the host only
+    /// receives committed entries.
+    pub fn step_down_and_campaign(&mut self) {
+        let (term, own_id) = (self.term(), self.own_id());
+        if self.raw.raft.state != StateRole::Leader {
+            return;
+        }
+        self.raw.raft.become_follower(term, 0);
+        if self.may_campaign() {
+            let mut message = Message::default();
+            message.set_msg_type(MessageType::MsgTimeoutNow);
+            (message.from, message.to, message.term) = (own_id, own_id, term);
+            let _ = self.raw.raft.step(message);
+        }
+        self.align_timeout();
+    }
+
+    /// Returns whether this member may campaign now. The only voter wins immediately, so all its entries must
+    /// be persisted first.
+    fn may_campaign(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        let is_persisted = !self.is_sole_voter() || log.persisted == log.last_index();
+        is_persisted && !self.restoring && !self.is_disk_stalled
+    }
+
+    /// Returns whether this member may campaign without an order of the leader, which requires that it
+    /// has not promised its vote.
+    fn may_start_election(&self) -> bool {
+        (self.is_sole_voter() || self.vote_promise.allows(0, self.now_ms)) && self.may_campaign()
+    }
+
+    /// Campaigns, unless this member has promised its vote to a leader.
+    pub fn campaign(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        let raft = &self.raw.raft;
+        if raft.promotable() && raft.state != StateRole::Leader && self.may_start_election() {
+            let _ = self.raw.campaign();
+            self.align_timeout();
+        }
+    }
+
+    /// Handles a message of another member.
+    ///
+    /// # Errors
+    /// If the message is malformed or not for this node.
+    pub fn step(&mut self, from: NodeId, bytes: &Bytes, now_ms: u64) -> Result<(), InvalidMessage> {
+        self.now_ms = self.now_ms.max(now_ms);
+        let mut received = wire::decode(bytes).ok_or(InvalidMessage)?;
+        let message = &received.message;
+        if message.from != u64::from(from) || message.to != self.own_id() || message.term == 0 {
+            return Err(InvalidMessage);
+        }
+        self.last_contact_ms.insert(from, self.now_ms);
+        self.dead_nodes.remove(&from);
+        if received.is_removal_notice {
+            self.on_removal_notice(received.message.term, received.message.index);
+            return Ok(());
+        }
+        self.check_sender_membership(from);
+        if !self.accepts(from, &mut received) {
+            return Ok(());
+        }
+        if received.needs_snapshot {
+            self.on_snapshot_needed(from);
+        }
+        self.refill_budget();
+        let (kind, term) = (received.message.get_msg_type(), received.message.term);
+        self.buffer_entry_data(&received);
+        let context = self.take_heartbeat_context(&mut received.message);
+        let _ = self.raw.step(received.message);
+        match context {
+            Some(context) if kind == MessageType::MsgHeartbeatResponse && term == self.term() => {
+                self.lease.on_heartbeat_response(u64::from(from), context);
+            }
+            _ => {}
+        }
+        if kind == MessageType::MsgHeartbeat && self.raw.raft.leader_id == u64::from(from) {
+            self.vote_promise.renew(from, self.now_ms + self.options.election_ms());
+        }
+        self.align_timeout();
+        self.limit_inflight();
+        Ok(())
+    }
+
+    /// Returns whether to pass a message to the `raft` crate. May adjust the message.
+    fn accepts(&mut self, from: NodeId, received: &mut ReceivedMessage) -> bool {
+        let message = &mut received.message;
+        match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                let is_transfer = message.context == CAMPAIGN_TRANSFER;
+                if (message.log_term, message.index) < self.vote_floor {
+                    return false;
+                }
+                // While a snapshot is being installed, the log is still complete, so this member can compare
+                // it with the candidate's.
+                !self.is_disk_stalled && (is_transfer || self.vote_promise.allows(from, self.now_ms))
+            }
+            MessageType::MsgTimeoutNow => self.may_campaign(),
+            MessageType::MsgAppend => !self.restoring && self.matches_committed(message),
+            MessageType::MsgHeartbeat => {
+                // A leader that overestimates this node's log must not cause a panic.
+                message.commit = message.commit.min(self.last_index());
+                // The context is returned with the response.
+                if let Some(context) = HeartbeatContext::decode(&message.context) {
+                    let supports_lease = self.vote_promise.supports_lease(self.now_ms);
+                    let promised_ms = if supports_lease { self.options.vote_promise_ms() } else { 0 };
+                    message.context = HeartbeatContext { promised_ms, ..context }.encode();
+                }
+                true
+            }
+            MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse => {
+                self.learn_commit(message);
+                self.resume_after_snapshot(message);
+                true
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns whether the message agrees with the committed entries. Otherwise it does not come from a
+    /// legitimate leader.
+    fn matches_committed(&self, message: &Message) -> bool {
+        let commit = self.commit();
+        let log = &self.raw.raft.raft_log;
+        let known = message.entries.iter().take_while(|entry| entry.index <= commit);
+        known
+            .filter(|entry| entry.index >= log.first_index())
+            .all(|entry| log.match_term(entry.index, entry.term))
+    }
+
+    /// Learns the commit index from a response. A new leader has all committed entries but may not know that
+    /// they are committed. It needs to know in order to make a useful snapshot for a member whose log begins
+    /// later.
+    fn learn_commit(&mut self, message: &Message) {
+        let is_known = message.commit <= self.last_index();
+        if self.raw.raft.state == StateRole::Leader && message.term == self.term() && is_known {
+            self.raw.raft.raft_log.commit_to(message.commit);
+        }
+    }
+
+    /// Continues after an installed snapshot. A member whose log ended before the leader's begins reports the
+    /// snapshot by its commit index.
+    fn resume_after_snapshot(&mut self, message: &Message) {
+        let last = self.last_index();
+        if self.raw.raft.state != StateRole::Leader || message.term != self.term() {
+            return;
+        }
+        let Some(progress) = self.raw.raft.mut_prs().get_mut(message.from) else { return };
+        if message.commit >= progress.next_idx && message.commit <= last {
+            progress.become_probe();
+            progress.next_idx = message.commit + 1;
+        }
+    }
+
+    fn buffer_entry_data(&mut self, received: &ReceivedMessage) {
+        for (entry, data) in received.message.entries.iter().zip(&received.data) {
+            self.incoming_data.push((entry.index, entry.term, data.clone()));
+        }
+    }
+
+    /// Removes the context from a heartbeat response, because it is not meant for the `raft` crate.
+    fn take_heartbeat_context(&self, message: &mut Message) -> Option<HeartbeatContext> {
+        if message.get_msg_type() != MessageType::MsgHeartbeatResponse {
+            return None;
+        }
+        HeartbeatContext::decode(&std::mem::take(&mut message.context))
+    }
+
+    /// Handles a change of the connection to a node.
+    pub fn on_link_change(&mut self, node: NodeId, link: LinkState, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        match link {
+            LinkState::Up => {
+                self.dead_nodes.remove(&node);
+                // Everything sent before is lost, including the beginning of a snapshot.
+                self.snapshots.failed(node, self.now_ms + self.options.election_ms());
+            }
+            LinkState::Down => self.on_unreachable(node),
+            LinkState::Dead => {
+                self.on_unreachable(node);
+                self.dead_nodes.insert(node);
+                self.on_leader_death(node);
+            }
+        }
+    }
+
+    fn on_unreachable(&mut self, node: NodeId) {
+        self.raw.report_unreachable(u64::from(node));
+        self.snapshots.failed(node, self.now_ms + self.options.election_ms());
+    }
+
+    /// Starts an election immediately, because the leader's process has probably ended. The voter with the lowest ID
+    /// campaigns first, each other one a tick later than the one before.
+    fn on_leader_death(&mut self, node: NodeId) {
+        if self.raw.raft.leader_id != u64::from(node) {
+            return;
+        }
+        self.vote_promise.release_from(node);
+        self.raw.raft.election_elapsed = self.options.election_ticks;
+        let voters = &self.raw.store().members.state.voters;
+        let lower_voters =
+            voters.iter().filter(|voter| **voter < self.own_id() && **voter != u64::from(node)).count();
+        self.campaign_at_ms = Some(self.now_ms + lower_voters as u64 * self.options.tick_ms);
+        self.campaign_after_leader_death();
+    }
+
+    fn campaign_after_leader_death(&mut self) {
+        if self.campaign_at_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
+            return;
+        }
+        let leader = self.leader();
+        if leader != 0 && !self.dead_nodes.contains(&leader) {
+            self.campaign_at_ms = None;
+            return;
+        }
+        self.campaign_at_ms = Some(self.now_ms + 2 * self.options.tick_ms);
+        self.campaign(self.now_ms);
+    }
+
+    /// Transfers leadership to another member. No proposals are accepted, and nothing is delivered, until it
+    /// takes over or an election timeout has passed.
+    ///
+    /// # Errors
+    /// If this member is not the leader, or the other one is not a voter.
+    pub fn transfer_leadership(&mut self, to: NodeId) -> Result<(), GroupError> {
+        if !self.is_current_leader() {
+            return Err(GroupError::NotLeader);
+        }
+        let is_voter = self.raw.store().members.state.voters.contains(&u64::from(to));
+        if !is_voter || to == self.options.node {
+            return Err(GroupError::Invalid);
+        }
+        self.raw.transfer_leader(u64::from(to));
+        Ok(())
+    }
+
+    /// Sets whether the node's disk has stalled. While it has, this member gives up leadership and does not
+    /// campaign.
+    pub fn set_disk_stalled(&mut self, is_stalled: bool) {
+        self.is_disk_stalled = is_stalled;
+        if is_stalled && self.raw.raft.state == StateRole::Leader {
+            match self.best_voter() {
+                Some(best) => self.raw.transfer_leader(u64::from(best)),
+                None => {
+                    let term = self.term();
+                    self.raw.raft.become_follower(term, 0);
+                    self.align_timeout();
+                }
+            }
+        }
+    }
+
+    /// Returns the active voter with the longest log.
+    pub(super) fn best_voter(&self) -> Option<NodeId> {
+        let members = &self.raw.store().members.state;
+        let voters = members.voters.iter().filter(|voter| **voter != self.own_id());
+        let nodes =
+            voters.filter_map(|voter| NodeId::try_from(*voter).ok()).filter(|node| self.is_active(*node));
+        nodes.max_by_key(|node| (self.matched(*node), *node))
+    }
+
+    pub(super) fn matched(&self, node: NodeId) -> u64 {
+        self.raw.raft.prs().get(u64::from(node)).map_or(0, |progress| progress.matched)
+    }
+
+    /// Returns whether a message of this node was received recently.
+    pub(super) fn is_active(&self, node: NodeId) -> bool {
+        let active_since_ms = self.now_ms.saturating_sub(2 * self.options.election_ms());
+        self.last_contact_ms.get(&node).is_some_and(|contact_ms| *contact_ms >= active_since_ms)
+    }
+
+    /// Limits the bytes in flight to each member. A member above the limit receives no further entries until
+    /// it has responded.
+    pub(super) fn limit_inflight(&mut self) {
+        if self.raw.raft.state != StateRole::Leader {
+            return;
+        }
+        let (bytes_max, own_id, last) = (self.options.inflight_bytes_max, self.own_id(), self.last_index());
+        let ids: Vec<_> = self.raw.raft.prs().iter().map(|(id, _)| *id).filter(|id| *id != own_id).collect();
+        for id in ids {
+            let Some(progress) = self.raw.raft.prs().get(id) else { continue };
+            if progress.state != ProgressState::Replicate {
+                continue;
+            }
+            let (matched, next, was_full) = (progress.matched, progress.next_idx, progress.ins.full());
+            let inflight_bytes = self.raw.store().entries.bytes_between(matched, next.saturating_sub(1));
+            let is_over = inflight_bytes >= bytes_max;
+            let messages_max = if is_over { 1 } else { self.options.inflight_messages_max };
+            self.raw.raft.adjust_max_inflight_msgs(id, messages_max);
+            if was_full && !is_over && next <= last {
+                self.raw.raft.send_append(id);
+            }
+        }
+    }
+}

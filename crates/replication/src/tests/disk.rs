@@ -1,0 +1,109 @@
+//! A node's log in memory. Records that are not synced are lost in a crash.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+
+use crate::{PersistentState, PersistentStateBuilder, shard_of};
+use warren_core::broker::ids::GroupId;
+use warren_storage::log::{ReadableLog, StoredRecord};
+use warren_storage::{Append, Entry, StorageError};
+
+/// The log of one group.
+#[derive(Debug, Default)]
+pub(super) struct Disk(Mutex<Records>);
+
+#[derive(Debug, Default)]
+struct Records {
+    records: BTreeMap<u64, (u8, Bytes)>,
+    synced: u64,
+    released: u64,
+}
+
+impl Disk {
+    fn records(&self) -> std::sync::MutexGuard<'_, Records> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the index of the last record.
+    pub(super) fn last(&self) -> u64 {
+        self.records().records.last_key_value().map_or(0, |(index, _)| *index)
+    }
+
+    pub(super) fn sync_to(&self, index: u64) {
+        let mut records = self.records();
+        records.synced = records.synced.max(index);
+    }
+
+    /// Simulates a power failure. Of the unsynced records only `remain` survive.
+    pub(super) fn crash(&self, remain: u64) {
+        let mut records = self.records();
+        let kept = records.synced + remain;
+        records.records.retain(|index, _| *index <= kept);
+    }
+
+    pub(super) fn release(&self, below: u64) {
+        let mut records = self.records();
+        // Only whole segments are released.
+        let below = below - below % 7;
+        records.released = records.released.max(below);
+        records.records.retain(|index, _| *index >= below);
+    }
+
+    pub(super) fn recover(
+        &self,
+        group: GroupId,
+        applied: u64,
+        restoring: bool,
+    ) -> Result<PersistentState, StorageError> {
+        let mut records = self.records();
+        let mut builder = PersistentStateBuilder::new(group);
+        for (index, (kind, payload)) in &records.records {
+            builder.add(&Entry {
+                shard: shard_of(group),
+                index: *index,
+                kind: *kind,
+                payload,
+                shared_body: None,
+            })?;
+        }
+        records.synced = records.records.last_key_value().map_or(records.synced, |(index, _)| *index);
+        builder.finish(applied, restoring)
+    }
+}
+
+impl ReadableLog for Disk {
+    fn append(&self, appended: Vec<Append>) {
+        let mut records = self.records();
+        for record in appended {
+            let payload = Bytes::from([&record.head[..], &record.body[..]].concat());
+            let last = records.records.last_key_value().map_or(0, |(index, _)| *index);
+            assert!(record.index > last, "log indexes rise");
+            records.records.insert(record.index, (record.kind, payload));
+        }
+    }
+
+    fn read(
+        &self,
+        shard: u16,
+        indexes: RangeInclusive<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredRecord>, StorageError> {
+        let records = self.records();
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        for index in indexes {
+            let readable = index <= records.synced && index >= records.released;
+            let record = records.records.get(&index).filter(|_| readable);
+            let (kind, payload) =
+                record.ok_or_else(|| StorageError::invalid_entry(shard, index, "not there"))?;
+            bytes += payload.len();
+            if !found.is_empty() && bytes > bytes_max {
+                break;
+            }
+            found.push(StoredRecord { index, kind: *kind, payload: payload.clone() });
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,35 @@
+//! The format of messages between members.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::disk::Disk;
+use crate::entries::{Entries, RecoveredEntries};
+use crate::record::{EntryHeader, EntryKind};
+use crate::wire::{decode, encode, encode_removal_notice};
+
+#[test]
+fn the_format_is_unchanged() {
+    let data = Bytes::from_static(b"data");
+    let mut entries = Entries::new(1, Arc::new(Disk::default()), RecoveredEntries::starting_after(4, 2));
+    entries.push(EntryHeader { index: 5, term: 3, kind: EntryKind::Normal }, 1, data.clone());
+    let mut message = Message { from: 1, to: 2, term: 3, index: 4, ..Message::default() };
+    message.set_msg_type(MessageType::MsgAppend);
+    let append =
+        Message { entries: vec![Entry { index: 5, term: 3, ..Entry::default() }], ..message.clone() };
+    let values = vec![(append, vec![data], true, false), (message, Vec::new(), false, true)];
+    crate::golden::check(
+        "raft-message",
+        proptest::sample::select(values),
+        |(message, _, needs_snapshot, is_removal)| match is_removal {
+            true => encode_removal_notice(message).to_vec(),
+            false => encode(message.clone(), &entries, *needs_snapshot).unwrap().unwrap().to_vec(),
+        },
+        |bytes| {
+            let received = decode(&Bytes::copy_from_slice(bytes))?;
+            Some((received.message, received.data, received.needs_snapshot, received.is_removal_notice))
+        },
+    );
+}

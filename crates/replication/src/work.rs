@@ -1,0 +1,440 @@
+//! The work that a group requests from its host.
+
+use bytes::Bytes;
+use prost::Message as _;
+use raft::StateRole;
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
+
+use super::group::{Group, Role};
+use super::lease::HeartbeatContext;
+use super::record::{EntryHeader, EntryKind, Membership, RAFT_ENTRY, StateRecord, shard_of};
+use super::wire;
+use warren_core::broker::ids::NodeId;
+use warren_storage::{Append, StorageError};
+
+/// Work for the host, to be carried out in this order. The host clears and reuses it.
+#[derive(Debug, Default)]
+pub struct Work {
+    /// Records for the node's log, in order. The host calls [`Group::synced`] when they are synced.
+    pub appends: Vec<Append>,
+    /// Messages to other members. They may be lost.
+    pub messages: Vec<(NodeId, Bytes)>,
+    /// Newly committed entries in order, each once. Entries without data are included, so that the host knows
+    /// their index.
+    pub committed: Vec<CommittedEntry>,
+    /// Whether more committed entries are pending: call again.
+    pub has_more: bool,
+    /// The new role, if it has changed. It applies after the committed entries in this work.
+    pub role: Option<Role>,
+    /// Members that need a snapshot. Each is named once, until `snapshot_done` or `snapshot_failed`. This
+    /// member may need them for a majority before it is a leader in its role, and then sends the state that
+    /// it has as a follower.
+    pub needs_snapshot: Vec<NodeId>,
+    /// Index of the installed snapshot, after it has become valid.
+    pub installed_snapshot: Option<u64>,
+    /// Whether this node was removed from the group and must delete its data
+    /// ([`Group::reset_after_removal`]). Repeated until the host begins to do so.
+    pub removed: bool,
+    /// A failure of the node's log, after which the group stops.
+    pub failure: Option<StorageError>,
+}
+
+/// A committed entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommittedEntry {
+    /// Index in the group's log.
+    pub index: u64,
+    /// Term of the leader that appended the entry.
+    pub term: u64,
+    /// The proposed data; empty for entries of the group itself.
+    pub data: Bytes,
+}
+
+impl Work {
+    /// Removes all work and keeps the allocated memory.
+    pub fn clear(&mut self) {
+        self.appends.clear();
+        self.messages.clear();
+        self.committed.clear();
+        self.needs_snapshot.clear();
+        (self.has_more, self.role, self.installed_snapshot, self.failure) = (false, None, None, None);
+        self.removed = false;
+    }
+
+    /// Returns whether there is no work.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.appends.is_empty()
+            && self.messages.is_empty()
+            && self.committed.is_empty()
+            && self.needs_snapshot.is_empty()
+            && self.role.is_none()
+            && self.installed_snapshot.is_none()
+            && self.failure.is_none()
+            && !self.removed
+            && !self.has_more
+    }
+}
+
+impl Group {
+    /// Records that the log has synced the group's records up to this index.
+    pub fn synced(&mut self, log_index: u64) {
+        self.synced = self.synced.max(log_index);
+        while self.state_records.records.get(1).is_some_and(|(next, _)| *next <= self.synced) {
+            self.state_records.records.pop_front();
+        }
+        self.report_persisted();
+    }
+
+    fn report_persisted(&mut self) {
+        let mut number = None;
+        while let Some((next, _)) =
+            self.unsynced_readies.front().filter(|(_, log_index)| *log_index <= self.synced)
+        {
+            number = Some(*next);
+            self.unsynced_readies.pop_front();
+        }
+        if let Some(number) = number {
+            self.refill_budget();
+            self.raw.on_persist_ready(number);
+            self.advance_applied();
+        }
+    }
+
+    /// Adds all pending work to `out`.
+    pub fn collect_work(&mut self, now_ms: u64, out: &mut Work) {
+        self.now_ms = self.now_ms.max(now_ms);
+        while self.failure.is_none() && self.raw.has_ready() {
+            self.take_ready(out);
+        }
+        self.incoming_data.clear();
+        if self.state_records.is_due {
+            self.write_state(out);
+        }
+        self.release_held(out);
+        self.emit_committed(out);
+        self.report_role(out);
+        self.report_snapshots(out);
+        self.notify_removed_nodes(out);
+        out.removed |= std::mem::take(&mut self.is_removed);
+        let (synced, emitted, memory_max) = (self.synced, self.emitted, self.options.memory_bytes_max);
+        self.raw.mut_store().entries.evict(memory_max, synced, emitted);
+        out.failure = self.failure.take();
+    }
+
+    fn take_ready(&mut self, out: &mut Work) {
+        let mut ready = self.raw.ready();
+        if !ready.snapshot().is_empty() {
+            let meta = ready.snapshot().get_metadata();
+            self.reset_log(meta.index, meta.term);
+        }
+        let entries = ready.take_entries();
+        let raft = &self.raw.raft;
+        let is_change = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        // Written before the entries, because recovery must not find a membership change without the commit
+        // index known at that time.
+        if is_change || self.state_records.is_due || self.state_records.written != (raft.term, raft.vote) {
+            self.write_state(out);
+        }
+        self.append_entries(entries, out);
+        let last_log_index = self.next_log_index - 1;
+        let immediate = ready.take_messages();
+        let after_sync = ready.take_persisted_messages();
+        let committed = ready.take_committed_entries();
+        let number = ready.number();
+        self.raw.advance_append_async(ready);
+        self.unsynced_readies.push_back((number, last_log_index));
+        for message in self.merge(immediate) {
+            // Messages of a new term must wait until the term is persisted.
+            self.send(message, self.state_records.last(), out);
+        }
+        for message in after_sync {
+            let due = if needs_no_sync(&message) { 0 } else { last_log_index };
+            self.send(message, due, out);
+        }
+        self.report_persisted();
+        self.note_committed(&committed);
+        self.align_timeout();
+    }
+
+    /// Replaces the log by an installed snapshot.
+    fn reset_log(&mut self, index: u64, term: u64) {
+        let storage = self.raw.mut_store();
+        storage.entries.reset(index, term);
+        if let Some(installation) = self.snapshots.installation.as_ref().filter(|known| known.index == index)
+        {
+            storage.members = installation.members.clone();
+        }
+        self.emittable = index;
+        (self.state_records.is_due, self.state_records.resets_log) = (true, true);
+    }
+
+    fn write_state(&mut self, out: &mut Work) {
+        let rewrites_entries =
+            std::mem::take(&mut self.state_records.rewrites_entries) && self.rewrite_entries(out);
+        let raft = &self.raw.raft;
+        let storage = self.raw.store();
+        let (base_index, base_term) = storage.entries.base();
+        let state = StateRecord {
+            term: raft.term,
+            vote: raft.vote,
+            commit: raft.raft_log.committed,
+            base_index,
+            base_term,
+            resets_log: self.state_records.resets_log,
+            rewrites_entries,
+            vote_floor: self.vote_floor,
+            members: storage.members.clone(),
+        };
+        let first_entry = storage.entries.first_log_index().unwrap_or(u64::MAX);
+        let log_index = self.next_log_index;
+        self.next_log_index += 1;
+        out.appends.push(state.append(shard_of(self.options.group), log_index));
+        if let Some(installation) =
+            self.snapshots.installation.as_mut().filter(|_| self.state_records.resets_log)
+        {
+            installation.log_index = Some(log_index);
+        }
+        self.state_records.written = (state.term, state.vote);
+        if self.state_records.members.0 != state.members.index {
+            self.state_records.members = (state.members.index, log_index);
+        }
+        (self.state_records.is_due, self.state_records.resets_log) = (false, false);
+        self.state_records.records.push_back((log_index, first_entry));
+    }
+
+    fn append_entries(&mut self, entries: Vec<Entry>, out: &mut Work) {
+        let Some(first) = entries.first() else { return };
+        let shard = shard_of(self.options.group);
+        self.raw.mut_store().entries.truncate(first.index);
+        let mut at = 0;
+        for entry in entries {
+            let is_change = entry.get_entry_type() != EntryType::EntryNormal;
+            let kind = if is_change { EntryKind::Members } else { EntryKind::Normal };
+            let head = EntryHeader { index: entry.index, term: entry.term, kind };
+            let data = if is_change { Some(Bytes::from(entry.data)) } else { self.take_data(&mut at, head) };
+            let Some(data) = data else {
+                let reason = format!("the data of entry {} is missing", head.index);
+                self.failure = Some(StorageError::invalid_entry(shard, self.next_log_index, reason));
+                return;
+            };
+            self.write_entry(RAFT_ENTRY, head, data, out);
+        }
+    }
+
+    /// Appends an entry to the log, with a record of this kind.
+    pub(super) fn write_entry(&mut self, kind: u8, head: EntryHeader, data: Bytes, out: &mut Work) {
+        let log_index = self.next_log_index;
+        self.next_log_index += 1;
+        out.appends.push(head.append(kind, shard_of(self.options.group), log_index, data.clone()));
+        self.raw.mut_store().entries.push(head, log_index, data);
+    }
+
+    /// Returns the data of an entry. `at` is the position after the previous match, where it usually is.
+    fn take_data(&self, at: &mut usize, head: EntryHeader) -> Option<Bytes> {
+        let is_match = |(index, term, _): &(u64, u64, Bytes)| *index == head.index && *term == head.term;
+        let next_match = self
+            .incoming_data
+            .get(*at..)
+            .and_then(|rest| rest.iter().position(is_match))
+            .map(|found| *at + found);
+        let found = next_match.or_else(|| self.incoming_data.iter().position(is_match))?;
+        *at = found + 1;
+        self.incoming_data.get(found).map(|(.., data)| data.clone())
+    }
+
+    fn send(&mut self, mut message: Message, due: u64, out: &mut Work) {
+        let kind = message.get_msg_type();
+        let is_allowed_while_restoring = matches!(
+            kind,
+            MessageType::MsgHeartbeatResponse
+                | MessageType::MsgRequestVoteResponse
+                | MessageType::MsgRequestPreVoteResponse
+        );
+        if self.restoring && !is_allowed_while_restoring {
+            return;
+        }
+        match kind {
+            MessageType::MsgHeartbeat => {
+                let context = HeartbeatContext { term: message.term, sent_ms: self.now_ms, promised_ms: 0 };
+                message.context = context.encode();
+            }
+            MessageType::MsgTimeoutNow => self.transfer_term = message.term,
+            _ => {}
+        }
+        let Ok(to) = NodeId::try_from(message.to) else { return };
+        match wire::encode(message, &self.raw.store().entries, self.restoring) {
+            Ok(Some(bytes)) if due <= self.synced => out.messages.push((to, bytes)),
+            Ok(Some(bytes)) => self.held_messages.push_back((due, to, bytes)),
+            Ok(None) => {}
+            Err(failure) => self.failure = Some(failure),
+        }
+    }
+
+    /// Merges consecutive entries for the same member into one message. The `raft` crate can do that too, but
+    /// fails for a member whose progress was reset.
+    fn merge(&self, messages: Vec<Message>) -> Vec<Message> {
+        let entries = &self.raw.store().entries;
+        let mut merged: Vec<Message> = Vec::with_capacity(messages.len());
+        for mut message in messages {
+            let is_append = message.get_msg_type() == MessageType::MsgAppend;
+            let earlier = merged.iter_mut().rfind(|earlier| earlier.to == message.to).filter(|earlier| {
+                let last = earlier.index + earlier.entries.len() as u64;
+                let end = message.index + message.entries.len() as u64;
+                let fits = entries.bytes_between(earlier.index, end) <= self.options.message_bytes_max;
+                let are_both = is_append && earlier.get_msg_type() == MessageType::MsgAppend;
+                are_both && earlier.term == message.term && last == message.index && fits
+            });
+            match earlier {
+                Some(earlier) => {
+                    earlier.commit = earlier.commit.max(message.commit);
+                    earlier.entries.append(&mut message.entries);
+                }
+                None => merged.push(message),
+            }
+        }
+        merged
+    }
+
+    fn release_held(&mut self, out: &mut Work) {
+        while self.held_messages.front().is_some_and(|(due, ..)| *due <= self.synced) {
+            out.messages.extend(self.held_messages.pop_front().map(|(_, to, bytes)| (to, bytes)));
+        }
+    }
+
+    /// Handles entries that the `raft` crate reports as committed. Membership changes take effect here.
+    fn note_committed(&mut self, committed: &[Entry]) {
+        for entry in committed {
+            self.emittable = self.emittable.max(entry.index);
+            if entry.get_entry_type() == EntryType::EntryConfChangeV2
+                && entry.index > self.raw.store().members.index
+            {
+                self.change_members(entry);
+            }
+        }
+        self.advance_applied();
+        if !committed.is_empty() {
+            self.advance_members_change();
+        }
+    }
+
+    /// Reports entries as applied to the `raft` crate when their membership changes have taken effect. The
+    /// host applies them later.
+    fn advance_applied(&mut self) {
+        let log = &self.raw.raft.raft_log;
+        let applied = self.emittable.min(log.committed).min(log.persisted);
+        if applied > log.applied {
+            self.raw.advance_apply_to(applied);
+        }
+    }
+
+    fn change_members(&mut self, entry: &Entry) {
+        let Ok(change) = ConfChangeV2::decode(entry.data.as_slice()) else { return };
+        let state = self.raw.store().members.state.clone();
+        if self.raw.raft.state == StateRole::Leader && self.removes_own_vote(&change) {
+            // The crate does not expect a leader that is not a member.
+            let term = self.term();
+            self.raw.raft.become_follower(term, 0);
+        }
+        let old_members =
+            [state.voters.clone(), state.learners.clone(), state.voters_outgoing.clone()].concat();
+        // Invalid changes are ignored by all members alike.
+        let state = self.raw.apply_conf_change(&change).unwrap_or(state);
+        old_members
+            .into_iter()
+            .filter_map(|id| NodeId::try_from(id).ok())
+            .for_each(|node| self.check_membership(node));
+        self.raw.mut_store().members = Membership { index: entry.index, state };
+        self.state_records.is_due = true;
+    }
+
+    fn removes_own_vote(&self, change: &ConfChangeV2) -> bool {
+        let state = &self.raw.store().members.state;
+        if change.leave_joint() {
+            return !state.voters.contains(&self.own_id());
+        }
+        let own_change = change.changes.iter().rfind(|single| single.node_id == self.own_id());
+        change.enter_joint().is_none() && own_change.is_some_and(|single| single.change_type != 0)
+    }
+
+    fn emit_committed(&mut self, out: &mut Work) {
+        let up_to = self.emittable;
+        if self.restoring || self.holds_committed || self.emitted >= up_to {
+            return;
+        }
+        let entries = &self.raw.store().entries;
+        let mut last = self.emitted + 1;
+        while last < up_to
+            && entries.bytes_between(self.emitted, last + 1) <= self.options.committed_bytes_max
+        {
+            last += 1;
+        }
+        let read = entries.read(self.emitted + 1, last, &mut |index, data| {
+            let term = entries.term(index).unwrap_or(0);
+            let data = if entries.kind(index) == EntryKind::Members { Bytes::new() } else { data };
+            out.committed.push(CommittedEntry { index, term, data });
+        });
+        match read {
+            Ok(()) => {
+                self.emitted = last;
+                out.has_more = last < up_to;
+            }
+            Err(failure) => self.failure = Some(failure),
+        }
+    }
+
+    fn report_role(&mut self, out: &mut Work) {
+        self.role = self.current_role();
+        if self.role != self.reported_role {
+            self.reported_role = self.role;
+            out.role = Some(self.role);
+        }
+        if self.raw.raft.state != StateRole::Leader {
+            self.target_members = None;
+            self.snapshots.stop();
+        }
+    }
+
+    /// Returns the current role. A leader counts as one only after it has emitted everything committed by its
+    /// predecessors.
+    fn current_role(&self) -> Role {
+        let raft = &self.raw.raft;
+        let role = Role::Leader { term: raft.term };
+        let has_taken_over =
+            self.role == role || (self.emitted >= self.commit() && raft.commit_to_current_term());
+        match raft.state {
+            StateRole::Leader if has_taken_over => role,
+            _ if self.is_member() => Role::Follower,
+            _ => Role::NonMember,
+        }
+    }
+
+    fn report_snapshots(&mut self, out: &mut Work) {
+        let requests = self.raw.mut_store().snapshot_requests.take();
+        if self.raw.raft.state == StateRole::Leader {
+            let nodes = requests.into_iter().filter_map(|id| NodeId::try_from(id).ok());
+            let now_ms = self.now_ms;
+            out.needs_snapshot.extend(nodes.filter(|node| self.snapshots.begin(*node, now_ms)));
+        }
+        let Some(installation) =
+            self.snapshots.installation.as_mut().filter(|installation| !installation.is_reported)
+        else {
+            return;
+        };
+        if installation.log_index.is_some_and(|log_index| log_index <= self.synced) {
+            installation.is_reported = true;
+            out.installed_snapshot = Some(installation.index);
+        }
+    }
+}
+
+/// Returns whether a message makes no statement about persisted data, so that it can be sent before a sync.
+fn needs_no_sync(message: &Message) -> bool {
+    match message.get_msg_type() {
+        MessageType::MsgHeartbeatResponse
+        | MessageType::MsgRequestPreVote
+        | MessageType::MsgRequestPreVoteResponse => true,
+        MessageType::MsgAppendResponse => message.reject,
+        _ => false,
+    }
+}

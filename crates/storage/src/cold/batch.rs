@@ -1,0 +1,230 @@
+//! Atomic batches of changes to the cold store.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::keys;
+use super::large_chunks::{LargeChunk, is_file};
+
+/// Range that covers all chunks of a queue.
+pub(super) const ALL_SEQS: Range<u64> = 0..u64::MAX;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Family {
+    /// Format version, applied indexes, rows of groups, and second copies of rows.
+    Default,
+    Metadata,
+    Queues,
+    /// Chunk descriptors.
+    Chunks,
+    /// Chunk bytes.
+    Data,
+}
+
+impl Family {
+    pub(super) const ALL: [Self; 5] = [Self::Default, Self::Metadata, Self::Queues, Self::Chunks, Self::Data];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::Metadata => "meta",
+            Self::Queues => "queues",
+            Self::Chunks => "chunks",
+            Self::Data => "data",
+        }
+    }
+}
+
+/// Changes in the order in which they were added. All keys and values except large chunks are copied into one
+/// buffer.
+#[derive(Clone, Debug, Default)]
+pub struct ColdBatch {
+    bytes: Vec<u8>,
+    changes: Vec<BatchChange>,
+    deleted_chunks: Vec<(u64, Range<u64>)>,
+    large_chunks: Vec<LargeChunk>,
+}
+
+#[derive(Clone, Debug)]
+struct BatchChange {
+    kind: ChangeKind,
+    family: Family,
+    /// Positions in the buffer: the key is `start..split`, the value or second key `split..end`.
+    start: usize,
+    split: usize,
+    end: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ChangeKind {
+    Put,
+    Delete,
+    DeleteRange,
+}
+
+/// A change as the store applies it.
+#[derive(Clone, Copy)]
+pub(super) enum BatchOperation<'b> {
+    Put(&'b [u8], &'b [u8]),
+    Delete(&'b [u8]),
+    /// From the first key up to and excluding the second.
+    DeleteRange(&'b [u8], &'b [u8]),
+}
+
+impl ColdBatch {
+    /// Creates an empty batch.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Whether the batch contains no changes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// Size of keys and values in bytes, without large chunks.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Writes a row of the broker's topology.
+    pub fn put_metadata(&mut self, key: &[u8], value: &[u8]) {
+        self.push(ChangeKind::Put, Family::Metadata, key, value);
+    }
+
+    /// Deletes a row of the broker's topology.
+    pub fn delete_metadata(&mut self, key: &[u8]) {
+        self.push(ChangeKind::Delete, Family::Metadata, key, &[]);
+    }
+
+    /// Writes the row of a queue.
+    pub fn put_queue(&mut self, queue: u64, value: &[u8]) {
+        self.push(ChangeKind::Put, Family::Queues, &keys::queue(queue), value);
+    }
+
+    /// Deletes a queue's row and chunks.
+    pub fn delete_queue_all(&mut self, queue: u64) {
+        self.push(ChangeKind::Delete, Family::Queues, &keys::queue(queue), &[]);
+        for family in [Family::Chunks, Family::Data] {
+            self.push(ChangeKind::DeleteRange, family, &keys::queue(queue), &keys::queue_end(queue));
+        }
+        self.deleted_chunks.push((queue, ALL_SEQS));
+    }
+
+    /// Writes a chunk from a single slice.
+    pub fn put_chunk(&mut self, queue: u64, first_seq: u64, descriptor: &[u8], data: &[u8]) {
+        self.put_records(queue, first_seq, descriptor, data.to_vec(), Bytes::new());
+    }
+
+    /// Writes a chunk whose bytes are in two parts. If it is large or other queues have the same records, it
+    /// gets a file, and `records` is not copied.
+    pub fn put_records(
+        &mut self,
+        queue: u64,
+        first_seq: u64,
+        descriptor: &[u8],
+        front: Vec<u8>,
+        records: Bytes,
+    ) {
+        self.put_descriptor(queue, first_seq, descriptor);
+        self.put_part(queue, first_seq, front, records);
+    }
+
+    /// Writes a part of a chunk under its own number. Only the first part may be large.
+    pub fn put_part(&mut self, queue: u64, first_seq: u64, front: Vec<u8>, records: Bytes) {
+        if is_file(&records) {
+            let deletions_before = self.deleted_chunks.len();
+            self.large_chunks.push(LargeChunk { queue, first: first_seq, front, records, deletions_before });
+            return;
+        }
+        self.push(ChangeKind::Put, Family::Data, &keys::chunk(queue, first_seq), &front);
+        self.bytes.extend_from_slice(&records);
+        if let Some(change) = self.changes.last_mut() {
+            change.end = self.bytes.len();
+        }
+    }
+
+    /// Replaces the descriptor of a chunk and keeps its bytes.
+    pub fn put_descriptor(&mut self, queue: u64, first_seq: u64, descriptor: &[u8]) {
+        self.push(ChangeKind::Put, Family::Chunks, &keys::chunk(queue, first_seq), descriptor);
+    }
+
+    /// Deletes a chunk.
+    pub fn delete_chunk(&mut self, queue: u64, first_seq: u64) {
+        let key = keys::chunk(queue, first_seq);
+        self.push(ChangeKind::Delete, Family::Chunks, &key, &[]);
+        self.push(ChangeKind::Delete, Family::Data, &key, &[]);
+        self.deleted_chunks.push((queue, first_seq..first_seq.saturating_add(1)));
+    }
+
+    /// Records that the store contains everything of the shard up to log index `index`.
+    pub fn put_applied(&mut self, shard: u16, index: u64) {
+        self.push(ChangeKind::Put, Family::Default, &keys::applied(shard), &index.to_be_bytes());
+    }
+
+    /// Writes a named row of a group.
+    pub fn put_group(&mut self, group: u16, name: &str, value: &[u8]) {
+        self.push(ChangeKind::Put, Family::Default, &keys::group(group, name), value);
+    }
+
+    /// Deletes a named row of a group.
+    pub fn delete_group(&mut self, group: u16, name: &str) {
+        self.push(ChangeKind::Delete, Family::Default, &keys::group(group, name), &[]);
+    }
+
+    /// Appends the changes of another batch.
+    pub fn append(&mut self, later: Self) {
+        let (bytes, deletions) = (self.bytes.len(), self.deleted_chunks.len());
+        self.bytes.extend_from_slice(&later.bytes);
+        self.changes.extend(later.changes.into_iter().map(|change| BatchChange {
+            start: change.start + bytes,
+            split: change.split + bytes,
+            end: change.end + bytes,
+            ..change
+        }));
+        self.deleted_chunks.extend(later.deleted_chunks);
+        let moved =
+            |large: LargeChunk| LargeChunk { deletions_before: large.deletions_before + deletions, ..large };
+        self.large_chunks.extend(later.large_chunks.into_iter().map(moved));
+    }
+
+    /// Writes a row with its stored key.
+    pub(super) fn put_row(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        self.push(ChangeKind::Put, family, key, value);
+    }
+
+    /// Chunks that are stored as files.
+    pub(super) fn large_chunks(&self) -> &[LargeChunk] {
+        &self.large_chunks
+    }
+
+    pub(super) fn operations(&self) -> impl Iterator<Item = (Family, BatchOperation<'_>)> {
+        self.changes.iter().map(|change| {
+            let first = &self.bytes[change.start..change.split];
+            let second = &self.bytes[change.split..change.end];
+            let operation = match change.kind {
+                ChangeKind::Put => BatchOperation::Put(first, second),
+                ChangeKind::Delete => BatchOperation::Delete(first),
+                ChangeKind::DeleteRange => BatchOperation::DeleteRange(first, second),
+            };
+            (change.family, operation)
+        })
+    }
+
+    /// Deleted chunks: queue and range of first sequence numbers.
+    pub(super) fn deleted_chunks(&self) -> &[(u64, Range<u64>)] {
+        &self.deleted_chunks
+    }
+
+    fn push(&mut self, kind: ChangeKind, family: Family, first: &[u8], second: &[u8]) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(first);
+        let split = self.bytes.len();
+        self.bytes.extend_from_slice(second);
+        self.changes.push(BatchChange { kind, family, start, split, end: self.bytes.len() });
+    }
+}

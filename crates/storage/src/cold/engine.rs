@@ -1,0 +1,31 @@
+//! The key-value store below the cold store: RocksDB, or memory in tests.
+
+use super::batch::{ColdBatch, Family};
+use crate::error::StorageError;
+
+/// Key and value.
+pub(super) type ColdRow = (Box<[u8]>, Box<[u8]>);
+pub(super) type ColdRows<'s> = Box<dyn Iterator<Item = Result<ColdRow, StorageError>> + 's>;
+/// Start and excluded end; `None` for all keys.
+pub(super) type KeyRange = Option<(Vec<u8>, Vec<u8>)>;
+
+/// Rows that are ordered by key.
+pub(super) trait View {
+    fn rows(&self, family: Family, range: KeyRange) -> ColdRows<'_>;
+}
+
+pub(super) trait Engine: View + Send + Sync {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
+
+    /// Returns the current rows. Later writes do not change them.
+    fn snapshot(&self) -> Box<dyn View + Send + '_>;
+
+    /// Applies all changes of a batch or none.
+    fn write(&self, batch: &ColdBatch) -> Result<(), StorageError>;
+
+    /// Makes all earlier writes durable.
+    fn flush(&self) -> Result<(), StorageError>;
+
+    /// Frees the space of deleted chunks.
+    fn compact(&self) -> Result<(), StorageError>;
+}

@@ -1,0 +1,122 @@
+//! The cold store: RocksDB without its own write-ahead log, because the node's log replaces it.
+//!
+//! - `keys`: keys of each column family
+//! - `batch`: atomic batches of changes
+//! - `read`: queries
+//! - `large_chunks`: chunks stored as files
+//! - `snapshot`, `restore`: snapshots of queues for other nodes
+//! - `engine`: the key-value store; `rocks`: RocksDB; `simulated`: memory, for tests
+//!
+//! Writes are durable only after [`ColdStore::flush`] has returned. A crash before that leaves a prefix of
+//! the written batches, each of them complete. The log replays the rest.
+
+mod batch;
+mod engine;
+mod keys;
+mod large_chunks;
+mod read;
+mod restore;
+#[cfg(feature = "rocksdb")]
+mod rocks;
+mod simulated;
+mod snapshot;
+#[cfg(all(test, feature = "rocksdb"))]
+mod snapshot_tests;
+#[cfg(all(test, feature = "rocksdb"))]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use batch::ColdBatch;
+pub use restore::SnapshotRestore;
+pub use simulated::MemoryFiles;
+pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};
+
+use super::error::StorageError;
+use batch::Family;
+use engine::Engine;
+use large_chunks::LargeChunks;
+
+/// Options of the cold store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ColdOptions {
+    /// Size of the cache for index, filter and small data blocks, in bytes.
+    pub cache_bytes: usize,
+    /// Size of all write buffers together, in bytes.
+    pub write_buffer_bytes: usize,
+    /// Maximum number of open files.
+    pub open_files_max: i32,
+}
+
+impl Default for ColdOptions {
+    fn default() -> Self {
+        Self { cache_bytes: 8 << 20, write_buffer_bytes: 24 << 20, open_files_max: 256 }
+    }
+}
+
+/// The open cold store. It can be used by several threads.
+pub struct ColdStore {
+    engine: Box<dyn Engine>,
+    dir: PathBuf,
+    large_chunks: LargeChunks,
+}
+
+impl std::fmt::Debug for ColdStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ColdStore").field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+impl ColdStore {
+    /// Opens a store in memory, for tests. Large chunks are still files in `dir`.
+    ///
+    /// # Errors
+    /// When `dir` cannot be read or written.
+    pub fn in_memory(files: Arc<MemoryFiles>, dir: &Path) -> Result<Self, StorageError> {
+        Self::with_engine(files, dir)
+    }
+
+    fn with_engine(engine: impl Engine + 'static, dir: &Path) -> Result<Self, StorageError> {
+        let is_listed = |queue, first| Ok(engine.get(Family::Chunks, &keys::chunk(queue, first))?.is_some());
+        let large_chunks = LargeChunks::open(dir.join("large"), is_listed)?;
+        Ok(Self { engine: Box::new(engine), dir: dir.to_path_buf(), large_chunks })
+    }
+
+    /// Applies all changes of a batch atomically. They are visible to readers when this returns.
+    ///
+    /// # Errors
+    /// When RocksDB fails. All later writes fail too, until the store is opened again.
+    pub fn write(&self, batch: ColdBatch) -> Result<(), StorageError> {
+        let _lock = self.large_chunks.lock_for_write();
+        self.large_chunks.write(batch.large_chunks())?;
+        self.engine.write(&batch)?;
+        self.large_chunks.remove(batch.deleted_chunks(), batch.large_chunks())
+    }
+
+    /// Makes all earlier writes durable.
+    ///
+    /// # Errors
+    /// When RocksDB cannot write its files.
+    pub fn flush(&self) -> Result<(), StorageError> {
+        let deleted = self.large_chunks.take_deleted_queue_chunks();
+        self.engine.flush()?;
+        self.large_chunks.remove_deleted_queue_chunks(&deleted)
+    }
+
+    /// Compacts the ranges deleted since the last call, so that their files are removed. The first call
+    /// compacts everything.
+    ///
+    /// Call it at checkpoints, after [`Self::flush`]. It blocks while RocksDB works: usually for some
+    /// milliseconds, for seconds if live chunks must be moved.
+    ///
+    /// # Errors
+    /// When the store cannot be used.
+    pub fn compact_deleted(&self) -> Result<(), StorageError> {
+        self.engine.compact()
+    }
+}
+
+fn malformed(family: Family) -> StorageError {
+    StorageError::Cold { action: "read", reason: format!("malformed key or value in '{}'", family.name()) }
+}

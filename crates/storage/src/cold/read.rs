@@ -1,0 +1,115 @@
+//! Queries of the cold store.
+
+use bytes::Bytes;
+
+use super::engine::{ColdRow, ColdRows, KeyRange};
+use super::{ColdStore, batch::Family, keys, malformed};
+use crate::error::StorageError;
+
+impl ColdStore {
+    /// Returns the bytes of a chunk.
+    ///
+    /// # Errors
+    /// When the chunk cannot be read or does not match its checksum.
+    pub fn get_chunk(&self, queue: u64, first_seq: u64) -> Result<Option<Bytes>, StorageError> {
+        if let Some(chunk) = self.large_chunks.get(queue, first_seq)? {
+            return Ok(Some(chunk));
+        }
+        Ok(self.engine.get(Family::Data, &keys::chunk(queue, first_seq))?.map(Bytes::from))
+    }
+
+    /// Returns all rows of the topology, ordered by key.
+    pub fn metadata(&self) -> impl Iterator<Item = Result<ColdRow, StorageError>> + '_ {
+        self.rows(Family::Metadata, None)
+    }
+
+    /// Returns the rows of all queues, ordered by queue.
+    pub fn queues(&self) -> impl Iterator<Item = Result<(u64, Box<[u8]>), StorageError>> + '_ {
+        self.rows(Family::Queues, None).map(|row| {
+            let (key, value) = row?;
+            Ok((keys::number(&key, 0).ok_or_else(|| malformed(Family::Queues))?, value))
+        })
+    }
+
+    /// Returns the first queue from this ID on that has any data in the store.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn queue_from(&self, number: u64) -> Result<Option<u64>, StorageError> {
+        let mut first = None;
+        for family in [Family::Queues, Family::Chunks] {
+            let range = between(&keys::queue(number), &keys::queue_end(u64::MAX));
+            let Some(row) = self.rows(family, range).next() else { continue };
+            let found = keys::number(&row?.0, 0).ok_or_else(|| malformed(family))?;
+            first = Some(first.map_or(found, |first: u64| first.min(found)));
+        }
+        Ok(first)
+    }
+
+    /// Returns the row of a queue.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn queue_row(&self, queue: u64) -> Result<Option<Box<[u8]>>, StorageError> {
+        self.row(Family::Queues, &keys::queue(queue))
+    }
+
+    /// Returns a named row of a group.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn get_group(&self, group: u16, name: &str) -> Result<Option<Box<[u8]>>, StorageError> {
+        self.row(Family::Default, &keys::group(group, name))
+    }
+
+    /// Returns the rows of all groups with this name, ordered by group.
+    pub fn groups<'s>(
+        &'s self,
+        name: &'s str,
+    ) -> impl Iterator<Item = Result<(u16, Box<[u8]>), StorageError>> + 's {
+        self.rows(Family::Default, between(keys::GROUP_PREFIX, keys::GROUPS_END)).filter_map(move |row| {
+            match row {
+                Ok((key, value)) => match keys::split_group_key(&key) {
+                    Some((group, found)) => (found == name.as_bytes()).then_some(Ok((group, value))),
+                    None => Some(Err(malformed(Family::Default))),
+                },
+                Err(error) => Some(Err(error)),
+            }
+        })
+    }
+
+    /// Returns the first sequence number and descriptor of each chunk of a queue, in order.
+    pub fn chunks(&self, queue: u64) -> impl Iterator<Item = Result<(u64, Box<[u8]>), StorageError>> + '_ {
+        let range = between(&keys::queue(queue), &keys::queue_end(queue));
+        self.rows(Family::Chunks, range).map(|row| {
+            let (key, value) = row?;
+            Ok((keys::number(&key, 1).ok_or_else(|| malformed(Family::Chunks))?, value))
+        })
+    }
+
+    /// Returns for each shard the log index up to which the store contains everything.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn applied(&self) -> Result<Vec<(u16, u64)>, StorageError> {
+        let parse = |row: Result<ColdRow, StorageError>| {
+            let (key, value) = row?;
+            let shard = key.last_chunk().map(|shard| u16::from_be_bytes(*shard));
+            shard.zip(keys::number(&value, 0)).ok_or_else(|| malformed(Family::Default))
+        };
+        self.rows(Family::Default, between(keys::APPLIED_PREFIX, keys::APPLIED_END)).map(parse).collect()
+    }
+
+    pub(super) fn row(&self, family: Family, key: &[u8]) -> Result<Option<Box<[u8]>>, StorageError> {
+        Ok(self.engine.get(family, key)?.map(Vec::into_boxed_slice))
+    }
+
+    pub(super) fn rows(&self, family: Family, range: KeyRange) -> ColdRows<'_> {
+        self.engine.rows(family, range)
+    }
+}
+
+/// Range from `from` up to and excluding `to`.
+fn between(from: &[u8], to: &[u8]) -> KeyRange {
+    Some((from.to_vec(), to.to_vec()))
+}

@@ -1,0 +1,138 @@
+//! Reads RocksDB's blob files without RocksDB, which forgets them when it repairs a store.
+//!
+//! Little endian, from RocksDB's `blob_log_format.h`. All checksums are masked CRC32C:
+//!
+//! ```text
+//! file:    magic u32 | version u32 | column family u32 | flags u8 | compression u8 | 2 x u64 | records
+//! record:  key length u64 | value length u64 | expiration u64 | checksum of this u32 | checksum of the rest u32
+//!          key | value
+//! ```
+
+use std::{fs, path::Path};
+
+use crc32c::crc32c;
+
+use crate::error::StorageError;
+
+const MAGIC: u32 = 0x0024_8f37;
+const HEADER_BYTES: usize = 30;
+const COMPRESSION_OFFSET: usize = 13;
+const RECORD_HEADER_BYTES: usize = 32;
+const NO_COMPRESSION: u8 = 0;
+const LZ4_COMPRESSION: u8 = 4;
+
+/// Receives the key and value of a record.
+type RecordHandler<'h> = &'h mut dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError>;
+
+/// Passes the key and value of each undamaged record to `handle`, in the order of writing.
+pub(super) fn read_records(path: &Path, handle: RecordHandler<'_>) -> Result<(), StorageError> {
+    let file = fs::read(path).map_err(StorageError::io("read", path))?;
+    let Some((header, mut rest)) = file.split_at_checked(HEADER_BYTES) else { return Ok(()) };
+    if u32_at(header, 0) != Some(MAGIC) {
+        return Ok(());
+    }
+    let is_compressed = match header[COMPRESSION_OFFSET] {
+        NO_COMPRESSION => false,
+        LZ4_COMPRESSION => true,
+        _ => return Ok(()),
+    };
+    // The file ends with a footer, which is not a valid record.
+    while let Some((record, next)) = Record::next(rest) {
+        rest = next;
+        if !record.is_intact() {
+            continue;
+        }
+        if !is_compressed {
+            handle(record.key, record.value)?;
+        } else if let Some(value) = decompress(record.value) {
+            handle(record.key, &value)?;
+        }
+    }
+    Ok(())
+}
+
+struct Record<'f> {
+    key: &'f [u8],
+    value: &'f [u8],
+    content: &'f [u8],
+    crc: u32,
+}
+
+impl<'f> Record<'f> {
+    fn next(file: &'f [u8]) -> Option<(Self, &'f [u8])> {
+        let (header, rest) = file.split_at_checked(RECORD_HEADER_BYTES)?;
+        if u32_at(header, 24)? != masked_crc(&header[..24]) {
+            return None;
+        }
+        let length_at =
+            |at: usize| usize::try_from(u64::from_le_bytes(*header.get(at..)?.first_chunk()?)).ok();
+        let (key_length, value_length) = (length_at(0)?, length_at(8)?);
+        let (content, rest) = rest.split_at_checked(key_length.checked_add(value_length)?)?;
+        let (key, value) = content.split_at(key_length);
+        Some((Self { key, value, content, crc: u32_at(header, 28)? }, rest))
+    }
+
+    fn is_intact(&self) -> bool {
+        masked_crc(self.content) == self.crc
+    }
+}
+
+fn masked_crc(bytes: &[u8]) -> u32 {
+    crc32c(bytes).rotate_right(15).wrapping_add(0xa282_ead8)
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+/// Decompresses an LZ4 block that follows its uncompressed length.
+fn decompress(mut bytes: &[u8]) -> Option<Vec<u8>> {
+    let length = prost::decode_length_delimiter(&mut bytes).ok()?;
+    // LZ4 compresses at most 255 times.
+    let length = (length <= bytes.len().saturating_mul(255)).then_some(length)?;
+    lz4_flex::block::decompress(bytes, length).ok().filter(|value| value.len() == length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cold::{ColdBatch, ColdOptions, ColdStore};
+
+    #[test]
+    fn blobs_written_by_rocksdb_are_read_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ColdStore::open(dir.path(), &ColdOptions::default()).unwrap();
+        let mut state = 1u64;
+        let mut random = || {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 56) as u8
+        };
+        let noise: Vec<_> = (0..100_000).map(|_| random()).collect();
+        let mixed = [&noise[..5000], &[7; 70_000], &noise[..9000], b"the end"].concat();
+        let chunks = [vec![0; 300_000], noise, mixed, b"word ".repeat(5000)];
+        let mut batch = ColdBatch::new();
+        (0..).zip(&chunks).for_each(|(first, chunk)| batch.put_chunk(1, first, b"descriptor", chunk));
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        let files = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+        let path =
+            files.into_iter().find(|path| path.extension().is_some_and(|kind| kind == "blob")).unwrap();
+        let mut found = Vec::new();
+        let mut read = |path: &Path| {
+            found.clear();
+            read_records(path, &mut |key, value| {
+                assert_eq!(key, crate::cold::keys::chunk(1, found.len() as u64));
+                found.push(value.to_vec());
+                Ok(())
+            })
+            .unwrap();
+            found.clone()
+        };
+        assert!(read(&path) == chunks);
+        let mut damaged = fs::read(&path).unwrap();
+        let last = damaged.len() - 100;
+        damaged[last] ^= 1;
+        fs::write(&path, damaged).unwrap();
+        assert!(read(&path) == chunks[..3]);
+    }
+}

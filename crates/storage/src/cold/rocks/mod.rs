@@ -1,0 +1,213 @@
+//! The cold store on disk.
+//!
+//! - `options`: RocksDB options
+//! - `manifest`: detects a lost or truncated list of files
+//! - `salvage`, `blob_file`: copies the readable part of a damaged store to a new one
+//! - `compaction`: frees the space of deleted chunks
+
+mod blob_file;
+mod compaction;
+mod manifest;
+mod options;
+mod salvage;
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use rocksdb::{
+    ColumnFamily, DB, DBIterator, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch,
+};
+
+use super::batch::{BatchOperation, Family};
+use super::engine::{ColdRows, Engine, KeyRange, View};
+use super::{ColdBatch, ColdOptions, ColdStore};
+use crate::{error::StorageError, lock::create_dir};
+use compaction::DeletedChunks;
+use manifest::ManifestRecord;
+
+pub(super) const FORMAT_KEY: &[u8] = b"format";
+const FORMAT: &[u8] = b"2";
+
+struct Rocks {
+    db: DB,
+    dir: PathBuf,
+    manifest: ManifestRecord,
+    deleted_chunks: Mutex<DeletedChunks>,
+}
+
+impl ColdStore {
+    /// Whether `dir` contains a store, which may be damaged.
+    #[must_use]
+    pub fn exists(dir: &Path) -> bool {
+        manifest::has_store(dir)
+    }
+
+    /// Opens the store in `dir`, and creates it if it is missing.
+    ///
+    /// # Errors
+    /// When the store is damaged, has another format, or cannot be read or written.
+    pub fn open(dir: &Path, options: &ColdOptions) -> Result<Self, StorageError> {
+        Self::with_engine(Rocks::open(dir, options)?, dir)
+    }
+}
+
+impl Rocks {
+    fn open(dir: &Path, options: &ColdOptions) -> Result<Self, StorageError> {
+        create_dir(dir)?;
+        manifest::check(dir)?;
+        let db = DB::open_cf_descriptors(&options.database(), dir, options.families())
+            .map_err(rocksdb_error("open its files"))?;
+        let rocks = Self::new(db, dir)?;
+        rocks.manifest.update()?;
+        rocks.check_format()?;
+        Ok(rocks)
+    }
+
+    fn new(db: DB, dir: &Path) -> Result<Self, StorageError> {
+        let manifest = ManifestRecord::open(dir)?;
+        Ok(Self { db, dir: dir.to_path_buf(), manifest, deleted_chunks: Mutex::default() })
+    }
+
+    fn check_format(&self) -> Result<(), StorageError> {
+        match self.get(Family::Default, FORMAT_KEY)?.as_deref() {
+            Some(FORMAT) => Ok(()),
+            Some(found) => Err(StorageError::Format {
+                path: self.dir.clone(),
+                found: format!("cold store format {}", String::from_utf8_lossy(found)),
+                expected: format!("cold store format {}", String::from_utf8_lossy(FORMAT)),
+            }),
+            None => {
+                let mut batch = ColdBatch::new();
+                batch.put_row(Family::Default, FORMAT_KEY, FORMAT);
+                self.write(&batch)?;
+                self.flush()
+            }
+        }
+    }
+
+    fn family(&self, family: Family) -> Result<&ColumnFamily, StorageError> {
+        let missing = || StorageError::Cold {
+            action: "find column family",
+            reason: format!("no column family '{}'", family.name()),
+        };
+        self.db.cf_handle(family.name()).ok_or_else(missing)
+    }
+
+    /// Returns all column families in the order of [`Family`].
+    fn families(&self) -> Result<[&ColumnFamily; Family::ALL.len()], StorageError> {
+        let [default, metadata, queues, chunks, data] = Family::ALL.map(|family| self.family(family));
+        Ok([default?, metadata?, queues?, chunks?, data?])
+    }
+
+    fn iterate<'d>(
+        &self,
+        family: Family,
+        range: KeyRange,
+        open: impl FnOnce(&ColumnFamily, ReadOptions) -> DBIterator<'d>,
+    ) -> ColdRows<'d> {
+        let mut options = ReadOptions::default();
+        if let Some((from, to)) = range {
+            options.set_iterate_range(from..to);
+        }
+        match self.family(family) {
+            Ok(family) => Box::new(open(family, options).map(|row| row.map_err(rocksdb_error("read")))),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
+    }
+}
+
+impl View for Rocks {
+    fn rows(&self, family: Family, range: KeyRange) -> ColdRows<'_> {
+        self.iterate(family, range, |family, options| {
+            self.db.iterator_cf_opt(family, options, IteratorMode::Start)
+        })
+    }
+}
+
+impl Engine for Rocks {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        self.db.get_cf(self.family(family)?, key).map_err(|error| match error.kind() {
+            // A damaged chunk affects only its queue.
+            ErrorKind::Corruption if family == Family::Data => {
+                StorageError::Corrupt { path: self.dir.clone(), offset: 0, reason: error.into_string() }
+            }
+            _ => rocksdb_error("read")(error),
+        })
+    }
+
+    fn snapshot(&self) -> Box<dyn View + Send + '_> {
+        Box::new(RocksSnapshot { rocks: self, snapshot: self.db.snapshot() })
+    }
+
+    fn write(&self, batch: &ColdBatch) -> Result<(), StorageError> {
+        let families = self.families()?;
+        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + batch.bytes() / 8);
+        for (family, operation) in batch.operations() {
+            for (family, prefix) in locations(family) {
+                let family = families[*family as usize];
+                let stored = |key: &[u8]| [prefix, key].concat();
+                match operation {
+                    BatchOperation::Put(key, value) => writes.put_cf(family, stored(key), value),
+                    BatchOperation::Delete(key) => writes.delete_cf(family, stored(key)),
+                    BatchOperation::DeleteRange(from, to) => {
+                        writes.delete_range_cf(family, stored(from), stored(to));
+                    }
+                }
+            }
+        }
+        self.db.write_without_wal(writes).map_err(rocksdb_error("write"))?;
+        self.note_deleted(batch.deleted_chunks());
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<(), StorageError> {
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.db.flush_cfs_opt(&self.families()?, &options).map_err(rocksdb_error("flush"))?;
+        self.manifest.update()
+    }
+
+    fn compact(&self) -> Result<(), StorageError> {
+        self.compact_deleted()
+    }
+}
+
+struct RocksSnapshot<'d> {
+    rocks: &'d Rocks,
+    snapshot: Snapshot<'d>,
+}
+
+impl View for RocksSnapshot<'_> {
+    fn rows(&self, family: Family, range: KeyRange) -> ColdRows<'_> {
+        self.rocks.iterate(family, range, |family, mut options| {
+            options.fill_cache(false);
+            self.snapshot.iterator_cf_opt(family, options, IteratorMode::Start)
+        })
+    }
+}
+
+/// Returns where the rows of a column family are stored: column family and prefix of the keys.
+///
+/// Messages cannot be found without the rows that describe them. Therefore these rows have a second copy in
+/// other files, which a salvage reads if the first one is damaged.
+fn locations(family: Family) -> &'static [(Family, &'static [u8])] {
+    match family {
+        Family::Default => &[(Family::Default, b"")],
+        Family::Metadata => &[(Family::Metadata, b""), (Family::Default, b"\xffmeta")],
+        Family::Queues => &[(Family::Queues, b""), (Family::Default, b"\xffqueues")],
+        Family::Chunks => &[(Family::Chunks, b""), (Family::Default, b"\xffchunks")],
+        Family::Data => &[(Family::Data, b"")],
+    }
+}
+
+fn rocksdb_error(action: &'static str) -> impl FnOnce(rocksdb::Error) -> StorageError {
+    move |error| {
+        let (kind, reason) = (error.kind(), error.into_string());
+        let is_file_missing = kind == ErrorKind::IOError && reason.contains("No such file");
+        if kind == ErrorKind::Corruption || is_file_missing {
+            StorageError::DamagedStore { reason }
+        } else {
+            StorageError::Cold { action, reason }
+        }
+    }
+}

@@ -1,0 +1,478 @@
+//! Salvage of a damaged store: everything that is readable is copied to a new one.
+//!
+//! If the list of files is intact, RocksDB can still read everything except damaged parts. Rows in these are
+//! read from their second copies, see [`locations`].
+//!
+//! Otherwise RocksDB's repair finds the rows of all undamaged tables, but it forgets blob files. Therefore it
+//! runs on hard links, and chunks are read from the blob files directly. The damaged store is replaced when the
+//! new one is complete, and kept under another name.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use rocksdb::DB;
+
+use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
+use crate::cold::engine::{ColdRows, Engine, View};
+use crate::cold::{ColdBatch, ColdOptions, ColdStore, batch::Family, keys, malformed};
+use crate::{
+    error::StorageError,
+    lock::{create_dir, sync_dir},
+};
+
+/// Size of the batches that are written to the new store.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Returns the number of parts of a chunk, given the first one. Others have the next keys, without descriptors.
+type PartCount = fn(&[u8]) -> u64;
+
+impl ColdStore {
+    /// Opens the store in `dir`. If a part of it is unreadable, replaces it by a store with the rest. Also
+    /// returns the queues that lost messages. `part_count` returns the number of parts of a chunk, given the
+    /// first one.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written for another reason than damage.
+    pub fn salvage(
+        dir: &Path,
+        options: &ColdOptions,
+        part_count: PartCount,
+    ) -> Result<(Self, BTreeSet<u64>), StorageError> {
+        let (damaged_dir, work_dir) = (dir.with_extension("damaged"), dir.with_extension("salvage"));
+        let new_dir = work_dir.join("cold");
+        if !manifest::has_store(dir) && manifest::has_store(&damaged_dir) && manifest::has_store(&new_dir) {
+            // An earlier salvage was interrupted before the new store had its name.
+            remove_dir(dir)?;
+            replace_store(dir, &new_dir)?;
+            remove_dir(&work_dir)?;
+        }
+        let damage = match Self::open(dir, options).and_then(Self::check_rows) {
+            Ok(store) => return store.delete_unreadable_chunks(part_count),
+            Err(error @ StorageError::DamagedStore { .. }) => error,
+            Err(error) => return Err(error),
+        };
+        tracing::warn!("salvage: {damage}");
+        // An old one would make an interrupted salvage look complete.
+        remove_dir(&damaged_dir)?;
+        remove_dir(&work_dir)?;
+        rebuild(dir, &work_dir.join("tables"), &new_dir, options, part_count)?;
+        fs::rename(dir, &damaged_dir).map_err(StorageError::io("rename", dir))?;
+        replace_store(dir, &new_dir)?;
+        remove_dir(&work_dir)?;
+        tracing::warn!(
+            "salvage: the damaged store is kept as '{}'; delete it when no messages are missing",
+            damaged_dir.display()
+        );
+        Self::open(dir, options)?.delete_unreadable_chunks(part_count)
+    }
+
+    fn check_rows(self) -> Result<Self, StorageError> {
+        for family in Family::ALL {
+            self.rows(family, None).try_for_each(|row| row.map(drop))?;
+        }
+        Ok(self)
+    }
+
+    /// Deletes chunks with missing or damaged parts, so that their queues continue with the next messages.
+    /// Returns these queues.
+    fn delete_unreadable_chunks(self, part_count: PartCount) -> Result<(Self, BTreeSet<u64>), StorageError> {
+        let (mut batch, mut queues) = (ColdBatch::new(), BTreeSet::new());
+        for row in self.rows(Family::Chunks, None) {
+            let (queue, first) = chunk_key(&row?.0)?;
+            let first_part = self.readable_part(queue, first)?;
+            let parts = first_part.as_deref().map_or(1, part_count);
+            let mut is_readable = first_part.is_some();
+            for number in 1..parts {
+                is_readable &= self.readable_part(queue, first.saturating_add(number))?.is_some();
+            }
+            if !is_readable {
+                queues.insert(queue);
+                (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));
+            }
+        }
+        self.write(batch)?;
+        self.flush()?;
+        Ok((self, queues))
+    }
+
+    fn readable_part(&self, queue: u64, number: u64) -> Result<Option<Bytes>, StorageError> {
+        match self.get_chunk(queue, number) {
+            Err(StorageError::Corrupt { .. }) => Ok(None),
+            read => read,
+        }
+    }
+}
+
+impl Rocks {
+    /// Opens a damaged store for reading. Reads of damaged parts fail.
+    fn open_damaged(dir: &Path, options: &ColdOptions) -> Result<Self, StorageError> {
+        let mut database = options.database();
+        database.set_paranoid_checks(false);
+        let families = DB::list_cf(&database, dir).map_err(rocksdb_error("list column families"))?;
+        let db = DB::open_cf_for_read_only(&database, dir, families, false)
+            .map_err(rocksdb_error("open its damaged files"))?;
+        Self::new(db, dir)
+    }
+
+    /// Returns the rows in a column family whose keys have this prefix.
+    fn rows_at(&self, (family, prefix): &(Family, &[u8])) -> ColdRows<'_> {
+        self.rows(*family, Some((prefix.to_vec(), end_of(prefix))))
+    }
+}
+
+/// Returns the end of the keys with this prefix. Keys without a prefix end where second copies begin.
+fn end_of(prefix: &[u8]) -> Vec<u8> {
+    match prefix.split_last() {
+        Some((last, rest)) => [rest, &[last + 1]].concat(),
+        None => vec![0xff],
+    }
+}
+
+/// Creates a store in `new_dir` with everything readable. `tables_dir` is for temporary files.
+fn rebuild(
+    dir: &Path,
+    tables_dir: &Path,
+    new_dir: &Path,
+    options: &ColdOptions,
+    part_count: PartCount,
+) -> Result<(), StorageError> {
+    create_dir(tables_dir)?;
+    link_files(dir, tables_dir, "sst")?;
+    copy_readable(dir, tables_dir, new_dir, options, part_count)?;
+    let large_chunks = dir.join("large");
+    if large_chunks.is_dir() { link_files(&large_chunks, &new_dir.join("large"), "chunk") } else { Ok(()) }
+}
+
+fn replace_store(dir: &Path, new_dir: &Path) -> Result<(), StorageError> {
+    fs::rename(new_dir, dir).map_err(StorageError::io("rename", new_dir))?;
+    dir.parent().map_or(Ok(()), sync_dir)
+}
+
+/// Copies rows from the tables in `tables_dir` and chunks from the blob files in `dir` to a new store.
+fn copy_readable(
+    dir: &Path,
+    tables_dir: &Path,
+    new_dir: &Path,
+    options: &ColdOptions,
+    part_count: PartCount,
+) -> Result<(), StorageError> {
+    let new = ColdStore::open(new_dir, options)?;
+    if fs::read_dir(tables_dir).map_err(StorageError::io("list", tables_dir))?.next().is_none() {
+        return Ok(());
+    }
+    DB::repair(&options.database(), tables_dir).map_err(rocksdb_error("repair"))?;
+    let listed = manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options));
+    let old: Vec<_> = listed.into_iter().chain([Rocks::open_damaged(tables_dir, options)?]).collect();
+    for family in [Family::Default, Family::Metadata, Family::Queues, Family::Chunks] {
+        copy_rows(&old, tables_dir, &new, family)?;
+    }
+
+    let first_parts = new.rows(Family::Chunks, None).map(|row| row.map(|(key, _)| key));
+    let mut other_parts = BTreeSet::new();
+    copy_parts(dir, &old, &new, first_parts, &mut |key, part| {
+        let Ok((queue, first)) = chunk_key(key) else { return };
+        let others = (1..part_count(part)).map(|number| keys::chunk(queue, first.saturating_add(number)));
+        other_parts.extend(others.map(Box::<[u8]>::from));
+    })?;
+    copy_parts(dir, &old, &new, other_parts.into_iter().map(Ok), &mut |_, _| {})?;
+    new.flush()
+}
+
+/// Copies the rows of a column family from the first location in which all are readable. The repaired store
+/// in `tables_dir` comes last, because it lacks damaged tables and may therefore have old rows.
+fn copy_rows(old: &[Rocks], tables_dir: &Path, new: &ColdStore, family: Family) -> Result<(), StorageError> {
+    let locations = locations(family);
+    let mut all = old.iter().flat_map(|store| locations.iter().map(move |location| (store, location)));
+    let found = all.find(|(store, location)| store.rows_at(location).all(|row| row.is_ok()));
+    // The repair has moved damaged tables to `lost`. Old rows in `default` only make the replay of the log begin
+    // earlier.
+    let is_outdated =
+        found.is_none_or(|(store, _)| store.dir == tables_dir) && tables_dir.join("lost").exists();
+    if is_outdated && family != Family::Default {
+        tracing::warn!(
+            rows = family.name(),
+            "salvage: recent changes are lost: queues and messages may be missing, and acknowledged messages \
+             may be delivered again"
+        );
+    }
+    let Some((store, location)) = found else { return Ok(()) };
+    let mut batch = ColdBatch::new();
+    for row in store.rows_at(location) {
+        let (key, value) = row?;
+        put(new, &mut batch, family, &key[location.1.len()..], &value)?;
+    }
+    new.write(batch)
+}
+
+/// Copies parts of chunks. Small ones are in the tables, others in the blob files in `dir`.
+fn copy_parts(
+    dir: &Path,
+    old: &[Rocks],
+    new: &ColdStore,
+    keys: impl Iterator<Item = Result<Box<[u8]>, StorageError>>,
+    on_copy: &mut dyn FnMut(&[u8], &[u8]),
+) -> Result<(), StorageError> {
+    let (mut batch, mut in_blobs) = (ColdBatch::new(), BTreeSet::new());
+    let mut copy = |key: &[u8], part: &[u8]| {
+        on_copy(key, part);
+        put(new, &mut batch, Family::Data, key, part)
+    };
+    for key in keys {
+        let key = key?;
+        match old.iter().find_map(|store| store.get(Family::Data, &key).ok().flatten()) {
+            Some(part) => copy(&key, &part)?,
+            None => drop(in_blobs.insert(key)),
+        }
+    }
+    if !in_blobs.is_empty() {
+        // The files are in the order in which they were written, so the last record of a part is the current one.
+        for path in files(dir, "blob")? {
+            blob_file::read_records(&path, &mut |key, part| {
+                if in_blobs.contains(key) { copy(key, part) } else { Ok(()) }
+            })?;
+        }
+    }
+    new.write(batch)
+}
+
+fn put(
+    store: &ColdStore,
+    batch: &mut ColdBatch,
+    family: Family,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), StorageError> {
+    batch.put_row(family, key, value);
+    if batch.bytes() >= BATCH_BYTES { store.write(std::mem::take(batch)) } else { Ok(()) }
+}
+
+fn chunk_key(key: &[u8]) -> Result<(u64, u64), StorageError> {
+    keys::number(key, 0).zip(keys::number(key, 1)).ok_or_else(|| malformed(Family::Chunks))
+}
+
+/// Returns the files of a directory with this extension, ordered by name.
+fn files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, StorageError> {
+    let mut files = Vec::new();
+    for file in fs::read_dir(dir).map_err(StorageError::io("list", dir))? {
+        let path = file.map_err(StorageError::io("list", dir))?.path();
+        if path.extension().is_some_and(|found| found == extension) {
+            files.push(path);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Links files to another directory. Copies them if the file system has no links.
+fn link_files(from: &Path, to: &Path, extension: &str) -> Result<(), StorageError> {
+    for path in files(from, extension)? {
+        let Some(name) = path.file_name() else { continue };
+        let target = to.join(name);
+        if fs::hard_link(&path, &target).is_err() {
+            fs::copy(&path, &target).map_err(StorageError::io("copy", &path))?;
+        }
+    }
+    sync_dir(to)
+}
+
+fn remove_dir(dir: &Path) -> Result<(), StorageError> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(StorageError::io("remove", dir)(error)),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Chunks of the tests begin with the number of their parts, as a digit.
+    fn part_count(first_part: &[u8]) -> u64 {
+        u64::from(first_part[0] - b'0')
+    }
+
+    /// Chunks of three queues, written by several flushes: a small one, one of two parts in blob files, and for
+    /// one queue a large one. The last flush also changes the descriptor of one chunk and deletes another.
+    fn filled(dir: &Path) {
+        let store = ColdStore::open(dir, &ColdOptions::default()).unwrap();
+        for queue in 1..=3 {
+            let mut batch = ColdBatch::new();
+            batch.put_metadata(&keys::queue(queue), b"row");
+            batch.put_queue(queue, b"row");
+            batch.put_chunk(queue, 1, b"descriptor", b"1 small");
+            batch.put_chunk(queue, 2, b"descriptor", &[b'2'; 50_000]);
+            batch.put_part(queue, 3, vec![b'x'; 50_000], Bytes::new());
+            if queue == 2 {
+                batch.put_records(queue, 4, b"descriptor", Vec::new(), Bytes::from(vec![b'1'; 5 << 20]));
+            }
+            if queue == 3 {
+                batch.delete_chunk(1, 1);
+                batch.put_descriptor(2, 1, b"changed");
+            }
+            store.write(batch).unwrap();
+            store.flush().unwrap();
+        }
+    }
+
+    /// Returns column family, numbers in the key, and value of all rows. Those in `data` are readable chunks.
+    fn content(store: &ColdStore) -> BTreeSet<(String, Box<[u8]>)> {
+        let mut content = BTreeSet::new();
+        for family in [Family::Metadata, Family::Queues, Family::Chunks] {
+            for row in store.rows(family, None) {
+                let (key, value) = row.unwrap();
+                let numbers: Vec<_> = (0..key.len() / 8).filter_map(|at| keys::number(&key, at)).collect();
+                content.insert((format!("{} {numbers:?}", family.name()), value));
+                let [queue, first] = numbers[..] else { continue };
+                let parts = store.readable_part(queue, first).unwrap().map_or(1, |part| part_count(&part));
+                if (0..parts).all(|number| store.readable_part(queue, first + number).unwrap().is_some()) {
+                    content.insert((format!("data {numbers:?}"), Box::default()));
+                }
+            }
+        }
+        content
+    }
+
+    fn damage_file(path: &Path, damage: impl Fn(&mut Vec<u8>)) {
+        let mut bytes = fs::read(path).unwrap();
+        damage(&mut bytes);
+        fs::write(path, bytes).unwrap();
+    }
+
+    /// Returns the rows that are lost after a salvage.
+    fn salvage(name: &str, damage: impl Fn(&Path)) -> Vec<String> {
+        let data = tempfile::tempdir().unwrap();
+        let (dir, options) = (data.path().join("cold"), ColdOptions::default());
+        filled(&dir);
+        let all = content(&ColdStore::open(&dir, &options).unwrap());
+        damage(&dir);
+        if name != "undamaged" && name != "large chunk" {
+            let opened = ColdStore::open(&dir, &options).and_then(ColdStore::check_rows);
+            assert!(matches!(opened, Err(StorageError::DamagedStore { .. })), "{name}: {opened:?}");
+        }
+        assert!(manifest::has_store(&dir), "{name}");
+        let (store, queues) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let left = content(&store);
+        drop(store);
+        assert_eq!(content(&ColdStore::open(&dir, &options).unwrap()), left, "{name}");
+        assert!(left.is_subset(&all), "{name}: old rows are back: {left:?}");
+        let lost: Vec<_> = all.difference(&left).map(|(row, _)| row.clone()).collect();
+        assert_eq!(!queues.is_empty(), lost.iter().any(|row| row.starts_with("data")), "{name}: {queues:?}");
+        lost
+    }
+
+    /// Returns the newest table of a column family.
+    fn newest_table(dir: &Path, family: Family) -> PathBuf {
+        let mut tables = Rocks::open(dir, &ColdOptions::default()).unwrap().db.live_files().unwrap();
+        tables.retain(|table| table.column_family_name == family.name());
+        let name = tables.into_iter().map(|table| table.name).max().unwrap();
+        dir.join(name.trim_start_matches('/'))
+    }
+
+    fn only(dir: &Path, pattern: &str) -> PathBuf {
+        let found = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
+        found.into_iter().find(|path| path.to_str().unwrap().contains(pattern)).unwrap()
+    }
+
+    type NamedDamage<'d> = (&'d str, &'d dyn Fn(&Path));
+
+    #[test]
+    fn lost_or_damaged_lists_of_files_lose_no_rows() {
+        let flip_middle = |bytes: &mut Vec<u8>| {
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+        };
+        let cut = |bytes: &mut Vec<u8>| bytes.truncate(bytes.len() / 2);
+        let damages: [NamedDamage<'_>; 6] = [
+            ("undamaged", &|_| {}),
+            ("no CURRENT", &|dir| fs::remove_file(dir.join("CURRENT")).unwrap()),
+            ("damaged CURRENT", &|dir| damage_file(&dir.join("CURRENT"), flip_middle)),
+            ("no manifest", &|dir| fs::remove_file(only(dir, "MANIFEST")).unwrap()),
+            ("damaged manifest", &|dir| damage_file(&only(dir, "MANIFEST"), flip_middle)),
+            ("truncated manifest", &|dir| damage_file(&only(dir, "MANIFEST"), cut)),
+        ];
+        for (name, damage) in damages {
+            assert_eq!(salvage(name, damage), [""; 0], "{name}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_table_loses_only_small_chunks() {
+        let damages: [NamedDamage<'_>; 4] = [
+            ("flipped bit", &|path| damage_file(path, |bytes| bytes[20] ^= 1)),
+            ("truncated", &|path| damage_file(path, |bytes| bytes.truncate(bytes.len() / 2))),
+            ("empty", &|path| damage_file(path, Vec::clear)),
+            ("missing", &|path| fs::remove_file(path).unwrap()),
+        ];
+        for family in Family::ALL {
+            for (name, damage) in damages {
+                let name = format!("{name} table of '{}'", family.name());
+                let lost = salvage(&name, |dir| damage(&newest_table(dir, family)));
+                // Only small chunks are in a table itself.
+                let expected: &[&str] =
+                    if family == Family::Data { &["chunks [3, 1]", "data [3, 1]"] } else { &[] };
+                assert_eq!(lost, expected, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_damaged_block_loses_only_its_own_chunks() {
+        let data = tempfile::tempdir().unwrap();
+        let (dir, options) = (data.path().join("cold"), ColdOptions::default());
+        let store = ColdStore::open(&dir, &options).unwrap();
+        let mut batch = ColdBatch::new();
+        (0..1000).for_each(|first| batch.put_chunk(1, first, b"descriptor", &[b'1'; 200]));
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        drop(store);
+        damage_file(&newest_table(&dir, Family::Data), |bytes| bytes[20] ^= 1);
+        let (store, queues) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let left: Vec<_> = store.chunks(1).map(|chunk| chunk.unwrap().0).collect();
+        assert!((950..1000).contains(&left.len()) && left.ends_with(&[998, 999]), "{left:?}");
+        assert_eq!(queues, BTreeSet::from([1]));
+    }
+
+    #[test]
+    fn older_rows_are_used_if_both_copies_are_damaged() {
+        let data = tempfile::tempdir().unwrap();
+        let (dir, options) = (data.path().join("cold"), ColdOptions::default());
+        filled(&dir);
+        let tables = [Family::Chunks, Family::Default].map(|family| newest_table(&dir, family));
+        tables.iter().for_each(|table| damage_file(table, Vec::clear));
+        let (store, _) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let chunks = |queue| store.chunks(queue).map(|chunk| chunk.unwrap().0).collect::<Vec<_>>();
+        assert_eq!([1, 2, 3].map(chunks), [vec![2], vec![1, 2, 4], vec![]]);
+    }
+
+    #[test]
+    fn lost_chunks_are_deleted() {
+        let lost = salvage("large chunk", |dir| {
+            fs::remove_file(only(&dir.join("large"), "2-0000000000000004")).unwrap();
+        });
+        assert_eq!(lost, ["chunks [2, 4]", "data [2, 4]"]);
+        let lost =
+            salvage("no blob file", |dir| fs::remove_file(files(dir, "blob").unwrap().remove(0)).unwrap());
+        assert_eq!(lost, ["chunks [1, 2]", "data [1, 2]"]);
+    }
+
+    #[test]
+    fn interrupted_salvage_is_completed() {
+        let data = tempfile::tempdir().unwrap();
+        let dir = data.path().join("cold");
+        let new_dir = data.path().join("cold.salvage/cold");
+        filled(&new_dir);
+        let all = content(&ColdStore::open(&new_dir, &ColdOptions::default()).unwrap());
+        drop(ColdStore::open(&dir.with_extension("damaged"), &ColdOptions::default()).unwrap());
+        let (store, _) = ColdStore::salvage(&dir, &ColdOptions::default(), part_count).unwrap();
+        assert_eq!(content(&store), all);
+        drop(store);
+        // The damaged store of an earlier salvage does not replace a lost one.
+        fs::remove_dir_all(&dir).unwrap();
+        let (store, _) = ColdStore::salvage(&dir, &ColdOptions::default(), part_count).unwrap();
+        assert!(content(&store).is_empty());
+    }
+}

@@ -1,0 +1,236 @@
+//! The handle of a running log, and the queue between its users and the writer.
+#![expect(clippy::disallowed_methods, reason = "the log schedules its own syncs; no time is stored")]
+
+use std::{
+    fmt,
+    ops::RangeInclusive,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use super::metrics::LogMetrics;
+use super::{
+    Append, LogPosition, ReadableLog, StoredRecord, segment_table::SegmentTable, stall::DiskActivity,
+};
+use crate::error::StorageError;
+
+/// A running log. Clones share it; dropping the last one stops it.
+#[derive(Clone)]
+pub struct LogHandle {
+    running: Arc<RunningLog>,
+}
+
+impl fmt::Debug for LogHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogHandle").field("live_bytes", &self.live_bytes()).finish_non_exhaustive()
+    }
+}
+
+impl LogHandle {
+    pub(super) fn new(
+        queue: Arc<AppendQueue>,
+        table: Arc<SegmentTable>,
+        disk_activity: Arc<DiskActivity>,
+        thread: Option<JoinHandle<()>>,
+    ) -> Self {
+        Self { running: Arc::new(RunningLog { queue, table, disk_activity, thread: Mutex::new(thread) }) }
+    }
+
+    /// Appends records after all earlier ones. Does not wait for the write.
+    ///
+    /// After the log has failed or stopped, records are dropped silently and never reported as synced.
+    pub fn append(&self, records: Vec<Append>) {
+        self.running.queue.push(records);
+    }
+
+    /// Releases records that are no longer needed: for each shard, those up to and including the given index.
+    ///
+    /// Positions are remembered between calls. Segments at the start of the log that contain only released
+    /// records are recycled or removed. This happens on the calling thread and takes time in proportion to
+    /// their number.
+    pub fn release(&self, up_to: &[LogPosition]) {
+        self.running.table.release(up_to);
+    }
+
+    /// Calls `on_stall` with true when a write or sync takes longer than `limit`, and with false when it has
+    /// returned. The calls come from a separate thread that ends with the log.
+    ///
+    /// # Errors
+    /// When the system cannot start a thread.
+    pub fn watch_stalls(
+        &self,
+        limit: Duration,
+        on_stall: impl Fn(bool) + Send + 'static,
+    ) -> Result<(), StorageError> {
+        let disk_activity = self.running.disk_activity.clone();
+        let watch = thread::Builder::new().name("log-watch".to_owned());
+        let watch = watch.spawn(move || disk_activity.watch(limit, on_stall));
+        watch.map(drop).map_err(StorageError::io("start the stall detection of", &self.running.table.dir))
+    }
+
+    /// Returns the metrics of the log. They remain readable after it has stopped.
+    #[must_use]
+    pub fn metrics(&self) -> LogMetrics {
+        LogMetrics::new(self.running.disk_activity.counters.clone(), self.running.table.clone())
+    }
+
+    /// Returns the number of bytes in segments that were not released.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        self.running.table.live_bytes()
+    }
+
+    /// Writes, syncs and reports all appended records, then ends the writer. Later appends are dropped.
+    ///
+    /// Blocks until the writer has ended. If two threads call it at the same time, only one of them waits.
+    pub fn stop(&self) {
+        self.running.stop();
+    }
+}
+
+impl ReadableLog for LogHandle {
+    fn append(&self, records: Vec<Append>) {
+        self.running.queue.push(records);
+    }
+
+    fn read(
+        &self,
+        shard: u16,
+        indexes: RangeInclusive<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredRecord>, StorageError> {
+        self.running.table.record_index.read(shard, indexes, bytes_max)
+    }
+}
+
+struct RunningLog {
+    queue: Arc<AppendQueue>,
+    table: Arc<SegmentTable>,
+    disk_activity: Arc<DiskActivity>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl RunningLog {
+    fn stop(&self) {
+        self.queue.stop();
+        let current_thread = thread::current().id();
+        // When called from one of the writer's callbacks, the writer ends after the callback has returned.
+        let is_other_thread = |writer: &mut JoinHandle<()>| writer.thread().id() != current_thread;
+        let writer = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take_if(is_other_thread);
+        if let Some(writer) = writer {
+            // `on_failure` has reported a panic of the writer.
+            let _ = writer.join();
+        }
+        self.disk_activity.stop();
+    }
+}
+
+impl Drop for RunningLog {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Records for the next group.
+#[derive(Default)]
+pub(super) struct AppendQueue {
+    state: Mutex<AppendQueueState>,
+    wake: Condvar,
+}
+
+#[derive(Default)]
+struct AppendQueueState {
+    pending: Vec<Vec<Append>>,
+    /// The writer sleeps and must be woken by the next push.
+    is_writer_idle: bool,
+    is_stopped: bool,
+}
+
+/// Reason why the writer was woken.
+pub(super) enum WakeReason {
+    /// There are records to write.
+    Appends,
+    /// The interval until the next sync has passed.
+    SyncDue,
+    /// The log was stopped, and all records are written.
+    Stopped,
+}
+
+impl AppendQueue {
+    fn push(&self, records: Vec<Append>) {
+        if records.is_empty() {
+            return;
+        }
+        let mut state = self.state();
+        if state.is_stopped {
+            return;
+        }
+        state.pending.push(records);
+        let wake = std::mem::take(&mut state.is_writer_idle);
+        drop(state);
+        if wake {
+            self.wake.notify_one();
+        }
+    }
+
+    pub(super) fn stop(&self) {
+        self.state().is_stopped = true;
+        self.wake.notify_one();
+    }
+
+    /// Stops the queue and drops records that were not written.
+    pub(super) fn abandon(&self) {
+        let mut state = self.state();
+        state.is_stopped = true;
+        let dropped = std::mem::take(&mut state.pending);
+        drop(state);
+        drop(dropped);
+    }
+
+    /// Takes all pending records. Returns false if there are none.
+    pub(super) fn take_pending(&self, group: &mut Vec<Vec<Append>>) -> bool {
+        std::mem::swap(&mut self.state().pending, group);
+        !group.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.state().pending.is_empty()
+    }
+
+    /// Waits for records, at most until `due`, and swaps them into the empty `group`.
+    pub(super) fn take(&self, group: &mut Vec<Vec<Append>>, due: Option<Instant>) -> WakeReason {
+        let mut state = self.state();
+        loop {
+            if !state.pending.is_empty() {
+                std::mem::swap(&mut state.pending, group);
+                return WakeReason::Appends;
+            }
+            if state.is_stopped {
+                return WakeReason::Stopped;
+            }
+            let left = due.map(|due| due.saturating_duration_since(Instant::now()));
+            if left == Some(Duration::ZERO) {
+                return WakeReason::SyncDue;
+            }
+            state.is_writer_idle = true;
+            state = self.sleep(state, left);
+            state.is_writer_idle = false;
+        }
+    }
+
+    fn sleep<'q>(
+        &self,
+        state: MutexGuard<'q, AppendQueueState>,
+        left: Option<Duration>,
+    ) -> MutexGuard<'q, AppendQueueState> {
+        match left {
+            None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
+            Some(left) => self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, AppendQueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,262 @@
+//! Index of the records of [`super::READABLE_SHARDS`], for reading them while the log runs.
+//!
+//! Positions are added when their records are reported as synced, and removed before the segment's file is
+//! reused. A concurrent reader may still find new content in a reused file, but its checksums have another
+//! seed and never match.
+
+use std::{
+    collections::VecDeque,
+    fs::File,
+    io,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+
+use super::{
+    StoredRecord,
+    last_index::LastIndexes,
+    record::{RECORD_ALIGNMENT, RecordHeader},
+    scan::Scan,
+    segment::{SegmentHeader, segment_path},
+};
+use crate::error::StorageError;
+
+/// Maximum number of positions fetched at a time.
+const POSITIONS_MAX: usize = 512;
+/// Limits for the bytes read at a time. Longer records are read completely.
+const WINDOW_BYTES_MAX: usize = 256 << 10;
+const WINDOW_BYTES_MIN: usize = 16 << 10;
+
+/// Position of a readable record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RecordPosition {
+    pub(super) segment: u64,
+    pub(super) shard: u16,
+    pub(super) index: u64,
+    pub(super) offset: u64,
+}
+
+/// Positions of all readable records in a log.
+#[derive(Debug)]
+pub(super) struct RecordIndex {
+    dir: PathBuf,
+    /// Oldest first.
+    segments: Mutex<VecDeque<IndexedSegment>>,
+}
+
+#[derive(Debug)]
+struct IndexedSegment {
+    number: u64,
+    seed: u32,
+    /// Sorted by shard.
+    shards: Vec<(u16, ShardPositions)>,
+}
+
+/// Positions of a shard's records in a segment. Each takes four bytes.
+#[derive(Debug, Default)]
+struct ShardPositions {
+    /// Runs of consecutive indexes: the first index, and its position in `offsets`.
+    runs: Vec<(u64, usize)>,
+    /// In units of [`RECORD_ALIGNMENT`].
+    offsets: Vec<u32>,
+}
+
+/// Consecutive records in a segment.
+struct RecordRun {
+    segment: u64,
+    seed: u32,
+    offsets: Vec<u64>,
+}
+
+impl RecordIndex {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, segments: Mutex::default() }
+    }
+
+    /// Adds a new segment at the end.
+    pub(super) fn begin_segment(&self, header: &SegmentHeader) {
+        let mut segments = self.segments();
+        let closed = segments.back_mut().into_iter().flat_map(|segment| &mut segment.shards);
+        closed.for_each(|(_, positions)| positions.offsets.shrink_to_fit());
+        segments.push_back(IndexedSegment { number: header.number, seed: header.seed(), shards: Vec::new() });
+    }
+
+    /// Makes records readable. Those in removed segments are ignored.
+    pub(super) fn add(&self, positions: &[RecordPosition]) {
+        if positions.is_empty() {
+            return;
+        }
+        let mut segments = self.segments();
+        for record_position in positions {
+            if let Some(index) = position(&segments, record_position.segment) {
+                segments[index].add(record_position);
+            }
+        }
+    }
+
+    /// Removes a segment.
+    pub(super) fn forget_segment(&self, segment: u64) {
+        let mut segments = self.segments();
+        if let Some(at) = position(&segments, segment) {
+            segments.remove(at);
+        }
+    }
+
+    /// Returns the last index of each shard.
+    pub(super) fn last_indexes(&self) -> LastIndexes {
+        let mut last_indexes = LastIndexes::default();
+        for (shard, positions) in self.segments().iter().flat_map(|segment| &segment.shards) {
+            if let Some(last) = positions.last() {
+                last_indexes.raise(*shard, last);
+            }
+        }
+        last_indexes
+    }
+
+    /// See [`super::ReadableLog::read`].
+    pub(super) fn read(
+        &self,
+        shard: u16,
+        indexes: RangeInclusive<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredRecord>, StorageError> {
+        let (from, to) = indexes.into_inner();
+        let mut progress = ReadProgress { shard, next: from, bytes_left: bytes_max, records: Vec::new() };
+        while progress.next <= to {
+            let not_in_log = || StorageError::NotInLog { shard, index: progress.next };
+            let run = self.find_run(shard, progress.next, to).ok_or_else(not_in_log)?;
+            let path = segment_path(&self.dir, run.segment);
+            let is_full = run.read(&path, &mut progress).map_err(|error| {
+                // If the segment was released in the meantime, its file is gone or was reused.
+                let is_indexed = position(&self.segments(), run.segment).is_some();
+                if is_indexed { error } else { StorageError::NotInLog { shard, index: progress.next } }
+            })?;
+            if is_full || progress.next == 0 {
+                break;
+            }
+        }
+        Ok(progress.records)
+    }
+
+    /// Returns the record `from` and those that follow it in its segment.
+    fn find_run(&self, shard: u16, from: u64, to: u64) -> Option<RecordRun> {
+        let segments = self.segments();
+        // Recent records are requested most often.
+        segments.iter().rev().find_map(|segment| {
+            let offsets = segment.positions(shard)?.offsets_from(from, to)?;
+            Some(RecordRun { segment: segment.number, seed: segment.seed, offsets })
+        })
+    }
+
+    fn segments(&self) -> MutexGuard<'_, VecDeque<IndexedSegment>> {
+        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn position(segments: &VecDeque<IndexedSegment>, number: u64) -> Option<usize> {
+    segments.binary_search_by_key(&number, |segment| segment.number).ok()
+}
+
+impl IndexedSegment {
+    fn add(&mut self, position: &RecordPosition) {
+        let index = match self.shards.binary_search_by_key(&position.shard, |(shard, _)| *shard) {
+            Ok(index) => index,
+            Err(index) => {
+                self.shards.insert(index, (position.shard, ShardPositions::default()));
+                index
+            }
+        };
+        self.shards[index].1.push(position.index, position.offset);
+    }
+
+    fn positions(&self, shard: u16) -> Option<&ShardPositions> {
+        let index = self.shards.binary_search_by_key(&shard, |(shard, _)| *shard).ok()?;
+        Some(&self.shards[index].1)
+    }
+}
+
+impl ShardPositions {
+    /// `index` must be greater than all earlier ones.
+    fn push(&mut self, index: u64, offset: u64) {
+        if self.last().is_none_or(|last| last.checked_add(1) != Some(index)) {
+            self.runs.push((index, self.offsets.len()));
+        }
+        // Segments have at most 4 GiB. An offset that does not fit would point to no valid record.
+        self.offsets.push(u32::try_from(offset / RECORD_ALIGNMENT).unwrap_or(u32::MAX));
+    }
+
+    fn last(&self) -> Option<u64> {
+        let (first, start) = self.runs.last()?;
+        Some(first + (self.offsets.len() - start) as u64 - 1)
+    }
+
+    /// Returns the offsets of `from` and of the indexes that follow it without a gap, up to `to`.
+    fn offsets_from(&self, from: u64, to: u64) -> Option<Vec<u64>> {
+        let next = self.runs.partition_point(|(first, _)| *first <= from);
+        let (first, start) = self.runs.get(next.checked_sub(1)?)?;
+        let end = self.runs.get(next).map_or(self.offsets.len(), |(_, start)| *start);
+        let skipped = usize::try_from(from - first).ok()?;
+        let offsets = self.offsets.get(*start..end)?.get(skipped..).filter(|offsets| !offsets.is_empty())?;
+        let wanted = usize::try_from(to - from).unwrap_or(usize::MAX).saturating_add(1);
+        let offsets = &offsets[..offsets.len().min(wanted).min(POSITIONS_MAX)];
+        Some(offsets.iter().map(|offset| u64::from(*offset) * RECORD_ALIGNMENT).collect())
+    }
+}
+
+impl RecordRun {
+    /// Reads the records. Returns true if the next one does not fit.
+    fn read(&self, path: &Path, progress: &mut ReadProgress) -> Result<bool, StorageError> {
+        let file = File::open(path).map_err(StorageError::io("open", path))?;
+        let size = file.metadata().map_err(StorageError::io("read the metadata of", path))?.len();
+        let window_bytes = progress.bytes_left.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        let mut scan = Scan::new(&file, self.seed, size).with_window(window_bytes as u64);
+        for offset in &self.offsets {
+            match progress.read(&mut scan, *offset).map_err(StorageError::io("read", path))? {
+                ReadStep::Read => {}
+                ReadStep::Full => return Ok(true),
+                ReadStep::Damaged => {
+                    let reason =
+                        format!("record {} of shard {} cannot be read back", progress.next, progress.shard);
+                    return Err(StorageError::Corrupt { path: path.to_path_buf(), offset: *offset, reason });
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Records read so far, and the limits for the rest.
+struct ReadProgress {
+    shard: u16,
+    next: u64,
+    bytes_left: usize,
+    records: Vec<StoredRecord>,
+}
+
+enum ReadStep {
+    Read,
+    Full,
+    Damaged,
+}
+
+impl ReadProgress {
+    fn read(&mut self, scan: &mut Scan<'_>, offset: u64) -> io::Result<ReadStep> {
+        let is_expected = |header: &RecordHeader| {
+            !header.is_sync_mark && header.shard == self.shard && header.index == self.next
+        };
+        let Some(header) = scan.header(offset)?.filter(is_expected) else { return Ok(ReadStep::Damaged) };
+        let bytes = header.len as usize;
+        if bytes > self.bytes_left && !self.records.is_empty() {
+            return Ok(ReadStep::Full);
+        }
+        let Some((header, payload)) = scan.record(offset)? else { return Ok(ReadStep::Damaged) };
+        let payload = Bytes::copy_from_slice(payload);
+        self.records.push(StoredRecord { index: header.index, kind: header.kind, payload });
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.next = self.next.wrapping_add(1);
+        Ok(ReadStep::Read)
+    }
+}

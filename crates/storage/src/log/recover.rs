@@ -1,0 +1,368 @@
+//! Recovery: replays the files of a log and returns a writer that continues it.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt,
+    path::Path,
+};
+
+use bytes::Bytes;
+
+use super::{
+    Entry, LogOptions, LogWriter, READABLE_SHARDS,
+    last_index::LastIndexes,
+    record::BodyReference,
+    record_index::RecordPosition,
+    scan::Scan,
+    segment::{self, SEGMENT_HEADER_LEN, SegmentFiles, SegmentHeader, segment_path, spare_path},
+    segment_table::{ClosedSegment, SegmentTable},
+    state::{KnownState, LogState},
+};
+use crate::{error::StorageError, lock::create_dir, shared_buffers::share};
+
+/// Number of segments that are read from disk ahead of the replay.
+const PREFETCHED_SEGMENTS: usize = 3;
+
+type Replay<'r> = &'r mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>;
+
+/// See [`super::Log::recover`].
+pub(super) fn recover(
+    dir: &Path,
+    options: &LogOptions,
+    replay: Replay<'_>,
+    salvage: bool,
+) -> Result<LogWriter, StorageError> {
+    create_dir(dir)?;
+    let files = SegmentFiles::list(dir)?;
+    let state_file = LogState::open(dir)?;
+    let known = state_file.read();
+    if !files.segments.is_empty() && (known.oldest.is_none() || known.newest.is_none()) {
+        tracing::warn!(
+            "'{}' was missing or damaged: cannot check whether log segments are missing",
+            state_file.path().display()
+        );
+    }
+    let table = SegmentTable::new(dir.to_path_buf(), options, state_file);
+    let next = if files.segments.is_empty() {
+        first_header(dir, &files)?
+    } else {
+        table.adopt_spares(&files)?;
+        let last_indexes = LastIndexes::default();
+        Recovery { dir, table: &table, replay, salvage, known, last_indexes }.run(&files)?
+    };
+    let writer = LogWriter::begin(options, table, next)?;
+    // Remove segments without records, so that restarts do not accumulate them.
+    writer.release(&[]);
+    Ok(writer)
+}
+
+/// Returns the header of a new log. Removes spare segments of a lost log: its salt is unknown, so their old
+/// records could appear valid.
+fn first_header(dir: &Path, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
+    for number in &files.spares {
+        segment::remove(&spare_path(dir, *number))?;
+    }
+    let salt =
+        getrandom::u32().map_err(io::Error::other).map_err(StorageError::io("generate a salt for", dir))?;
+    Ok(SegmentHeader { number: files.next_number(), salt, previous_end: 0 })
+}
+
+struct Recovery<'r> {
+    dir: &'r Path,
+    table: &'r SegmentTable,
+    replay: Replay<'r>,
+    salvage: bool,
+    known: KnownState,
+    /// The last index of each readable shard.
+    last_indexes: LastIndexes,
+}
+
+/// Result of reading a segment.
+struct ScannedSegment {
+    last_indexes: LastIndexes,
+    /// End of its records.
+    end: u64,
+    /// Offset up to which its marks prove a sync.
+    synced_end: u64,
+}
+
+impl Recovery<'_> {
+    /// Replays all segments. Returns the header of the next segment.
+    fn run(mut self, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
+        self.check_gaps(&files.segments)?;
+        let headers = self.read_headers(&files.segments)?;
+        let salt = headers.iter().flatten().next().map(|header| header.salt);
+        let Some(salt) = salt.or_else(|| self.known.newest.map(|newest| newest.salt)) else {
+            return self.set_aside(files);
+        };
+        let mut previous_end = 0;
+        files.segments.iter().take(PREFETCHED_SEGMENTS).for_each(|number| self.prefetch(*number));
+        for (position, number) in files.segments.iter().enumerate() {
+            files
+                .segments
+                .get(position + PREFETCHED_SEGMENTS)
+                .into_iter()
+                .for_each(|number| self.prefetch(*number));
+            let header = SegmentHeader { number: *number, salt, previous_end: 0 };
+            let next = headers.get(position + 1);
+            let end = next.and_then(|next| next.as_ref().map(|next| next.previous_end));
+            self.table.record_index.begin_segment(&header);
+            let scanned = self.replay_segment(&header, end, next.is_none())?;
+            self.table.add_live(scanned.end);
+            self.table.push_closed(ClosedSegment {
+                number: *number,
+                end: scanned.end,
+                last_indexes: scanned.last_indexes,
+            });
+            previous_end = scanned.end;
+        }
+        Ok(SegmentHeader { number: files.next_number(), salt, previous_end })
+    }
+
+    /// Asks the system to read a segment soon. Segments written with direct I/O are not cached, and the disk
+    /// is faster with more requests in flight.
+    fn prefetch(&self, number: u64) {
+        #[cfg(target_os = "linux")]
+        if let Ok(file) = File::open(segment_path(self.dir, number)) {
+            // A failure only makes recovery slower.
+            let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed);
+        }
+        #[cfg(not(target_os = "linux"))]
+        let _ = number;
+    }
+
+    /// Without the salt no record can be verified. `salvage` keeps the segments under another name and begins
+    /// a new log.
+    fn set_aside(&self, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
+        let last = segment_path(self.dir, files.next_number() - 1);
+        self.salvage_or_fail(corrupt(&last, 0, "no segment has a readable header".to_owned()))?;
+        for number in &files.segments {
+            let path = segment_path(self.dir, *number);
+            let damaged = path.with_extension("damaged");
+            fs::rename(&path, &damaged).map_err(StorageError::io("rename", &path))?;
+            tracing::warn!("salvage: no record can be verified; the segment is now '{}'", damaged.display());
+        }
+        first_header(self.dir, files)
+    }
+
+    /// Checks that no segment is missing: at the beginning, in the middle or at the end.
+    fn check_gaps(&self, numbers: &[u64]) -> Result<(), StorageError> {
+        let mut expected = self.known.oldest.into_iter().chain(numbers.first().copied()).min().unwrap_or(0);
+        let end = self.known.newest.map(|newest| newest.number + 1);
+        for number in numbers.iter().copied().chain(end) {
+            if number > expected {
+                self.salvage_or_fail(StorageError::MissingSegment {
+                    path: segment_path(self.dir, expected),
+                })?;
+            }
+            expected = expected.max(number + 1);
+        }
+        Ok(())
+    }
+
+    /// Reads all headers. Contains `None` for damaged ones that are skipped by `salvage`.
+    fn read_headers(&self, numbers: &[u64]) -> Result<Vec<Option<SegmentHeader>>, StorageError> {
+        let mut headers = Vec::with_capacity(numbers.len());
+        for number in numbers {
+            headers.push(match SegmentHeader::read(&segment_path(self.dir, *number), *number) {
+                Ok(header) => Some(header),
+                Err(error @ StorageError::Corrupt { .. }) => {
+                    self.salvage_or_fail(error)?;
+                    None
+                }
+                Err(error) => return Err(error),
+            });
+        }
+        Ok(headers)
+    }
+
+    /// Replays a segment. `end` is its end according to the next segment's header.
+    fn replay_segment(
+        &mut self,
+        header: &SegmentHeader,
+        end: Option<u64>,
+        is_last: bool,
+    ) -> Result<ScannedSegment, StorageError> {
+        let path = segment_path(self.dir, header.number);
+        let file = File::options().read(true).write(true).open(&path);
+        let file = file.map_err(StorageError::io("open", &path))?;
+        let size = file.metadata().map_err(StorageError::io("read the metadata of", &path))?.len();
+        let newest = self.known.newest.filter(|newest| newest.number == header.number);
+        let synced_end = newest.map_or(SEGMENT_HEADER_LEN, |newest| newest.synced_end);
+        if let Some(end) = Some(end.unwrap_or(synced_end)).filter(|end| *end > size) {
+            self.salvage_or_fail(corrupt(
+                &path,
+                size,
+                format!("the file ends here, but its records end at {end}"),
+            ))?;
+        }
+        let limit = end.map_or(size, |end| end.min(size));
+        let scan = Scan::new(&file, header.seed(), limit);
+        let is_closed = end.is_some();
+        let known_end = if is_closed { limit } else { synced_end.min(limit) };
+        let scanned = self.replay_records(&path, header.number, scan, limit, known_end, is_closed)?;
+        if is_last {
+            finish_last_segment(&file, &scanned).map_err(StorageError::io("write", &path))?;
+        }
+        Ok(scanned)
+    }
+
+    fn replay_records(
+        &mut self,
+        path: &Path,
+        segment: u64,
+        mut scan: Scan<'_>,
+        limit: u64,
+        known_end: u64,
+        is_closed: bool,
+    ) -> Result<ScannedSegment, StorageError> {
+        let mut scanned = ScannedSegment {
+            last_indexes: LastIndexes::default(),
+            end: SEGMENT_HEADER_LEN,
+            synced_end: SEGMENT_HEADER_LEN,
+        };
+        let mut original = OriginalBody::default();
+        // Invalid data before this offset is damage; after it, it is a torn tail that was never reported as
+        // synced.
+        let mut synced_end = is_closed.then_some(limit);
+        while scanned.end < limit {
+            if let Some((header, payload)) =
+                scan.record(scanned.end).map_err(StorageError::io("read", path))?
+            {
+                let offset = scanned.end;
+                scanned.end += header.size();
+                if header.is_sync_mark {
+                    scanned.synced_end = scanned.synced_end.max(header.index);
+                } else if header.has_shared_body {
+                    scanned.last_indexes.raise(header.shard, header.index);
+                    let payload = payload.to_vec();
+                    let body = original.read(&mut scan, &payload).map_err(StorageError::io("read", path))?;
+                    match body {
+                        Some((head, body)) => (self.replay)(header.entry(head, Some(body)))?,
+                        None => {
+                            let reason = "the record with the message of this one is damaged";
+                            self.salvage_or_fail(corrupt(path, offset, reason.to_owned()))?;
+                        }
+                    }
+                } else {
+                    scanned.last_indexes.raise(header.shard, header.index);
+                    (self.replay)(header.entry(payload, None))?;
+                    if READABLE_SHARDS.contains(&header.shard) {
+                        self.index_record(RecordPosition {
+                            segment,
+                            shard: header.shard,
+                            index: header.index,
+                            offset,
+                        })?;
+                    }
+                }
+                if header.is_final_mark() && !is_closed {
+                    break;
+                }
+                continue;
+            }
+            let end = match synced_end {
+                Some(end) => end,
+                None => {
+                    let marked = scan.highest_synced_offset(scanned.end);
+                    let marked = marked.map_err(StorageError::io("read", path))?;
+                    *synced_end.insert(marked.max(known_end))
+                }
+            };
+            if scanned.end >= end {
+                warn_of_torn_record(path, &mut scan, scanned.end)?;
+                break;
+            }
+            scanned.end = self.skip_damage(path, &mut scan, scanned.end)?.min(end);
+        }
+        Ok(scanned)
+    }
+
+    fn index_record(&mut self, position: RecordPosition) -> Result<(), StorageError> {
+        let RecordPosition { shard, index, .. } = position;
+        if let Some(last) = self.last_indexes.get(shard).filter(|last| *last >= index) {
+            return self.salvage_or_fail(StorageError::IndexNotIncreasing { shard, index, last });
+        }
+        self.last_indexes.raise(shard, index);
+        self.table.record_index.add(&[position]);
+        Ok(())
+    }
+
+    /// Returns the offset of the next valid record after the damage at `at`.
+    fn skip_damage(&self, path: &Path, scan: &mut Scan<'_>, at: u64) -> Result<u64, StorageError> {
+        let reason = "a synced record does not match its checksum";
+        self.salvage_or_fail(corrupt(path, at, reason.to_owned()))?;
+        let next = scan.next_record(at).map_err(StorageError::io("read", path))?;
+        tracing::warn!("'{}': skipped offsets {at} to {next}", path.display());
+        Ok(next)
+    }
+
+    fn salvage_or_fail(&self, error: StorageError) -> Result<(), StorageError> {
+        if !self.salvage {
+            return Err(error);
+        }
+        tracing::warn!("salvage: {error}");
+        Ok(())
+    }
+}
+
+/// The shared body that was read last. The records that share it are usually next to each other.
+#[derive(Default)]
+struct OriginalBody {
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl OriginalBody {
+    /// Returns the head of a payload with a reference, and the body. Returns `None` if it is damaged.
+    fn read<'a>(
+        &'a mut self,
+        scan: &mut Scan<'_>,
+        payload: &'a [u8],
+    ) -> io::Result<Option<(&'a [u8], &'a Bytes)>> {
+        let Some((head, reference)) = BodyReference::decode(payload) else { return Ok(None) };
+        let (offset, len) = (reference.offset, reference.len as usize);
+        if offset != self.offset {
+            let Some((_, original)) = scan.record(offset)? else { return Ok(None) };
+            let Some(start) = original.len().checked_sub(len) else { return Ok(None) };
+            let body = original.get(start..).unwrap_or_default();
+            *self = Self { offset, bytes: share(Bytes::copy_from_slice(body), reference.queues as usize) };
+        }
+        Ok(Some((head, &self.bytes)))
+    }
+}
+
+/// An interrupted write is normal after a crash. Still, the log should say what is dropped.
+fn warn_of_torn_record(path: &Path, scan: &mut Scan<'_>, at: u64) -> Result<(), StorageError> {
+    if scan.header(at).map_err(StorageError::io("read", path))?.is_some() {
+        tracing::warn!(
+            "'{}': dropped an incomplete record at offset {at}: its write was interrupted before the sync",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+fn corrupt(path: &Path, offset: u64, reason: String) -> StorageError {
+    StorageError::Corrupt { path: path.to_path_buf(), offset, reason }
+}
+
+/// Cuts off the tail of the last segment and makes the rest durable.
+///
+/// Data without a mark is written again. After a failed sync, the page cache may contain data as clean that
+/// never reached the disk, and another sync would not write it.
+fn finish_last_segment(file: &File, scanned: &ScannedSegment) -> io::Result<()> {
+    file.set_len(scanned.end)?;
+    let mut buffer = vec![0; 1 << 16];
+    let mut offset = scanned.synced_end;
+    while offset < scanned.end {
+        let len = usize::try_from(scanned.end - offset)
+            .map_or(buffer.len(), |bytes_left| bytes_left.min(buffer.len()));
+        let block = &mut buffer[..len];
+        file.read_exact_at(block, offset)?;
+        file.write_all_at(block, offset)?;
+        offset += len as u64;
+    }
+    file.sync_all()
+}

@@ -1,0 +1,158 @@
+//! The table of closed segments. Releases and recycles them.
+
+use std::{
+    collections::VecDeque,
+    fs, io,
+    path::PathBuf,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use super::{
+    LogOptions, LogPosition,
+    last_index::LastIndexes,
+    record_index::RecordIndex,
+    segment::{self, SegmentFiles, segment_path, spare_path},
+    state::LogState,
+};
+use crate::{error::StorageError, lock::sync_dir};
+
+/// A segment that is complete and synced.
+#[derive(Debug)]
+pub(super) struct ClosedSegment {
+    pub(super) number: u64,
+    /// End of its records.
+    pub(super) end: u64,
+    pub(super) last_indexes: LastIndexes,
+}
+
+/// Shared by the writer, which adds closed segments, and the threads that release records.
+#[derive(Debug)]
+pub(super) struct SegmentTable {
+    pub(super) dir: PathBuf,
+    pub(super) record_index: RecordIndex,
+    pub(super) state_file: LogState,
+    segment_bytes: u64,
+    spares_max: usize,
+    live_bytes: AtomicU64,
+    state: Mutex<SegmentTableState>,
+    /// Held during a release, so that segments are removed in order.
+    release_lock: Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct SegmentTableState {
+    /// Oldest first, with consecutive numbers.
+    closed: VecDeque<ClosedSegment>,
+    spares: Vec<PathBuf>,
+    released: LastIndexes,
+}
+
+impl SegmentTable {
+    pub(super) fn new(dir: PathBuf, options: &LogOptions, state_file: LogState) -> Self {
+        Self {
+            record_index: RecordIndex::new(dir.clone()),
+            dir,
+            state_file,
+            segment_bytes: options.segment_bytes,
+            spares_max: options.spare_segments,
+            live_bytes: AtomicU64::new(0),
+            state: Mutex::default(),
+            release_lock: Mutex::default(),
+        }
+    }
+
+    /// Takes over spare segments found on disk, and removes those beyond the limit.
+    pub(super) fn adopt_spares(&self, files: &SegmentFiles) -> Result<(), StorageError> {
+        for (position, number) in files.spares.iter().enumerate() {
+            let path = spare_path(&self.dir, *number);
+            if position < self.spares_max { self.state().spares.push(path) } else { segment::remove(&path)? }
+        }
+        Ok(())
+    }
+
+    pub(super) fn push_closed(&self, closed: ClosedSegment) {
+        self.state().closed.push_back(closed);
+    }
+
+    /// Returns the number of the oldest closed segment.
+    pub(super) fn oldest_closed(&self) -> Option<u64> {
+        self.state().closed.front().map(|closed| closed.number)
+    }
+
+    pub(super) fn take_spare(&self) -> Option<PathBuf> {
+        self.state().spares.pop()
+    }
+
+    /// Returns the bytes of records and headers in segments that were not released.
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn add_live(&self, bytes: u64) {
+        self.live_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Releases records, and then the oldest segments that contain only released records.
+    ///
+    /// A segment in the middle is kept until all earlier ones are released, so that a gap always means a
+    /// missing file.
+    pub(super) fn release(&self, up_to: &[LogPosition]) {
+        let _lock = self.release_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.state().released.raise_all(up_to);
+        let Some(last) = self.last_released() else { return };
+        if let Err(error) = self.state_file.set_oldest(last + 1).and_then(|()| self.state_file.sync()) {
+            tracing::warn!("cannot release log segments up to {last}: {error}");
+            return;
+        }
+        while let Some(closed) = self.take_closed_up_to(last) {
+            if let Err(error) = self.discard(&closed) {
+                // The segment will be replayed again after a restart, which is harmless.
+                tracing::warn!("cannot release log segment {}: {error}", closed.number);
+                self.state().closed.push_front(closed);
+                return;
+            }
+            self.live_bytes.fetch_sub(closed.end, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the number of the last segment before which all records are released.
+    fn last_released(&self) -> Option<u64> {
+        let state = self.state();
+        let is_released = |closed: &&ClosedSegment| closed.last_indexes.is_covered_by(&state.released);
+        state.closed.iter().take_while(is_released).last().map(|closed| closed.number)
+    }
+
+    fn take_closed_up_to(&self, last: u64) -> Option<ClosedSegment> {
+        let mut state = self.state();
+        state.closed.front().filter(|closed| closed.number <= last)?;
+        state.closed.pop_front()
+    }
+
+    /// Syncs the directory before the file is reused: the old name must never refer to new content.
+    fn discard(&self, closed: &ClosedSegment) -> Result<(), StorageError> {
+        self.record_index.forget_segment(closed.number);
+        let path = segment_path(&self.dir, closed.number);
+        let bytes = match fs::metadata(&path) {
+            Ok(metadata) => metadata.len(),
+            // An earlier attempt removed the file and failed afterwards.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return sync_dir(&self.dir),
+            Err(error) => return Err(StorageError::io("read the metadata of", &path)(error)),
+        };
+        if bytes != self.segment_bytes || self.state().spares.len() >= self.spares_max {
+            segment::remove(&path)?;
+            return sync_dir(&self.dir);
+        }
+        let spare = spare_path(&self.dir, closed.number);
+        fs::rename(&path, &spare).map_err(StorageError::io("rename", &path))?;
+        sync_dir(&self.dir)?;
+        self.state().spares.push(spare);
+        Ok(())
+    }
+
+    fn state(&self) -> MutexGuard<'_, SegmentTableState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,380 @@
+//! The log's writer. It writes all pending records as one group, syncs once and reports them, while the next
+//! group collects.
+#![expect(clippy::disallowed_methods, reason = "the log schedules its own syncs; no time is stored")]
+
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::PathBuf,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{
+    Append, LogHandle, LogOptions, LogPosition, READABLE_SHARDS, SyncPolicy,
+    file::{self, FileWrapper, LogFile},
+    frame::Frame,
+    handle::{AppendQueue, WakeReason},
+    last_index::LastIndexes,
+    record::{BodyReference, PAYLOAD_BYTES_MAX, RECORD_HEADER_LEN, record_size, reference_size},
+    record_index::RecordPosition,
+    segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, segment_path},
+    segment_table::{ClosedSegment, SegmentTable},
+    stall::DiskActivity,
+};
+use crate::{
+    error::StorageError,
+    shared_buffers::{Sharing, sharing_of},
+};
+
+/// A larger scratch buffer is not kept between groups, in bytes.
+const SCRATCH_BYTES_MAX: usize = 1 << 20;
+
+/// Space for records that refer to a shared body, in a segment that is created for a very large one.
+const REFERENCES_BYTES: u64 = 256 << 10;
+
+pub(super) type OnSynced = Box<dyn Fn(&[LogPosition]) + Send>;
+type OnFailure = Box<dyn FnOnce(StorageError) + Send>;
+
+/// A recovered log that is ready to continue.
+pub struct LogWriter {
+    options: LogOptions,
+    table: Arc<SegmentTable>,
+    file_wrapper: FileWrapper,
+    disk_activity: Arc<DiskActivity>,
+    active: ActiveSegment,
+    /// Records written since the last report.
+    unreported: LastIndexes,
+    /// The last index of each readable shard.
+    last_indexes: LastIndexes,
+    /// Positions of readable records written since the last report.
+    positions: Vec<RecordPosition>,
+    scratch: Vec<u8>,
+    /// Time of the oldest write that is not synced.
+    unsynced_since: Option<Instant>,
+}
+
+/// The segment being written.
+struct ActiveSegment {
+    header: SegmentHeader,
+    path: PathBuf,
+    file: Box<dyn LogFile>,
+    size: u64,
+    /// Offset of the next record.
+    end: u64,
+    /// Offset up to which the segment is synced.
+    synced_end: u64,
+    /// Offset up to which a mark in the segment confirms the sync.
+    marked_end: u64,
+    /// Offset up to which the state file confirms the sync.
+    recorded_end: u64,
+    last_indexes: LastIndexes,
+    /// Offsets of the records with shared bodies, by the number of the buffer.
+    shared_bodies: BTreeMap<u64, u64>,
+}
+
+impl std::fmt::Debug for LogWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogWriter").field("segment", &self.active.path).finish_non_exhaustive()
+    }
+}
+
+impl LogWriter {
+    /// Creates a writer that begins segment `header`.
+    pub(super) fn begin(
+        options: &LogOptions,
+        table: SegmentTable,
+        header: SegmentHeader,
+    ) -> Result<Self, StorageError> {
+        let file_wrapper = file::file_wrapper(options.sync);
+        let last_indexes = table.record_index.last_indexes();
+        let active = ActiveSegment::create(&table, header, options.segment_bytes, &file_wrapper)?;
+        table.state_file.set_oldest(table.oldest_closed().unwrap_or(header.number))?;
+        Ok(Self {
+            options: options.clone(),
+            table: Arc::new(table),
+            file_wrapper,
+            disk_activity: Arc::default(),
+            active,
+            unreported: LastIndexes::default(),
+            last_indexes,
+            positions: Vec::new(),
+            scratch: Vec::new(),
+            unsynced_since: None,
+        })
+    }
+
+    #[allow(clippy::unwrap_used, reason = "only tests and the simulation use it")]
+    pub(super) fn with_file_wrapper(mut self, file_wrapper: FileWrapper) -> Self {
+        let mut file = std::fs::File::options().read(true).write(true).open(&self.active.path).unwrap();
+        std::io::Seek::seek(&mut file, std::io::SeekFrom::Start(self.active.end)).unwrap();
+        self.active.file = file_wrapper(file, self.active.end).unwrap();
+        self.file_wrapper = file_wrapper;
+        self
+    }
+
+    /// Starts the writer thread.
+    ///
+    /// After each group, `on_synced` runs on this thread with the new last index of each shard. It delays the
+    /// next group. `on_failure` runs once if a write or sync fails or the thread panics. Nothing is reported
+    /// afterwards, and the process should end, because a later successful sync proves nothing.
+    pub fn start(self, on_synced: OnSynced, on_failure: OnFailure) -> LogHandle {
+        let queue = Arc::new(AppendQueue::default());
+        let (table, disk_activity) = (self.table.clone(), self.disk_activity.clone());
+        let failure = Arc::new(std::sync::Mutex::new(Some(on_failure)));
+        let thread = thread::Builder::new().name("log".to_owned()).spawn({
+            let (queue, failure) = (queue.clone(), failure.clone());
+            move || {
+                if let Err(error) = self.guarded_run(&queue, &on_synced) {
+                    report_failure(&queue, &failure, error);
+                }
+            }
+        });
+        let thread = thread
+            .inspect_err(|_| queue.abandon())
+            .map_err(StorageError::io("start the writer of", &table.dir))
+            .map_err(|error| report_failure(&queue, &failure, error))
+            .ok();
+        LogHandle::new(queue, table, disk_activity, thread)
+    }
+
+    pub(super) fn table(&self) -> Arc<SegmentTable> {
+        self.table.clone()
+    }
+
+    pub(super) fn disk_activity(&self) -> Arc<DiskActivity> {
+        self.disk_activity.clone()
+    }
+
+    pub(super) fn release(&self, up_to: &[LogPosition]) {
+        self.table.release(up_to);
+    }
+
+    fn guarded_run(mut self, queue: &AppendQueue, on_synced: &OnSynced) -> Result<(), StorageError> {
+        // The writer is not used after a panic.
+        catch_unwind(AssertUnwindSafe(|| self.run(queue, on_synced)))
+            .unwrap_or(Err(StorageError::WriterPanicked))
+    }
+
+    fn run(&mut self, queue: &AppendQueue, on_synced: &OnSynced) -> Result<(), StorageError> {
+        let mut group = Vec::new();
+        loop {
+            if queue.is_empty() {
+                self.record_sync();
+            }
+            match queue.take(&mut group, self.sync_due()) {
+                WakeReason::Appends => self.commit(&group, on_synced)?,
+                WakeReason::SyncDue => self.sync()?,
+                WakeReason::Stopped => return self.finish(),
+            }
+            group.clear();
+        }
+    }
+
+    fn commit(&mut self, group: &[Vec<Append>], on_synced: &OnSynced) -> Result<(), StorageError> {
+        self.write(group)?;
+        match self.sync_due() {
+            Some(due) if due <= Instant::now() => self.sync()?,
+            _ => {}
+        }
+        self.report(on_synced);
+        Ok(())
+    }
+
+    /// Reports everything written since the last report.
+    pub(super) fn report(&mut self, on_synced: &OnSynced) {
+        self.table.record_index.add(&self.positions);
+        self.positions.clear();
+        on_synced(self.unreported.as_slice());
+        self.unreported.clear();
+    }
+
+    /// Returns the time at which written records must be synced.
+    fn sync_due(&self) -> Option<Instant> {
+        let since = self.unsynced_since?;
+        match self.options.sync {
+            SyncPolicy::Always => Some(since),
+            SyncPolicy::Interval { ms } => since.checked_add(Duration::from_millis(ms)),
+            SyncPolicy::Os => None,
+        }
+    }
+
+    pub(super) fn write(&mut self, group: &[Vec<Append>]) -> Result<(), StorageError> {
+        let mut frame = self.begin_frame();
+        for append in group.iter().flatten() {
+            let len = payload_len(append)?;
+            let sharing = sharing_of_body(append);
+            let reference = sharing.and_then(|sharing| {
+                let offset = *self.active.shared_bodies.get(&sharing.number)?;
+                Some(BodyReference {
+                    offset,
+                    len: u32::try_from(append.body.len()).ok()?,
+                    queues: sharing.queues,
+                })
+            });
+            if let Some(reference) = reference
+                && self.active.has_room(frame.len() + reference_size(append))
+            {
+                frame.push_reference(append, reference);
+            } else {
+                let size = record_size(u64::from(len));
+                if !self.active.has_room(frame.len() + size) {
+                    self.write_frame(frame)?;
+                    let references = if sharing.is_some() { REFERENCES_BYTES } else { 0 };
+                    self.roll(size + references)?;
+                    frame = self.begin_frame();
+                }
+                if let Some(Sharing { number, .. }) = sharing {
+                    self.active.shared_bodies.insert(number, self.active.end + frame.len());
+                }
+                if READABLE_SHARDS.contains(&append.shard) {
+                    self.note_position(append, frame.len())?;
+                }
+                frame.push(append, len);
+            }
+            self.active.last_indexes.raise(append.shard, append.index);
+            self.unreported.raise(append.shard, append.index);
+        }
+        self.write_frame(frame)
+    }
+
+    /// Remembers the position of a readable record at `offset_in_frame` in the current frame.
+    fn note_position(&mut self, append: &Append, offset_in_frame: u64) -> Result<(), StorageError> {
+        let Append { shard, index, .. } = *append;
+        if let Some(last) = self.last_indexes.get(shard).filter(|last| *last >= index) {
+            return Err(StorageError::IndexNotIncreasing { shard, index, last });
+        }
+        self.last_indexes.raise(shard, index);
+        let (segment, offset) = (self.active.header.number, self.active.end + offset_in_frame);
+        self.positions.push(RecordPosition { segment, shard, index, offset });
+        Ok(())
+    }
+
+    /// Begins a frame, with a sync mark if more was synced since the last one.
+    fn begin_frame<'g>(&mut self) -> Frame<'g> {
+        let mut frame = Frame::new(self.active.header.seed(), std::mem::take(&mut self.scratch));
+        if self.active.synced_end > self.active.marked_end && self.active.has_room(RECORD_HEADER_LEN as u64) {
+            frame.push_mark(self.active.synced_end, false);
+            self.active.marked_end = self.active.synced_end;
+        }
+        frame
+    }
+
+    fn write_frame(&mut self, frame: Frame<'_>) -> Result<(), StorageError> {
+        let len = frame.len();
+        let scratch = self.disk_activity.run(|| frame.write(&mut *self.active.file));
+        self.scratch = scratch.map_err(StorageError::io("write", &self.active.path))?;
+        if self.scratch.capacity() > SCRATCH_BYTES_MAX {
+            self.scratch = Vec::new();
+        }
+        self.active.end += len;
+        self.table.add_live(len);
+        self.disk_activity.counters.count_write(len);
+        self.unsynced_since.get_or_insert_with(Instant::now);
+        Ok(())
+    }
+
+    pub(super) fn sync(&mut self) -> Result<(), StorageError> {
+        let synced = self.disk_activity.run_sync(|| self.active.file.sync());
+        synced.map_err(StorageError::io("sync", &self.active.path))?;
+        self.active.synced_end = self.active.end;
+        self.unsynced_since = None;
+        Ok(())
+    }
+
+    /// Records in the state file how much is synced, so that damage to the newest records does not look like an
+    /// interrupted write. Only necessary when no group follows, because each group begins with a mark.
+    pub(super) fn record_sync(&mut self) {
+        let Self { table, active, .. } = self;
+        if active.recorded_end < active.synced_end {
+            self.disk_activity.run(|| table.state_file.set_newest(&active.header, active.synced_end));
+            active.recorded_end = active.synced_end;
+        }
+    }
+
+    /// Closes the segment and begins the next one, with space for a record of `size` bytes.
+    fn roll(&mut self, size: u64) -> Result<(), StorageError> {
+        self.sync()?;
+        let SegmentHeader { number, salt, .. } = self.active.header;
+        let end = self.active.end;
+        let header = SegmentHeader { number: number + 1, salt, previous_end: end };
+        let bytes = self.options.segment_bytes.max(SEGMENT_HEADER_LEN + size);
+        let create = || ActiveSegment::create(&self.table, header, bytes, &self.file_wrapper);
+        let next = self.disk_activity.run(create)?;
+        let full = std::mem::replace(&mut self.active, next);
+        self.table.push_closed(ClosedSegment { number, end, last_indexes: full.last_indexes });
+        Ok(())
+    }
+
+    /// Syncs the log and writes a final mark. After this clean stop, any invalid record is known to be
+    /// damage.
+    pub(super) fn finish(&mut self) -> Result<(), StorageError> {
+        self.sync()?;
+        if self.active.has_room(RECORD_HEADER_LEN as u64) {
+            let mut frame = Frame::new(self.active.header.seed(), Vec::new());
+            frame.push_mark(self.active.synced_end, true);
+            self.write_frame(frame)?;
+            self.sync()?;
+        }
+        self.record_sync();
+        Ok(())
+    }
+}
+
+impl ActiveSegment {
+    fn create(
+        table: &SegmentTable,
+        header: SegmentHeader,
+        size: u64,
+        file_wrapper: &FileWrapper,
+    ) -> Result<Self, StorageError> {
+        let file = segment::create(&table.dir, &header, size, table.take_spare())?;
+        let path = segment_path(&table.dir, header.number);
+        let file = file_wrapper(file, SEGMENT_HEADER_LEN).map_err(StorageError::io("open", &path))?;
+        table.add_live(SEGMENT_HEADER_LEN);
+        table.record_index.begin_segment(&header);
+        table.state_file.set_newest(&header, SEGMENT_HEADER_LEN);
+        Ok(Self {
+            header,
+            path,
+            file,
+            size,
+            end: SEGMENT_HEADER_LEN,
+            synced_end: SEGMENT_HEADER_LEN,
+            marked_end: SEGMENT_HEADER_LEN,
+            recorded_end: SEGMENT_HEADER_LEN,
+            last_indexes: LastIndexes::default(),
+            shared_bodies: BTreeMap::new(),
+        })
+    }
+
+    fn has_room(&self, bytes: u64) -> bool {
+        bytes <= self.size.saturating_sub(self.end)
+    }
+}
+
+fn report_failure(
+    queue: &AppendQueue,
+    on_failure: &std::sync::Mutex<Option<OnFailure>>,
+    error: StorageError,
+) {
+    queue.abandon();
+    let on_failure = on_failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+    if let Some(on_failure) = on_failure {
+        on_failure(error);
+    }
+}
+
+/// Returns the identity of a body that other records may contain too. Readable records are always complete.
+fn sharing_of_body(append: &Append) -> Option<Sharing> {
+    if READABLE_SHARDS.contains(&append.shard) { None } else { sharing_of(&append.body) }
+}
+
+fn payload_len(append: &Append) -> Result<u32, StorageError> {
+    let bytes = append.head.len() + append.body.len();
+    u32::try_from(bytes)
+        .ok()
+        .filter(|_| bytes <= PAYLOAD_BYTES_MAX)
+        .ok_or(StorageError::RecordTooLarge { bytes, bytes_max: PAYLOAD_BYTES_MAX })
+}
