@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use lapin::options::{
-    BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
-};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ExchangeKind};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +17,13 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn open(address: &str) -> (Connection, Channel) {
     let uri = format!("amqp://guest:guest@{address}/%2f");
+    // Separately, so that a timeout says whether the node does not listen or does not answer.
+    let listening = async {
+        while tokio::net::TcpStream::connect(address).await.is_err() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(TIMEOUT, listening).await.expect("the node listens");
     let opening = async {
         loop {
             if let Ok(connection) = Connection::connect(&uri, ConnectionProperties::default()).await {
@@ -63,26 +68,6 @@ fn a_declared_queue_is_known_on_all_nodes() {
             let (_other, publishing) = open(&nodes.addresses()[1 + round % 2]).await;
             assert!(is_confirmed(&publishing, &name).await);
             assert_eq!(declare(&declaring, &name).await, 1, "{name} must have the confirmed message");
-        }
-    });
-}
-
-// Their state is on one node, so they would lose messages that are published through the others.
-#[test]
-fn exchanges_with_deduplication_or_history_are_refused() {
-    let _alone = alone();
-    let nodes = Nodes::on_loopback(1);
-    Runtime::new().expect("a runtime").block_on(async {
-        for (kind, deduplicates) in
-            [("x-recent-history", false), ("x-message-deduplication", false), ("topic", true)]
-        {
-            let (_connection, channel) = open(&nodes.addresses()[0]).await;
-            let mut arguments = FieldTable::default();
-            arguments.insert("x-message-deduplication".into(), AMQPValue::Boolean(deduplicates));
-            let (kind, options) = (ExchangeKind::Custom(kind.into()), ExchangeDeclareOptions::default());
-            let declared = channel.exchange_declare("x".into(), kind, options, arguments).await;
-            let error = declared.expect_err("a refusal").to_string();
-            assert!(error.contains("is not available in a cluster"), "{error}");
         }
     });
 }

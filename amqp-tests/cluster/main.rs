@@ -12,6 +12,7 @@
 //! - `declarations`: queues declared on one node and used on another
 //! - `queue_migration`: existing queues that a policy replicates
 //! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `shovels`: these features across nodes
+//! - `exchanges`: exchanges with deduplication or recent history
 //! - `ordering`: streams, message groups, tenants and producer sequences
 //! - `waiting_messages`: named delayed messages and transactional messages
 //! - `http_api`: client of the nodes' HTTP API
@@ -30,6 +31,7 @@ mod dead_letters;
 mod declarations;
 mod disks;
 mod events;
+mod exchanges;
 mod http_api;
 mod kills;
 mod large_messages;

@@ -1,10 +1,8 @@
 //! Messages between the tasks of a node.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::cluster::inputs::GroupControl;
@@ -17,13 +15,13 @@ use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
 use crate::broker::queue::{
-    self, BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, DeathReason, Delivery,
-    DueMessages, GetReply, QueueCounts,
+    self, BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, Delivery, DueMessages,
 };
-use crate::broker::topology::{self, Outcome, QueueEntry, ReplayTarget};
+use crate::broker::topology::{self, Outcome, QueueEntry};
 use crate::node::admin::statistics::{QueueStats, TotalsByType};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
-use crate::node::queues::exchange_dedup::{DedupRequest, DedupTicket};
+use crate::node::queues::requests::{DeleteCondition, PublishSource, QueueRequest, ReplyTo};
+use crate::node::queues::transfer::{Origin, TransferOutcome};
 use crate::protocol::error::AmqpError;
 
 /// Used by other tasks to send to a client task.
@@ -52,12 +50,6 @@ pub(crate) enum ClientInput {
         consumer: ConsumerId,
         record: Vec<u8>,
     },
-    /// An encoded mandatory message that no queue received, for `basic.return`.
-    Returned {
-        channel: u16,
-        epoch: u32,
-        record: Vec<u8>,
-    },
     /// Changes of the topology became durable.
     MetadataSynced,
     /// Memory is available again: continue receiving the large message.
@@ -69,108 +61,6 @@ pub(crate) enum ClientInput {
     /// The connection must be closed with this error.
     Close(Box<AmqpError>),
     Stopping,
-}
-
-/// Receives the result when a batch is durable.
-#[derive(Debug)]
-pub(crate) enum ReplyTo {
-    None,
-    Publisher(Arc<ClientLink>, PendingConfirms),
-    /// An operator's move or copy. Skips deduplication; on rejection the source keeps the message.
-    Transfer(Arc<ClientLink>, PendingConfirms),
-    /// The source queues of dead letters: one ticket for each message, if its queue waits for the result.
-    DeadLetters(Vec<Option<Arc<DeadLetterTicket>>>),
-    /// An exchange with deduplication.
-    Dedup(Vec<Arc<DedupTicket>>),
-}
-
-/// Tracks a dead letter with several target queues. When the last target has responded, the source queue is
-/// notified.
-#[derive(Debug)]
-pub(crate) struct DeadLetterTicket {
-    /// Shard of the source queue.
-    pub(crate) shard: Arc<Mailbox<ShardInput>>,
-    /// The source queue.
-    pub(crate) queue: QueueId,
-    /// Sequence number of the message in the source queue.
-    pub(crate) seq: u64,
-    /// Set if the source queue can send the message again.
-    pub(crate) reason: Option<DeathReason>,
-    /// Number of targets that have not responded.
-    pub(crate) pending_targets: AtomicU32,
-    /// At least one target has stored the message or rejected it for good.
-    pub(crate) any_completed: AtomicBool,
-    /// A target was full and has dead-lettered the message again or dropped it.
-    pub(crate) was_rejected: AtomicBool,
-}
-
-impl DeadLetterTicket {
-    /// Creates a ticket for one target.
-    pub(crate) fn new(shard: Arc<Mailbox<ShardInput>>, queue: QueueId, seq: u64) -> Self {
-        Self {
-            shard,
-            queue,
-            seq,
-            reason: None,
-            pending_targets: AtomicU32::new(1),
-            any_completed: AtomicBool::new(false),
-            was_rejected: AtomicBool::new(false),
-        }
-    }
-
-    /// Replaces one pending target by `targets` ones, at least one.
-    pub(crate) fn split_target(&self, targets: usize) {
-        let more = u32::try_from(targets.saturating_sub(1)).unwrap_or(u32::MAX);
-        self.pending_targets.fetch_add(more, Ordering::AcqRel);
-    }
-
-    /// One target has stored the message or will never store it.
-    pub(crate) fn target_done(&self) {
-        self.any_completed.store(true, Ordering::Release);
-        self.target_lost();
-    }
-
-    /// One target was lost with its node. If all were, the source routes the message again.
-    pub(crate) fn target_lost(&self) {
-        if self.pending_targets.fetch_sub(1, Ordering::AcqRel) == 1 {
-            let again = self.reason.filter(|_| !self.any_completed.load(Ordering::Acquire));
-            let command = match again {
-                Some(reason) => queue::QueueCommand::ResendDeadLetter(self.seq, reason),
-                None => queue::QueueCommand::DeadLettered(self.seq),
-            };
-            self.shard.push(ShardInput::Command(self.queue, command));
-        }
-    }
-}
-
-/// Conditions for deleting a queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DeleteCondition {
-    /// Only without consumers.
-    pub(crate) if_unused: bool,
-    /// Only without ready messages.
-    pub(crate) if_empty: bool,
-    /// Only if the queue was not used after this time, Unix milliseconds.
-    pub(crate) idle_since_ms: Option<u64>,
-    /// Only check the conditions. The queue is deleted later, together with its declaration.
-    pub(crate) check_only: bool,
-}
-
-/// Reason why a queue was not deleted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum DeleteError {
-    InUse,
-    NotEmpty,
-}
-
-/// Reason why a consumer was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ConsumeError {
-    QueueGone,
-    /// Another consumer is exclusive, or exclusive access was requested and the queue has consumers.
-    Exclusive,
-    /// The stream cannot store the offset of another named consumer.
-    TooManyNames,
 }
 
 /// Request for queue statistics.
@@ -191,36 +81,22 @@ pub(crate) enum QueueStatsReplyTo {
 /// Inputs of a shard. A reply of `None` means that the queue no longer exists.
 #[derive(Debug)]
 pub(crate) enum ShardInput {
-    Publish(QueueId, Batch, ReplyTo),
-    /// A message for an exchange with deduplication, sent to its internal queue. Dropped if it is a
-    /// duplicate.
-    Deduplicate(QueueId, Box<DedupRequest>),
-    /// All target queues have responded for a message that passed deduplication.
-    DedupCompleted(Arc<DedupTicket>),
-    /// Sends the messages of a recent-history exchange to a new binding. Replies when they were sent.
-    ReplayHistory(QueueId, ReplayTarget, oneshot::Sender<()>),
-    /// A command for a queue, without a reply.
+    /// The only input that also reaches queues on other nodes, alone or in [`Self::Apply`].
+    Request(QueueId, QueueRequest, ReplyTo),
+    /// All targets of a transfer have responded.
+    Transferred(Origin, TransferOutcome),
+    /// A command of the node itself for a local queue.
     Command(QueueId, queue::QueueCommand),
     /// Reserves sequence numbers for the messages of a transaction. The reply goes to the transactions task.
     Reserve(Box<ReservationRequest>),
-    /// Executes commands atomically. The responder is dropped when all their log records are durable.
-    Apply(Vec<(QueueId, queue::QueueCommand)>, Option<Arc<CommitResponder>>),
+    /// Handles inputs atomically. The responder is dropped when all their log records are durable.
+    Apply(Vec<Self>, Option<Arc<CommitResponder>>),
     Create(Arc<QueueEntry>),
     /// Applies new settings to queues.
     Reconfigure(Vec<Arc<QueueEntry>>),
     /// Replies when all earlier [`Self::Reconfigure`] inputs were applied.
     ReconfigureBarrier(oneshot::Sender<()>),
     Statistics(Box<QueueStatsRequest>),
-    /// Requests message and consumer counts for `queue.declare`. Counts as a use of the queue.
-    Counts(QueueId, oneshot::Sender<Option<QueueCounts>>),
-    /// Starts a consumer.
-    Consume(QueueId, Box<ConsumerSpec>, Arc<ClientLink>, oneshot::Sender<Result<(), ConsumeError>>),
-    /// Stops deliveries to a consumer. Replies when no more will follow.
-    Suspend(QueueId, ConsumerId, oneshot::Sender<()>),
-    /// Cancels a consumer. Replies when no more deliveries will follow.
-    Cancel(QueueId, ConsumerId, oneshot::Sender<()>),
-    /// Gets one message. The flag is `no_ack` of `basic.get`.
-    Get(QueueId, bool, oneshot::Sender<Option<GetReply>>),
     /// Reads messages without changing the queue.
     Browse(QueueId, BrowseRequest, oneshot::Sender<Option<BrowsePage>>),
     /// Reads messages by sequence number.
@@ -235,10 +111,6 @@ pub(crate) enum ShardInput {
     ),
     /// Reads a chunk for another task. Also replies `None` if the chunk is no longer in the cold store.
     ReadChunk(QueueId, u64, oneshot::Sender<Option<Bytes>>),
-    /// Deletes all ready messages. Replies with their number.
-    Purge(QueueId, oneshot::Sender<Option<u64>>),
-    /// Deletes the queue. Replies with the number of ready messages.
-    Delete(QueueId, DeleteCondition, oneshot::Sender<Result<u64, DeleteError>>),
     /// The log is synced up to this index of the shard.
     LogSynced(u64),
     /// A chunk was written; `true` if its memory must be released.
@@ -254,10 +126,24 @@ pub(crate) enum ShardInput {
 }
 
 impl ShardInput {
+    /// Returns the input for messages of a publisher.
+    pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
+        Self::Request(queue, QueueRequest::Publish { batch, source: PublishSource::Publisher }, reply_to)
+    }
+
+    pub(crate) fn settle(settled: SettledDeliveries) -> Self {
+        let SettledDeliveries { source, settlement: kind, ranges } = settled;
+        Self::Request(
+            source.target.id,
+            QueueRequest::Settle { consumer: source.consumer, kind, ranges },
+            ReplyTo::None,
+        )
+    }
+
     /// Returns the number of published messages.
     pub(crate) fn message_count(&self) -> usize {
         match self {
-            Self::Publish(_, batch, _) => batch.count as usize,
+            Self::Request(_, request, _) => request.batch().map_or(0, |batch| batch.count as usize),
             _ => 0,
         }
     }

@@ -18,10 +18,10 @@ use super::inputs::{
 };
 use super::mailbox::Mailbox;
 use crate::broker::ids::{
-    ConnectionId, FIRST_NODE, MailboxLayout, NodeId, QueueId, RunNumber, TargetQueue, connection_id_base,
+    ConnectionId, FIRST_NODE, MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base,
 };
-use crate::broker::queue::ConsumerId;
-use crate::broker::topology::{self, Topology};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
+use crate::broker::topology::{self, QueueEntry, Topology};
 use crate::config::Config;
 use crate::node::admin::events::emit::ListenerCache;
 use crate::node::admin::events::topology::PendingEvents;
@@ -34,6 +34,7 @@ use crate::node::clients::connection_registry::ConnectionRegistry;
 use crate::node::clients::connection_slots::ConnectionSlots;
 use crate::node::clients::replies::Replies;
 use crate::node::queues::full_queues::FullQueues;
+use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::large_message_budget::LargeMessageBudget;
 use crate::node::resources::resource_alarm::ResourceAlarms;
 use crate::node::shovels::supervisor::RunningShovels;
@@ -68,7 +69,7 @@ pub(crate) struct Shared {
     /// Mailboxes for queues: first those of the local shards, then those of remote groups and nodes
     /// ([`MailboxLayout`]).
     pub(crate) shards: Vec<Arc<Mailbox<ShardInput>>>,
-    local_shard_count: usize,
+    pub(crate) layout: MailboxLayout,
     pub(crate) full_queues: FullQueues,
     pub(crate) metadata: Arc<Mailbox<MetadataInput>>,
     pub(crate) transactions: Arc<Mailbox<TransactionInput>>,
@@ -136,7 +137,7 @@ impl Shared {
             clock,
             topology_version: AtomicU64::new(topology.version()),
             topology: RwLock::new(topology),
-            local_shard_count: usize::from(layout.shards),
+            layout,
             shards: (0..layout.mailbox_count()).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect(),
             full_queues: FullQueues::default(),
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
@@ -239,7 +240,7 @@ impl Shared {
 
     /// Returns the mailboxes of this node's shards.
     pub(crate) fn local_shards(&self) -> &[Arc<Mailbox<ShardInput>>] {
-        &self.shards[..self.local_shard_count]
+        &self.shards[..usize::from(self.layout.shards)]
     }
 
     /// Returns the memory for messages of each shard and each group, in bytes.
@@ -250,7 +251,7 @@ impl Shared {
     /// Divides memory equally among all shards and groups.
     pub(crate) fn share_of(&self, bytes: usize) -> usize {
         let groups = self.cluster.as_ref().map_or(0, |cluster| cluster.groups.len());
-        bytes / (self.local_shard_count + groups).max(1)
+        bytes / (usize::from(self.layout.shards) + groups).max(1)
     }
 
     /// Returns the mailbox of a queue's shard.
@@ -275,9 +276,7 @@ impl Shared {
     /// Returns whether dead letters can be sent to this queue now. Local queues always accept them and
     /// respond later if they are full. For remote queues, the number of waiting dead letters is limited.
     pub(crate) fn accepts_dead_letters(&self, target: TargetQueue) -> bool {
-        let Some(cluster) =
-            self.cluster.as_ref().filter(|_| usize::from(target.shard) >= self.local_shard_count)
-        else {
+        let Some(cluster) = self.cluster.as_ref().filter(|_| target.shard >= self.layout.shards) else {
             return true;
         };
         self.shard(target).has_capacity() && !cluster.has_dead_letter_backlog(target.shard)
@@ -285,7 +284,7 @@ impl Shared {
 
     /// Whether many dead letters are in flight to the group or node of a queue.
     pub(crate) fn has_dead_letter_backlog(&self, target: TargetQueue) -> bool {
-        usize::from(target.shard) >= self.local_shard_count
+        target.shard >= self.layout.shards
             && self.cluster.as_ref().is_some_and(|cluster| cluster.has_dead_letter_backlog(target.shard))
     }
 
@@ -318,8 +317,7 @@ impl Shared {
         };
         let queue = self.topology().exchange(vhost, name).and_then(|exchange| exchange.half_queue.clone());
         let Some(queue) = queue else { return Ok(()) };
-        let counts = self.request(queue.target(), |reply| ShardInput::Counts(queue.id, reply)).await;
-        let counts = counts.ok_or_else(|| self.unavailable_error(&queue))?.unwrap_or_default();
+        let counts = self.counts(&queue).await?.unwrap_or_default();
         if counts.ready + counts.dead_lettering == 0 {
             return Ok(());
         }
@@ -345,31 +343,64 @@ impl Shared {
         }
     }
 
-    /// Sends a request to a shard. Returns `None` if there is no reply; see [`Self::unavailable_error`].
-    pub(crate) async fn request<T>(
-        &self,
-        target: TargetQueue,
-        to_input: impl FnOnce(oneshot::Sender<T>) -> ShardInput,
-    ) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        self.shard(target).push(to_input(reply));
-        answer.await.ok()
+    /// Sends a request whose result is not needed.
+    pub(crate) fn send(&self, target: TargetQueue, request: QueueRequest) {
+        self.shard(target).push(ShardInput::Request(target.id, request, ReplyTo::None));
     }
 
-    /// Sends a request for each consumer and waits for all replies.
+    /// Sends a request at once, also if the response is not awaited yet.
+    pub(crate) fn request(&self, target: TargetQueue, request: QueueRequest) -> PendingResponse {
+        let (reply_to, response) = ReplyTo::requester();
+        self.shard(target).push(ShardInput::Request(target.id, request, reply_to));
+        response
+    }
+
+    /// Starts a consumer whose deliveries go to `client`.
+    pub(crate) async fn consume(
+        &self,
+        target: TargetQueue,
+        spec: Box<ConsumerSpec>,
+        client: &Arc<ClientLink>,
+    ) -> QueueResponse {
+        let (reply_to, response) = ReplyTo::consumer(client);
+        self.shard(target).push(ShardInput::Request(target.id, QueueRequest::Consume(spec), reply_to));
+        response.wait().await
+    }
+
+    /// Returns `None` if the queue was deleted, and an error if it cannot be reached.
+    pub(crate) async fn counts(&self, queue: &QueueEntry) -> Result<Option<QueueCounts>, AmqpError> {
+        match self.request(queue.target(), QueueRequest::Counts).wait().await {
+            QueueResponse::Counts(counts) => Ok(counts),
+            _ => Err(self.unavailable_error(queue)),
+        }
+    }
+
+    /// Returns the number of deleted messages, otherwise like [`Self::counts`].
+    pub(crate) async fn purge(&self, queue: &QueueEntry) -> Result<Option<u64>, AmqpError> {
+        match self.request(queue.target(), QueueRequest::Purge).wait().await {
+            QueueResponse::Purge(count) => Ok(count),
+            _ => Err(self.unavailable_error(queue)),
+        }
+    }
+
+    /// Executes `basic.get`, with results like [`Self::counts`].
+    pub(crate) async fn get(&self, queue: &QueueEntry, no_ack: bool) -> Result<Option<GetReply>, AmqpError> {
+        match self.request(queue.target(), QueueRequest::Get { no_ack }).wait().await {
+            QueueResponse::Get(reply) => Ok(reply),
+            _ => Err(self.unavailable_error(queue)),
+        }
+    }
+
+    /// Sends a request for each consumer and waits for all responses.
     pub(crate) async fn request_for_each(
         &self,
         consumers: &[(ConsumerId, TargetQueue)],
-        to_input: impl Fn(QueueId, ConsumerId, oneshot::Sender<()>) -> ShardInput,
+        request: fn(ConsumerId) -> QueueRequest,
     ) {
-        let replies = consumers.iter().map(|(id, target)| {
-            let (reply, answer) = oneshot::channel();
-            self.shard(*target).push(to_input(target.id, *id, reply));
-            answer
-        });
-        for answer in replies.collect::<Vec<_>>() {
-            // Deleted queues do not reply.
-            let _ = answer.await;
+        let responses: Vec<_> =
+            consumers.iter().map(|(id, target)| self.request(*target, request(*id))).collect();
+        for response in responses {
+            response.wait().await;
         }
     }
 

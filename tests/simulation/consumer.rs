@@ -11,9 +11,11 @@ use super::clients::{
 use super::cluster::SimulatedCluster;
 use super::history::Observation;
 use super::random::Random;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCommand, SeqRange};
-use crate::node::inputs::{ClientInput, ConsumeError, ShardInput};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
+use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 pub(super) struct Consumer {
     queue: QueueId,
@@ -33,9 +35,9 @@ pub(super) struct Consumer {
 struct Subscription {
     connection: Connection,
     id: ConsumerId,
-    reply: Option<oneshot::Receiver<Result<(), ConsumeError>>>,
+    reply: Option<oneshot::Receiver<QueueResponse>>,
     /// Set while the consumer is being cancelled; answered when no more deliveries will follow.
-    suspended: Option<oneshot::Receiver<()>>,
+    suspended: Option<oneshot::Receiver<QueueResponse>>,
 }
 
 impl Consumer {
@@ -71,7 +73,11 @@ impl Consumer {
             was_active: false,
             stream: None,
         };
-        let input = ShardInput::Consume(self.queue, Box::new(spec), Arc::clone(&connection.link), reply);
+        let input = ShardInput::Request(
+            self.queue,
+            QueueRequest::Consume(Box::new(spec)),
+            ReplyTo::Consumer(Arc::clone(&connection.link), reply),
+        );
         cluster.trace(|| format!("consumer {id} begins, connection {}", connection.number));
         connection.send(cluster, self.queue, input);
         self.subscription = Some(Subscription { connection, id, reply: Some(answer), suspended: None });
@@ -93,9 +99,11 @@ impl Consumer {
         let mut is_refused = false;
         if let Some(reply) = &mut subscription.reply {
             match reply.try_recv() {
-                Ok(result) => (subscription.reply, is_refused) = (None, result.is_err()),
+                Ok(QueueResponse::Consume(result)) => {
+                    (subscription.reply, is_refused) = (None, result.is_err())
+                }
                 Err(oneshot::error::TryRecvError::Empty) => {}
-                Err(oneshot::error::TryRecvError::Closed) => is_refused = true,
+                Ok(_) | Err(oneshot::error::TryRecvError::Closed) => is_refused = true,
             }
         }
         let id = subscription.id;
@@ -146,26 +154,43 @@ impl Consumer {
             if !context.is_draining && self.random.per_mille(self.requeues_per_mille) {
                 let ranges = vec![(seq, 1)];
                 let command = if self.random.per_mille(500) {
-                    QueueCommand::Requeue(subscription.id, ranges)
+                    QueueRequest::Settle { consumer: subscription.id, kind: Settlement::Requeue, ranges }
                 } else {
-                    QueueCommand::Fail(subscription.id, ranges)
+                    QueueRequest::Settle { consumer: subscription.id, kind: Settlement::Fail, ranges }
                 };
-                subscription.connection.send(cluster, self.queue, ShardInput::Command(self.queue, command));
+                subscription.connection.send(
+                    cluster,
+                    self.queue,
+                    ShardInput::Request(self.queue, command, ReplyTo::None),
+                );
                 continue;
             }
             let has_dead_letter_queue = context.history.dead_letter_targets.contains_key(&self.queue);
             if has_dead_letter_queue && !context.is_draining && self.random.per_mille(self.rejects_per_mille)
             {
-                let command = QueueCommand::Reject(subscription.id, vec![(seq, 1)]);
-                subscription.connection.send(cluster, self.queue, ShardInput::Command(self.queue, command));
+                let command = QueueRequest::Settle {
+                    consumer: subscription.id,
+                    kind: Settlement::Reject,
+                    ranges: vec![(seq, 1)],
+                };
+                subscription.connection.send(
+                    cluster,
+                    self.queue,
+                    ShardInput::Request(self.queue, command, ReplyTo::None),
+                );
                 continue;
             }
             self.settlements.sent(cluster.now_us, (self.queue, seq), context);
             acked.push((seq, 1));
         }
         if !acked.is_empty() {
-            let command = QueueCommand::Ack(subscription.id, acked);
-            subscription.connection.send(cluster, self.queue, ShardInput::Command(self.queue, command));
+            let command =
+                QueueRequest::Settle { consumer: subscription.id, kind: Settlement::Ack, ranges: acked };
+            subscription.connection.send(
+                cluster,
+                self.queue,
+                ShardInput::Request(self.queue, command, ReplyTo::None),
+            );
         }
     }
 
@@ -176,14 +201,18 @@ impl Consumer {
         let (reply, answer) = oneshot::channel();
         cluster.trace(|| format!("consumer {} ends", subscription.id));
         subscription.suspended = Some(answer);
-        let input = ShardInput::Suspend(self.queue, subscription.id, reply);
+        let input = ShardInput::Request(
+            self.queue,
+            QueueRequest::Suspend(subscription.id),
+            ReplyTo::Requester(reply),
+        );
         subscription.connection.send(cluster, self.queue, input);
     }
 
     fn finish_cancel<P: Broker>(&mut self, cluster: &mut SimulatedCluster<P>) {
         let Some(subscription) = &mut self.subscription else { return };
-        let is_waiting = |answer: &mut oneshot::Receiver<()>| {
-            answer.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+        let is_waiting = |answer: &mut oneshot::Receiver<QueueResponse>| {
+            matches!(answer.try_recv(), Err(oneshot::error::TryRecvError::Empty))
         };
         if subscription.suspended.as_mut().is_some_and(is_waiting) {
             return;
@@ -197,12 +226,20 @@ impl Consumer {
         let (queue, id) = (self.queue, subscription.id);
         cluster.trace(|| format!("consumer {id} has ended, and gives ranges {held:?}"));
         if !held.is_empty() && !self.no_ack {
-            let ranges = ShardInput::Command(queue, QueueCommand::Requeue(id, held));
+            let ranges = ShardInput::Request(
+                queue,
+                QueueRequest::Settle { consumer: id, kind: Settlement::Requeue, ranges: held },
+                ReplyTo::None,
+            );
             subscription.connection.send(cluster, queue, ranges);
         }
         // The response does not matter.
         let (reply, _) = oneshot::channel();
-        subscription.connection.send(cluster, queue, ShardInput::Cancel(queue, id, reply));
+        subscription.connection.send(
+            cluster,
+            queue,
+            ShardInput::Request(queue, QueueRequest::Cancel(id), ReplyTo::Requester(reply)),
+        );
         self.detach();
     }
 }

@@ -8,9 +8,11 @@ use super::clients::{
 use super::cluster::SimulatedCluster;
 use super::history::Observation;
 use super::random::Random;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply, QueueCommand};
+use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 /// Set in the consumer ID of messages from `basic.get`, to distinguish them from deliveries.
 const GET_FLAG: u64 = 1 << 62;
@@ -27,8 +29,8 @@ pub(super) struct GetClient {
 }
 
 enum PendingRequest {
-    Get(QueueId, oneshot::Receiver<Option<GetReply>>),
-    Purge(QueueId, oneshot::Receiver<Option<u64>>),
+    Get(QueueId, oneshot::Receiver<QueueResponse>),
+    Purge(QueueId, oneshot::Receiver<QueueResponse>),
 }
 
 impl GetClient {
@@ -51,11 +53,19 @@ impl GetClient {
         if self.random.per_mille(self.purges_per_mille) {
             let (reply, answer) = oneshot::channel();
             context.history.record(cluster.now_us, Observation::PurgeStarted(queue));
-            connection.send(cluster, queue, ShardInput::Purge(queue, reply));
+            connection.send(
+                cluster,
+                queue,
+                ShardInput::Request(queue, QueueRequest::Purge, ReplyTo::Requester(reply)),
+            );
             self.pending = Some(PendingRequest::Purge(queue, answer));
         } else {
             let (reply, answer) = oneshot::channel();
-            connection.send(cluster, queue, ShardInput::Get(queue, false, reply));
+            connection.send(
+                cluster,
+                queue,
+                ShardInput::Request(queue, QueueRequest::Get { no_ack: false }, ReplyTo::Requester(reply)),
+            );
             self.pending = Some(PendingRequest::Get(queue, answer));
         }
     }
@@ -67,7 +77,7 @@ impl GetClient {
         match self.pending.take() {
             None => {}
             Some(PendingRequest::Get(queue, mut answer)) => match answer.try_recv() {
-                Ok(Some(GetReply::Message { seq, record, redelivered, .. })) => {
+                Ok(QueueResponse::Get(Some(GetReply::Message { seq, record, redelivered, .. }))) => {
                     self.fetched += 1;
                     let connection = self.connection.as_ref().map_or(0, |connection| connection.number);
                     // Each get counts as a separate consumer, because there is no order between them.
@@ -76,14 +86,16 @@ impl GetClient {
                     note_delivery(now_us, context, (queue, seq), &record, (consumer, 0), redelivered);
                     self.held.push((queue, seq));
                 }
-                Ok(Some(GetReply::Empty) | None) => {}
+                Ok(_) => {}
                 Err(Empty) => self.pending = Some(PendingRequest::Get(queue, answer)),
                 Err(_) => {}
             },
             Some(PendingRequest::Purge(queue, mut answer)) => match answer.try_recv() {
-                Ok(Some(_)) => context.history.record(now_us, Observation::PurgeFinished(queue)),
+                Ok(QueueResponse::Purge(Some(_))) => {
+                    context.history.record(now_us, Observation::PurgeFinished(queue))
+                }
                 Err(Empty) => self.pending = Some(PendingRequest::Purge(queue, answer)),
-                Ok(None) | Err(_) => {}
+                Ok(_) | Err(_) => {}
             },
         }
     }
@@ -94,14 +106,14 @@ impl GetClient {
         for (queue, seq) in std::mem::take(&mut self.held) {
             let (ranges, is_acked) = (vec![(seq, 1)], context.is_draining || self.random.per_mille(700));
             let command = if is_acked {
-                QueueCommand::Ack(BASIC_GET_CONSUMER, ranges)
+                QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind: Settlement::Ack, ranges }
             } else {
-                QueueCommand::Requeue(BASIC_GET_CONSUMER, ranges)
+                QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind: Settlement::Requeue, ranges }
             };
             if is_acked {
                 self.settlements.sent(cluster.now_us, (queue, seq), context);
             }
-            connection.send(cluster, queue, ShardInput::Command(queue, command));
+            connection.send(cluster, queue, ShardInput::Request(queue, command, ReplyTo::None));
         }
     }
 

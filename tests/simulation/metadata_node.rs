@@ -21,11 +21,12 @@ use crate::node::cluster::inputs::GroupControl;
 use crate::node::cluster::members::MemberNode;
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::transport::PeerHandler;
-use crate::node::inputs::{ClientInput, MetadataInput, ReplyTo, ShardInput};
+use crate::node::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::node::metadata::group::{MetadataGroup, MetadataGroupParams};
 use crate::node::metadata::replicated_state::MetadataState;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
 use crate::node::queues::recover::recover;
+use crate::node::queues::requests::{QueueRequest, ReplyTo};
 use crate::node::shared::{METADATA_SHARD, Shared};
 use crate::protocol::inbound::Publish;
 use crate::replication::{GroupOptions, PersistentState};
@@ -227,7 +228,12 @@ impl MetadataNode {
         for mailbox in &self.shared.shards {
             mailbox.take(&mut inputs);
             for input in inputs.drain(..) {
-                let ShardInput::Publish(queue, publishes, ReplyTo::Publisher(client, confirm)) = input else {
+                let ShardInput::Request(
+                    queue,
+                    QueueRequest::Publish { batch: publishes, .. },
+                    ReplyTo::Publisher(client, confirm),
+                ) = input
+                else {
                     continue;
                 };
                 let message = batch::read(&publishes.records).unwrap().0;

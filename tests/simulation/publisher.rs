@@ -12,7 +12,8 @@ use super::random::Random;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::QueueId;
-use crate::node::inputs::{ClientInput, ReplyTo, ShardInput};
+use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::ReplyTo;
 use crate::protocol::{properties, table};
 
 pub(super) const KEYED_ARGUMENTS: [(&str, &str); 3] = [
@@ -115,7 +116,7 @@ impl Publisher {
         let batch = Batch::new(records, count_32, count_32);
         let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(self.published + 1, count)] };
         let reply_to = ReplyTo::Publisher(Arc::clone(&connection.link), confirm);
-        connection.send(cluster, queue, ShardInput::Publish(queue, batch, reply_to));
+        connection.send(cluster, queue, ShardInput::publish(queue, batch, reply_to));
         for message in messages {
             self.published += 1;
             self.unconfirmed.insert(self.published, (message, queue));

@@ -15,8 +15,8 @@ use super::history::Observation;
 use super::publisher::Publisher;
 use super::random::Random;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::QueueCounts;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 const INJECT_FAULT: u64 = 0;
 const CHECK_PROGRESS: u64 = 1;
@@ -80,7 +80,7 @@ struct Run<P: Broker> {
 /// A request for the message counts of all queues at the end of the run.
 struct FinalCountRequest {
     connection: Connection,
-    answers: Vec<(QueueId, oneshot::Receiver<Option<QueueCounts>>)>,
+    answers: Vec<(QueueId, oneshot::Receiver<QueueResponse>)>,
 }
 
 pub(super) fn run<P: Broker>(
@@ -208,7 +208,7 @@ impl<P: Broker> Run<P> {
         let (mut open, mut is_closed) = (Vec::new(), false);
         for (queue, mut answer) in final_counts.answers.drain(..) {
             match answer.try_recv() {
-                Ok(Some(counts)) => {
+                Ok(QueueResponse::Counts(Some(counts))) => {
                     let observation = Observation::FinalCounts {
                         queue,
                         ready: counts.ready + counts.delayed,
@@ -216,11 +216,11 @@ impl<P: Broker> Run<P> {
                     };
                     self.context.history.record(self.cluster.now_us, observation);
                 }
-                Ok(None) => {
+                Ok(QueueResponse::Counts(None)) => {
                     self.cluster.failure = Some(format!("queue {} does not exist", queue.0));
                 }
                 Err(oneshot::error::TryRecvError::Empty) => open.push((queue, answer)),
-                Err(oneshot::error::TryRecvError::Closed) => is_closed = true,
+                Ok(_) | Err(oneshot::error::TryRecvError::Closed) => is_closed = true,
             }
         }
         final_counts.answers = open;
@@ -237,7 +237,11 @@ impl<P: Broker> Run<P> {
         let mut answers = Vec::new();
         for queue in self.context.queues.clone() {
             let (reply, answer) = oneshot::channel();
-            connection.send(&mut self.cluster, queue, ShardInput::Counts(queue, reply));
+            connection.send(
+                &mut self.cluster,
+                queue,
+                ShardInput::Request(queue, QueueRequest::Counts, ReplyTo::Requester(reply)),
+            );
             answers.push((queue, answer));
         }
         self.final_counts = Some(FinalCountRequest { connection, answers });

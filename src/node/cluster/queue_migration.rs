@@ -16,14 +16,17 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-use crate::broker::batch::{self, Batch};
-use crate::broker::ids::{Home, QueueId, TargetQueue};
-use crate::broker::queue::{self, ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
+use crate::broker::batch::{self};
+use crate::broker::channel::unacked::Settlement;
+use crate::broker::ids::{Home, QueueId};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
 use crate::broker::topology::{Command, QueueEntry};
 use crate::node::admin::events::topology::INTERNAL_USER;
 use crate::node::cluster::handle::Cluster;
-use crate::node::inputs::{ClientInput, ClientLink, DeadLetterTicket, ReplyTo, ShardInput};
+use crate::node::inputs::{ClientInput, ClientLink};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse};
+use crate::node::queues::transfer::TaskTransfers;
 use crate::node::shared::Shared;
 
 /// Maximum number of queues transferred at the same time. The others work as before.
@@ -77,7 +80,7 @@ async fn migrate(shared: Arc<Shared>, id: QueueId, permits: Arc<Semaphore>) -> Q
         && let Some((predecessor, successor)) = ensure_successor(&shared, id).await
     {
         // Ends with the queue or the node.
-        let _ = Migration::new(shared, &predecessor, successor.id).run(permit).await;
+        let _ = Migration::new(shared, predecessor, successor.id).run(permit).await;
     }
     id
 }
@@ -122,18 +125,16 @@ enum MigrationInput {
 struct Migration {
     shared: Arc<Shared>,
     link: Arc<ClientLink>,
-    predecessor: TargetQueue,
+    predecessor: Arc<QueueEntry>,
     successor: QueueId,
     consumer: ConsumerId,
-    /// Receives the confirms of the successor.
-    confirms: Arc<Mailbox<ShardInput>>,
 }
 
 impl Migration {
-    fn new(shared: Arc<Shared>, predecessor: &QueueEntry, successor: QueueId) -> Self {
+    fn new(shared: Arc<Shared>, predecessor: Arc<QueueEntry>, successor: QueueId) -> Self {
         let link = Arc::new(ClientLink { id: shared.next_id(), mailbox: Mailbox::new(usize::MAX) });
-        let (consumer, confirms) = (shared.next_id(), Arc::new(Mailbox::new(usize::MAX)));
-        Self { shared, link, predecessor: predecessor.target(), successor, consumer, confirms }
+        let consumer = shared.next_id();
+        Self { shared, link, predecessor, successor, consumer }
     }
 
     /// Transfers messages until one of the queues is deleted or the node stops. Releases `permit` when the
@@ -166,7 +167,7 @@ impl Migration {
     }
 
     async fn counts(&self) -> Option<QueueCounts> {
-        self.shared.request(self.predecessor, |reply| ShardInput::Counts(self.predecessor.id, reply)).await?
+        self.shared.counts(&self.predecessor).await.ok()?
     }
 
     /// Waits until all consumers have moved to the successor, which requeues their unacknowledged messages,
@@ -178,19 +179,13 @@ impl Migration {
             }
             let spec = ConsumerSpec {
                 id: self.consumer,
-                no_ack: false,
-                exclusive: false,
                 prefetch: BATCH_MESSAGES,
-                priority: 0,
                 window_bytes: BATCH_BYTES,
-                shared: Arc::default(),
-                is_recovered: false,
-                was_active: false,
-                stream: None,
+                ..ConsumerSpec::default()
             };
-            let (spec, link) = (Box::new(spec), Arc::clone(&self.link));
-            let make_input = |reply| ShardInput::Consume(self.predecessor.id, spec, link, reply);
-            if self.shared.request(self.predecessor, make_input).await?.is_ok() {
+            if let QueueResponse::Consume(Ok(())) =
+                self.shared.consume(self.predecessor.target(), Box::new(spec), &self.link).await
+            {
                 return Some(());
             }
         }
@@ -219,51 +214,34 @@ impl Migration {
 
     /// Publishes messages to the successor and acknowledges them after its confirm.
     async fn transfer(&self, deliveries: &[Delivery]) -> Option<()> {
-        let (batch, ranges) = merge_deliveries(deliveries);
-        if batch.count == 0 {
-            return Some(());
-        }
-        let bytes = batch.records.len();
-        loop {
-            let successor = self.successor_entry()?.target();
-            let mailbox = self.shared.shard(successor);
-            tokio::select! {
-                () = mailbox.capacity_available() => {}
-                () = self.shared.stopped() => return None,
-            }
-            // The batch is confirmed as a whole.
-            let ticket = Arc::new(DeadLetterTicket::new(Arc::clone(&self.confirms), self.predecessor.id, 0));
-            let reply_to = ReplyTo::DeadLetters(vec![Some(Arc::clone(&ticket))]);
-            mailbox.push_counted(ShardInput::Publish(successor.id, batch.clone(), reply_to), bytes);
-            if self.is_confirmed(&ticket).await? {
-                break;
-            }
-        }
-        self.send_command(queue::QueueCommand::Ack(self.consumer, ranges));
-        self.send_command(queue::QueueCommand::Credit(self.consumer, bytes as u64));
-        Some(())
-    }
-
-    /// Returns false if no confirm will arrive, because a group without a majority has discarded the
-    /// messages.
-    async fn is_confirmed(&self, ticket: &Arc<DeadLetterTicket>) -> Option<bool> {
-        loop {
-            tokio::select! {
-                () = self.confirms.wait_until_filled() => {
-                    self.confirms.take(&mut Vec::new());
-                    return Some(true);
+        let targets = [self.successor_entry()?.target()];
+        let mut transfers = TaskTransfers::new(PublishSource::DeadLetters);
+        let (mut ranges, mut bytes) = (Vec::<SeqRange>::new(), 0);
+        for delivery in deliveries {
+            for entry in &delivery.entries {
+                let record = delivery.data.get(entry.offset as usize..)?;
+                let (message, length) = batch::read(record)?;
+                transfers.add(&targets, &message, batch::copies(record));
+                bytes += length;
+                match ranges.last_mut() {
+                    Some((first, count)) if *first + *count == entry.seq => *count += 1,
+                    Some(_) | None => ranges.push((entry.seq, 1)),
                 }
-                () = tokio::time::sleep(RETRY_DELAY) => {}
-                () = self.shared.stopped() => return None,
-            }
-            if Arc::strong_count(ticket) == 1 && self.confirms.is_empty() {
-                return Some(false);
             }
         }
-    }
-
-    fn send_command(&self, command: queue::QueueCommand) {
-        self.shared.shard(self.predecessor).push(ShardInput::Command(self.predecessor.id, command));
+        // Dead letters wait for their group as long as necessary, and a successor refuses none.
+        let stored = async {
+            transfers.send(&self.shared).await;
+            transfers.wait().await;
+        };
+        tokio::select! {
+            () = stored => {}
+            () = self.shared.stopped() => return None,
+        }
+        let (queue, consumer) = (self.predecessor.target(), self.consumer);
+        self.shared.send(queue, QueueRequest::Settle { consumer, kind: Settlement::Ack, ranges });
+        self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
+        Some(())
     }
 
     /// Marks the migration as complete, so that the successor delivers its own messages. If that fails, it is
@@ -279,27 +257,4 @@ impl Migration {
             );
         }
     }
-}
-
-/// Merges deliveries into one batch. Also returns the ranges of their sequence numbers.
-fn merge_deliveries(deliveries: &[Delivery]) -> (Batch, Vec<SeqRange>) {
-    let (mut records, mut ranges, mut count, mut persistent) = (Vec::new(), Vec::<SeqRange>::new(), 0, 0);
-    for delivery in deliveries {
-        for entry in &delivery.entries {
-            let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
-            let Some((record, summary)) = record.and_then(|record| Some((record, batch::summarize(record)?)))
-            else {
-                debug_assert!(false, "malformed delivery");
-                continue;
-            };
-            records.extend_from_slice(record.get(..summary.length).unwrap_or_default());
-            count += 1;
-            persistent += u32::from(summary.persistent);
-            match ranges.last_mut() {
-                Some((first, length)) if *first + *length == entry.seq => *length += 1,
-                Some(_) | None => ranges.push((entry.seq, 1)),
-            }
-        }
-    }
-    (Batch::new(records, count, persistent), ranges)
 }

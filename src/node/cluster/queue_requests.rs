@@ -8,11 +8,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::arguments::StreamConsumer;
-use crate::broker::batch::Batch;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
-use crate::broker::queue::{ConsumerId, Delivery, GetReply, QueueCounts, SeqRange};
-use crate::node::inputs::{ConsumeError, DeleteCondition, DeleteError};
+use crate::broker::queue::{ConsumerId, Delivery};
+use crate::node::queues::requests::{QueueRequest, QueueResponse};
 
 /// Identifies a session. Never reused, because it is derived from the node and its run.
 pub(crate) type SessionId = u64;
@@ -47,106 +45,21 @@ pub(crate) struct RequestBatch {
     /// All consumers from before this attempt are among the requests below this number.
     pub(crate) recovered_below: u64,
     #[serde(skip)]
-    pub(crate) requests: Vec<QueueRequest>,
+    pub(crate) requests: Vec<ForwardedRequest>,
 }
 
 impl RequestBatch {
     /// Returns the total size of all published messages.
     pub(crate) fn message_bytes(&self) -> usize {
-        let of = |request: &QueueRequest| match &request.operation {
-            Operation::Publish { batch, .. } => batch.records.len(),
-            _ => 0,
-        };
-        self.requests.iter().map(of).sum()
+        self.requests.iter().map(|request| request.operation.message_bytes()).sum()
     }
 }
 
 /// An operation on one queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct QueueRequest {
+pub(crate) struct ForwardedRequest {
     pub(crate) queue: QueueId,
-    pub(crate) operation: Operation,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Operation {
-    Publish {
-        #[serde(skip)]
-        batch: Batch,
-        source: PublishSource,
-    },
-    Settle {
-        consumer: ConsumerId,
-        kind: SettleKind,
-        ranges: Vec<SeqRange>,
-    },
-    /// Starts a consumer, or restores it after a change of the leader.
-    Consume(RemoteConsumer),
-    /// Deliveries of the previous leader that a client still has. The consumer may have been cancelled.
-    RecoverDeliveries {
-        consumer: ConsumerId,
-        ranges: Vec<SeqRange>,
-    },
-    Suspend(ConsumerId),
-    Cancel(ConsumerId),
-    Credit(ConsumerId, u64),
-    /// Sets the maximum number of unacknowledged messages; 0 means no limit.
-    SetPrefetch(ConsumerId, u16),
-    Get {
-        no_ack: bool,
-    },
-    Purge,
-    Delete(DeleteCondition),
-    Counts,
-    /// Fills a gap in the numbering: the request was completed or cancelled earlier.
-    Noop,
-    /// Like [`Self::Consume`]. Since cluster version 2.
-    ConsumeStream(RemoteConsumer, Box<StreamConsumer>),
-}
-
-impl Operation {
-    /// Returns the consumer that the operation starts.
-    pub(crate) fn started_consumer(&self) -> Option<ConsumerId> {
-        match self {
-            Self::Consume(consumer) | Self::ConsumeStream(consumer, _) => Some(consumer.id),
-            _ => None,
-        }
-    }
-}
-
-/// Origin of published messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PublishSource {
-    Publisher,
-    /// Dead letters of another queue.
-    DeadLetters,
-    /// An operator's move or copy.
-    Transfer,
-    /// Like [`Self::Publisher`], with [`Batch::publisher`]. Since cluster version 2.
-    Connection(u32),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum SettleKind {
-    Ack,
-    Requeue,
-    Fail,
-    Reject,
-}
-
-/// A consumer in a request; see [`crate::broker::queue::ConsumerSpec`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RemoteConsumer {
-    pub(crate) id: ConsumerId,
-    pub(crate) no_ack: bool,
-    pub(crate) exclusive: bool,
-    pub(crate) prefetch: u16,
-    pub(crate) priority: i32,
-    pub(crate) window_bytes: u64,
-    /// The consumer existed before the leader changed. Other consumers wait for its recovery.
-    pub(crate) is_recovered: bool,
-    /// It had received messages before the leader changed.
-    pub(crate) was_active: bool,
+    pub(crate) operation: QueueRequest,
 }
 
 /// Responses to a session, in order.
@@ -172,7 +85,7 @@ pub(crate) enum Response {
     /// are final.
     PublishesDone(u64, u64),
     /// The reply to the request with this number.
-    Reply(u64, OperationReply),
+    Reply(u64, QueueResponse),
     Deliver(#[serde(skip)] Delivery),
     ConsumerCancelled(ConsumerId),
     /// The receiver does not lead the group. The session must find the leader and repeat all incomplete
@@ -184,15 +97,4 @@ pub(crate) enum Response {
     AcceptsMessages(bool),
     /// A consumer of a stream begins at this offset. Since cluster version 2.
     StreamPosition(ConsumerId, u64),
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum OperationReply {
-    Counts(Option<QueueCounts>),
-    Consume(Result<(), ConsumeError>),
-    /// Reply to suspend and cancel.
-    Done,
-    Get(Option<GetReply>),
-    Purge(Option<u64>),
-    Delete(Result<u64, DeleteError>),
 }

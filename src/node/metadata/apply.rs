@@ -7,11 +7,13 @@ use bytes::Bytes;
 use super::effects::Effects;
 use super::group::MetadataGroup;
 use super::proposals::ProposalReply;
-use super::{AffectedConnections, apply_new_policies};
+use super::{AffectedConnections, replay_history};
 use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::{Command, Outcome};
+use crate::broker::versions;
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::metadata::replicated_state::{EntryEffects, MetadataCommand, MetadataEntry};
+use crate::node::queues::requests::PendingResponse;
 use crate::node::upgrade;
 use crate::replication::shard_of;
 use crate::storage::StorageError;
@@ -29,9 +31,6 @@ impl MetadataGroup {
             return self.state.skip(index);
         }
         let shared = Arc::clone(&self.shared);
-        let cluster = Arc::clone(&self.cluster);
-        // Keep the topology locked until the shards and the log know new queues. Messages published earlier
-        // would be lost.
         let mut topology = shared.topology_mut();
         let version = topology.version();
         let (mut steps, changes) = match self.state.apply(&mut topology, index, data) {
@@ -50,20 +49,26 @@ impl MetadataGroup {
         if topology.version() != version || steps.iter().any(|(_, step)| changes_anything(step)) {
             self.propagation.set_last_change(index);
         }
-        let mut effects =
-            Effects { shared: &shared, cluster: &cluster, group_updates: &mut self.group_updates };
-        let mut replays = Vec::with_capacity(steps.len());
+        let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
         for (entry, step) in &steps {
-            step.outcomes.iter().for_each(|outcome| effects.create_queues(&entry.command, outcome));
-            // A new binding receives the exchange's history up to this point.
-            replays.push(step.outcomes.last().and_then(|outcome| effects.replay_history(outcome)));
-        }
-        for (entry, step) in &steps {
-            step.outcomes.iter().for_each(|outcome| effects.apply_changes(&entry.command, outcome));
+            let has_moved = matches!(
+                entry.command,
+                MetadataCommand::RemoveMember { .. } | MetadataCommand::AddMember { .. }
+            );
+            step.outcomes.iter().for_each(|outcome| effects.apply(outcome, has_moved));
         }
         // Also before the unlock: publishes contain the metadata index that the group's leader must have
         // applied.
         self.notify_groups();
+        // Only the node that has received a binding requests the history for it.
+        let has_history = topology.cluster_version() >= versions::REPLICATED_EXCHANGES;
+        let replay = |(entry, step): &(MetadataEntry, EntryEffects)| {
+            replay_history(
+                &shared,
+                step.outcomes.last().filter(|_| has_history && entry.node_run == self.own_run)?,
+            )
+        };
+        let replays: Vec<_> = steps.iter().map(replay).collect();
         shared.set_topology_version(topology.version());
         drop(topology);
         self.apply_new_policies(&mut steps);
@@ -82,10 +87,8 @@ impl MetadataGroup {
         if outcomes.is_empty() {
             return;
         }
-        let changed = apply_new_policies(&self.shared);
-        let (shared, cluster) = (&*self.shared, &*self.cluster);
-        let mut effects = Effects { shared, cluster, group_updates: &mut self.group_updates };
-        changed.iter().for_each(|queue| effects.reconfigure(queue));
+        let changed =
+            Effects { shared: &self.shared, group_updates: &mut self.group_updates }.apply_new_policies();
         outcomes.iter_mut().for_each(|outcome| outcome.changed_queues.clone_from(&changed));
         self.notify_groups();
         self.cluster.policies_changed.notify_one();
@@ -95,7 +98,7 @@ impl MetadataGroup {
         &mut self,
         entry: &MetadataEntry,
         mut step: EntryEffects,
-        replayed: Option<tokio::sync::oneshot::Receiver<()>>,
+        replayed: Option<PendingResponse>,
     ) {
         if step.members_changed {
             self.members_changed();

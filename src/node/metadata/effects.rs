@@ -3,15 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-
-use super::replay_history;
 use crate::broker::ids::{GroupId, Home, QueueId};
-use crate::broker::topology::{Command, Outcome, QueueEntry, Topology};
+use crate::broker::topology::{Outcome, QueueEntry, Topology};
 use crate::node::cluster::handle::{Cluster, QueueServerInput};
 use crate::node::cluster::inputs::GroupInput;
-use crate::node::inputs::{ClientInput, DeleteCondition, ShardInput};
-use crate::node::metadata::replicated_state::MetadataCommand;
+use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::node::shared::Shared;
 
 /// Changes for each group: created or reconfigured queues, and deleted ones.
@@ -21,28 +18,11 @@ pub(super) struct GroupUpdates(BTreeMap<GroupId, (Vec<Arc<QueueEntry>>, Vec<Queu
 /// Notifies the shards of this node, and collects changes for groups.
 pub(super) struct Effects<'a> {
     pub(super) shared: &'a Shared,
-    pub(super) cluster: &'a Cluster,
     pub(super) group_updates: &'a mut GroupUpdates,
 }
 
 impl Effects<'_> {
-    /// Creates new queues. The topology must be locked until the shards and the log know them.
-    pub(super) fn create_queues(&mut self, command: &MetadataCommand, outcome: &Outcome) {
-        let declares = matches!(
-            command,
-            MetadataCommand::Topology(
-                Command::DeclareQueue { .. }
-                    | Command::DeclareExchange { .. }
-                    | Command::StartMigration { .. }
-            )
-        );
-        outcome.half_queues.iter().for_each(|queue| self.create_queue(queue));
-        if declares && outcome.created {
-            outcome.queue.iter().chain(&outcome.internal_queue).for_each(|queue| self.create_queue(queue));
-        }
-    }
-
-    pub(super) fn create_queue(&mut self, queue: &Arc<QueueEntry>) {
+    fn create_queue(&mut self, queue: &Arc<QueueEntry>) {
         if self.is_local(queue.home) {
             self.shared.shard(queue.target()).push(ShardInput::Create(Arc::clone(queue)));
         } else {
@@ -50,32 +30,41 @@ impl Effects<'_> {
         }
     }
 
-    /// Replays the exchange's history to a new binding, if this node has the history.
-    pub(super) fn replay_history(&self, outcome: &Outcome) -> Option<oneshot::Receiver<()>> {
-        let replay = outcome.history_replay.as_ref()?;
-        let is_local = usize::from(replay.internal_queue.shard) < self.shared.local_shards().len();
-        is_local.then(|| replay_history(self.shared, replay))
-    }
-
-    /// Applies all other effects of a command.
-    pub(super) fn apply_changes(&mut self, command: &MetadataCommand, outcome: &Outcome) {
-        // Queues move only when a node is removed permanently. Successors have already received their
-        // messages.
-        let moves =
-            matches!(command, MetadataCommand::RemoveMember { .. } | MetadataCommand::AddMember { .. });
+    /// Applies the outcome of a command. Until then the topology must stay locked: messages for a queue that its
+    /// shard does not know would be lost. `has_moved` says that a node was removed, so that changed queues have new homes.
+    pub(super) fn apply(&mut self, outcome: &Outcome, has_moved: bool) {
+        outcome.new_queues.iter().for_each(|queue| self.create_queue(queue));
         for queue in &outcome.changed_queues {
-            if moves && queue.migration.is_none() {
+            // Successors have already received their messages.
+            if has_moved && queue.migration.is_none() {
                 self.move_queue(queue);
             } else {
                 self.reconfigure(queue);
             }
         }
-        if let MetadataCommand::Topology(Command::StartMigration { id }) = command
-            && outcome.created
-        {
-            self.notify_consumers(*id);
+        for (predecessor, _) in outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor) {
+            self.notify_consumers(predecessor);
         }
         outcome.deleted_queues.iter().for_each(|queue| self.delete_queue(queue.home, queue.id));
+    }
+
+    /// Applies changed policies to queues and exchanges. Returns the queues with changed settings. Clients can
+    /// publish and log in while the names are matched, because only the metadata task changes the topology.
+    pub(super) fn apply_new_policies(&mut self) -> Vec<Arc<QueueEntry>> {
+        let shared = self.shared;
+        let updates = {
+            let topology = shared.topology();
+            if !topology.has_new_policies() {
+                return Vec::new();
+            }
+            topology.match_policies()
+        };
+        let mut topology = shared.topology_mut();
+        let changed = topology.apply_policies(updates);
+        shared.set_topology_version(topology.version());
+        drop(topology);
+        changed.iter().for_each(|queue| self.reconfigure(queue));
+        changed
     }
 
     /// Moves this node's consumers to the successor of a migrated queue.
@@ -85,7 +74,7 @@ impl Effects<'_> {
         }
     }
 
-    pub(super) fn reconfigure(&mut self, queue: &Arc<QueueEntry>) {
+    fn reconfigure(&mut self, queue: &Arc<QueueEntry>) {
         if self.is_local(queue.home) {
             self.shared.shard(queue.target()).push(ShardInput::Reconfigure(vec![Arc::clone(queue)]));
         } else {
@@ -95,7 +84,7 @@ impl Effects<'_> {
 
     /// Creates a queue at its new home and deletes it at the old one.
     fn move_queue(&mut self, queue: &Arc<QueueEntry>) {
-        let (own_node, groups) = (Home::Node(self.cluster.own_node()), 1..=self.cluster.layout.groups);
+        let (own_node, groups) = (Home::Node(self.shared.layout.node), 1..=self.shared.layout.groups);
         for before in std::iter::once(own_node).chain(groups.map(Home::Group)) {
             if before != queue.home {
                 self.delete_queue(before, queue.id);
@@ -106,11 +95,13 @@ impl Effects<'_> {
 
     fn delete_queue(&mut self, home: Home, id: QueueId) {
         if self.is_local(home) {
-            let shard = usize::from(self.cluster.layout.mailbox_of(home, id));
+            let shard = usize::from(self.shared.layout.mailbox_of(home, id));
             if let Some(shard) = self.shared.local_shards().get(shard) {
-                // The result is not needed.
-                let (reply, _) = oneshot::channel();
-                shard.push(ShardInput::Delete(id, DeleteCondition::default(), reply));
+                shard.push(ShardInput::Request(
+                    id,
+                    QueueRequest::Delete(DeleteCondition::default()),
+                    ReplyTo::None,
+                ));
             }
         } else if let Home::Group(group) = home {
             self.group_updates.0.entry(group).or_default().1.push(id);
@@ -124,7 +115,7 @@ impl Effects<'_> {
     }
 
     fn is_local(&self, home: Home) -> bool {
-        home == Home::Node(self.cluster.own_node())
+        home == Home::Node(self.shared.layout.node)
     }
 
     /// Applies the differences between two topologies.
@@ -153,7 +144,7 @@ impl Effects<'_> {
             self.shared.connection_registry.close_user_connections(&user.name);
         }
         // Policies may have changed, so queues of this node may need a migration.
-        self.cluster.policies_changed.notify_one();
+        self.shared.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());
     }
 }
 

@@ -29,6 +29,7 @@ use crate::node::cluster::peer::PeerMessage;
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataState, NodeRun};
 use crate::node::queues::cold::ColdLink;
+use crate::node::queues::requests::PendingResponse;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
 use crate::protocol::error::AmqpError;
@@ -390,7 +391,7 @@ impl MetadataGroup {
         number: u64,
         answer: Result<crate::node::metadata::replicated_state::MetadataReply, AmqpError>,
         outcome: Outcome,
-        replayed: Option<oneshot::Receiver<()>>,
+        replayed: Option<PendingResponse>,
     ) -> bool {
         let Some(reply) = self.proposals.complete(number, self.now_ms) else { return false };
         if matches!(reply, ProposalReply::None) {

@@ -36,10 +36,11 @@ use tokio::sync::oneshot;
 use crate::broker::ids::{ConnectionId, FIRST_NODE, QueueId};
 use crate::broker::topology::{Change, Command, HistoryReplay, Outcome, QueueEntry};
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
-use crate::node::inputs::{
-    AppliedCommand, DeleteCondition, DeleteError, DeleteQueue, MetadataInput, ShardInput,
-};
+use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
 use crate::node::queues::cold::ColdLink;
+use crate::node::queues::requests::{
+    DeleteCondition, DeleteError, PendingResponse, QueueRequest, QueueResponse,
+};
 use crate::node::queues::shard::record;
 use crate::node::shared::{METADATA_SHARD, Shared};
 use crate::protocol::error::AmqpError;
@@ -99,34 +100,27 @@ impl MetadataTask {
     }
 
     async fn apply(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
-        // A delayed message exchange has an internal queue.
-        let declares = matches!(command, Command::DeclareQueue { .. } | Command::DeclareExchange { .. });
         let affected = AffectedConnections::of_command(&command);
         let shared = Arc::clone(&self.shared);
+        let mut effects =
+            effects::Effects { shared: &shared, group_updates: &mut effects::GroupUpdates::default() };
         let (mut outcome, log_index, replayed) = {
-            // Keep the topology locked until the shards and the log know new queues. Messages published
-            // earlier would be lost.
             let mut topology = shared.topology_mut();
             let outcome = topology.apply_from(FIRST_NODE, command)?;
             let index = self.log_changes(&outcome);
-            let declared = outcome.queue.as_ref().filter(|_| declares && outcome.created);
-            for queue in declared.into_iter().chain(&outcome.internal_queue).chain(&outcome.half_queues) {
-                shared.shard(queue.target()).push(ShardInput::Create(Arc::clone(queue)));
-            }
-            // A new binding receives the exchange's history up to this point.
-            let replayed = outcome.history_replay.as_ref().map(|replay| replay_history(&shared, replay));
+            effects.apply(&outcome, false);
+            let replayed = replay_history(&shared, &outcome);
             shared.set_topology_version(topology.version());
             (outcome, index, replayed)
         };
         affected.close_connections(&shared);
-        outcome.changed_queues.extend(apply_new_policies(&shared));
-        reconfigure(&shared, &outcome);
+        outcome.changed_queues.extend(effects.apply_new_policies());
         if let Some(replayed) = replayed {
-            // If the exchange is deleted in the meantime, there is no answer.
-            let _ = tokio::time::timeout(HISTORY_REPLAY_TIMEOUT, replayed).await;
+            let _ = tokio::time::timeout(HISTORY_REPLAY_TIMEOUT, replayed.wait()).await;
         }
         for queue in &outcome.deleted_queues {
-            self.delete_in_shard(queue, DeleteCondition::default()).await;
+            // The consumers of the queue are cancelled before the requester gets its answer.
+            shared.request(queue.target(), QueueRequest::Counts).wait().await;
         }
         Ok(AppliedCommand { outcome, log_index })
     }
@@ -185,7 +179,10 @@ impl MetadataTask {
         queue: &QueueEntry,
         condition: DeleteCondition,
     ) -> Option<Result<u64, DeleteError>> {
-        self.shared.request(queue.target(), |reply| ShardInput::Delete(queue.id, condition, reply)).await
+        match self.shared.request(queue.target(), QueueRequest::Delete(condition)).wait().await {
+            QueueResponse::Delete(result) => Some(result),
+            _ => None,
+        }
     }
 }
 
@@ -217,12 +214,10 @@ fn find_queue_to_delete(
     }
 }
 
-/// Replays the exchange's history to a new binding.
-fn replay_history(shared: &Shared, replay: &HistoryReplay) -> oneshot::Receiver<()> {
-    let (reply, done) = oneshot::channel();
-    let HistoryReplay { internal_queue, target } = replay;
-    shared.shard(*internal_queue).push(ShardInput::ReplayHistory(internal_queue.id, target.clone(), reply));
-    done
+/// Sends the history of an exchange up to this point to a new binding.
+fn replay_history(shared: &Shared, outcome: &Outcome) -> Option<PendingResponse> {
+    let HistoryReplay { internal_queue, target } = outcome.history_replay.clone()?;
+    Some(shared.request(internal_queue, QueueRequest::ReplayHistory(target)))
 }
 
 /// Connections that must be closed after a command.
@@ -247,33 +242,6 @@ impl AffectedConnections {
             Self::User(name) => shared.connection_registry.close_user_connections(name),
             Self::None => {}
         }
-    }
-}
-
-/// Applies changed policies to queues and exchanges. Returns the queues with changed settings. Clients can
-/// publish and log in while the names are matched, because only the metadata task changes the topology.
-fn apply_new_policies(shared: &Shared) -> Vec<Arc<QueueEntry>> {
-    let updates = {
-        let topology = shared.topology();
-        if !topology.has_new_policies() {
-            return Vec::new();
-        }
-        topology.match_policies()
-    };
-    let mut topology = shared.topology_mut();
-    let changed = topology.apply_policies(updates);
-    shared.set_topology_version(topology.version());
-    changed
-}
-
-/// Sends changed settings to the queues' shards.
-fn reconfigure(shared: &Shared, outcome: &Outcome) {
-    if outcome.changed_queues.is_empty() {
-        return;
-    }
-    for (number, shard) in (0..).zip(shared.local_shards()) {
-        let changed = outcome.changed_queues.iter().filter(|queue| queue.shard == number);
-        shard.push(ShardInput::Reconfigure(changed.cloned().collect()));
     }
 }
 

@@ -5,15 +5,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use std::future::Future;
-use std::pin::Pin;
-
 use tokio::sync::oneshot;
 
 use super::proposals::ProposalReply;
 use crate::broker::ids::QueueId;
 use crate::broker::topology::{Outcome, QueueEntry};
-use crate::node::inputs::{AppliedCommand, DeleteError};
+use crate::node::inputs::AppliedCommand;
+use crate::node::queues::requests::{DeleteError, PendingResponse, QueueResponse};
 use crate::protocol::error::AmqpError;
 
 /// Limits the delay of a declaration if the store cannot be read.
@@ -35,51 +33,16 @@ pub(super) enum DeleteRequester {
 pub(super) struct DeleteCheck {
     pub(super) queue: Arc<QueueEntry>,
     pub(super) requester: DeleteRequester,
-    pub(super) answer: PendingAnswer<Result<u64, DeleteError>>,
+    pub(super) answer: PendingResponse,
 }
 
 /// A new binding whose requester is answered when the history has been replayed.
 #[derive(Debug)]
 struct PendingBinding {
-    done: PendingAnswer<()>,
+    done: PendingResponse,
     reply: ProposalReply,
     outcome: Outcome,
     deadline_ms: u64,
-}
-
-/// An answer that can be polled without losing it.
-#[derive(Debug)]
-pub(super) struct PendingAnswer<T> {
-    receiver: oneshot::Receiver<T>,
-    /// The answer; `Some(None)` means that there will be none.
-    result: Option<Option<T>>,
-}
-
-impl<T> PendingAnswer<T> {
-    pub(super) fn new(receiver: oneshot::Receiver<T>) -> Self {
-        Self { receiver, result: None }
-    }
-
-    fn is_ready(&mut self) -> bool {
-        if self.result.is_none() {
-            match self.receiver.try_recv() {
-                Ok(answer) => self.result = Some(Some(answer)),
-                Err(oneshot::error::TryRecvError::Closed) => self.result = Some(None),
-                Err(oneshot::error::TryRecvError::Empty) => {}
-            }
-        }
-        self.result.is_some()
-    }
-
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.result.is_none() {
-            match Pin::new(&mut self.receiver).poll(cx) {
-                Poll::Ready(answer) => self.result = Some(answer.ok()),
-                Poll::Pending => return Poll::Pending,
-            }
-        }
-        Poll::Ready(())
-    }
 }
 
 #[derive(Debug, Default)]
@@ -97,30 +60,31 @@ impl QueueChecks {
 
     pub(super) fn add_binding(
         &mut self,
-        done: oneshot::Receiver<()>,
+        done: PendingResponse,
         reply: ProposalReply,
         outcome: Outcome,
         now_ms: u64,
     ) {
-        let (done, deadline_ms) = (PendingAnswer::new(done), now_ms + HISTORY_REPLAY_TIMEOUT_MS);
+        let deadline_ms = now_ms + HISTORY_REPLAY_TIMEOUT_MS;
         self.bindings.push(PendingBinding { done, reply, outcome, deadline_ms });
     }
 
     /// Returns bindings that have received the history.
     pub(super) fn take_finished_bindings(&mut self, now_ms: u64) -> Vec<(ProposalReply, Outcome)> {
         // If the exchange is deleted in the meantime, there is no answer.
-        let is_done = |binding: &mut PendingBinding| binding.done.is_ready() || binding.deadline_ms <= now_ms;
+        let is_done =
+            |binding: &mut PendingBinding| binding.done.get().is_some() || binding.deadline_ms <= now_ms;
         let done = self.bindings.extract_if(.., is_done);
         done.map(|PendingBinding { reply, outcome, .. }| (reply, outcome)).collect()
     }
 
     /// Returns deletions that have been answered.
     pub(super) fn take_answered_deletes(&mut self) -> Vec<(DeleteCheck, Option<Result<u64, DeleteError>>)> {
-        let answered = self.deletes.extract_if(.., |check| check.answer.is_ready());
+        let answered = self.deletes.extract_if(.., |check| check.answer.get().is_some());
         answered
-            .map(|mut check| {
-                let answer = check.answer.result.take().flatten();
-                (check, answer)
+            .map(|mut check| match check.answer.get() {
+                Some(QueueResponse::Delete(result)) => (check, Some(result)),
+                _ => (check, None),
             })
             .collect()
     }

@@ -6,12 +6,13 @@ use tokio::sync::oneshot;
 
 use super::group::MetadataGroup;
 use super::proposals::ProposalReply;
-use super::queue_checks::{DeleteCheck, DeleteRequester, PendingAnswer};
+use super::queue_checks::{DeleteCheck, DeleteRequester};
 use super::{delete_error, find_queue_to_delete};
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::topology::{Command, QueueEntry};
-use crate::node::inputs::{AppliedCommand, DeleteCondition, DeleteError, DeleteQueue, ShardInput};
+use crate::node::inputs::{AppliedCommand, DeleteQueue};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
+use crate::node::queues::requests::{DeleteCondition, DeleteError, QueueRequest};
 use crate::protocol::error::AmqpError;
 
 impl MetadataGroup {
@@ -101,13 +102,8 @@ impl MetadataGroup {
         condition: DeleteCondition,
         requester: DeleteRequester,
     ) {
-        let (reply, answer) = oneshot::channel();
-        self.shared.shard(queue.target()).push(ShardInput::Delete(queue.id, condition, reply));
-        self.queue_checks.add_delete(DeleteCheck {
-            queue: Arc::clone(queue),
-            requester,
-            answer: PendingAnswer::new(answer),
-        });
+        let answer = self.shared.request(queue.target(), QueueRequest::Delete(condition));
+        self.queue_checks.add_delete(DeleteCheck { queue: Arc::clone(queue), requester, answer });
     }
 
     /// Handles answers of queues. Queues are deleted by ID, so that a new queue with the same name is not

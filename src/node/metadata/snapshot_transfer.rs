@@ -230,7 +230,7 @@ impl MetadataGroup {
             return false;
         }
         self.cold.send_committed(self.index);
-        let (shared, cluster) = (self.shared.clone(), self.cluster.clone());
+        let shared = self.shared.clone();
         let mut topology = shared.topology_mut();
         let deleted = topology.rows().into_iter().chain(self.state.rows());
         deleted.map(|row| row.key()).filter(|key| !kept_keys.contains(key)).for_each(|key| {
@@ -245,8 +245,7 @@ impl MetadataGroup {
         let notifier = self.shared.clone();
         self.cold.flush(move || notifier.metadata.push(MetadataInput::SnapshotInstalled(id)));
         after.supersede(&topology);
-        let mut effects =
-            Effects { shared: &shared, cluster: &cluster, group_updates: &mut self.group_updates };
+        let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
         effects.replace_topology(&topology, &after);
         self.state = state;
         // Do not log the index before the store has the snapshot: after a crash, the node would find old

@@ -1,8 +1,9 @@
 //! The queues of this node and their storage.
 //!
+//! - `requests`: what clients ask of a queue
 //! - `shard`: a few tasks that own all queues
 //! - `transactions`: one task that makes commits atomic
-//! - `exchange_dedup`: exchanges with message deduplication
+//! - `transfer`: how messages get from one queue to others
 //! - `full_queues`: queues whose publishers must wait
 //! - `cold`: the threads of the cold store
 //! - `checkpoint`: keeps the log within its size limit
@@ -12,9 +13,10 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod cold;
-pub(crate) mod exchange_dedup;
 pub(crate) mod full_queues;
 pub(crate) mod recover;
 pub(crate) mod replay;
+pub(crate) mod requests;
 pub(crate) mod shard;
 pub(crate) mod transactions;
+pub(crate) mod transfer;

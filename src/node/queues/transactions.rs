@@ -34,6 +34,7 @@ use crate::node::inputs::{
     Commit, CommitReceiver, CommitResponder, ReservationReply, ReservationRequest, ShardInput,
     TransactionInput,
 };
+use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::{Shared, TRANSACTIONS_SHARD};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -239,24 +240,25 @@ impl Transactions {
             let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
             let ids = part.publishes.iter().map(|publishes| publishes.target.id);
             let enqueue = ids.zip(part.reserved.publishes).flat_map(|(id, batches)| {
-                batches
-                    .into_iter()
-                    .map(move |(first, batch)| (id, QueueCommand::FillReservation(first, batch)))
+                batches.into_iter().map(move |(first, batch)| {
+                    ShardInput::Command(id, QueueCommand::FillReservation(first, batch))
+                })
             });
-            let mut commands: Vec<_> = enqueue.collect();
-            commands.extend(part.settled.into_iter().map(SettledDeliveries::into_command));
-            self.shared.shards[part.shard].push_counted(ShardInput::Apply(commands, shard_responder), bytes);
+            let mut inputs: Vec<_> = enqueue.collect();
+            inputs.extend(part.settled.into_iter().map(ShardInput::settle));
+            self.shared.shards[part.shard].push_counted(ShardInput::Apply(inputs, shard_responder), bytes);
         }
     }
 
     /// Sends a part to a queue that another task or node leads. The leader assigns the sequence numbers.
     fn apply_remotely(&self, part: ShardPart, responder: &Arc<CommitResponder>) {
         let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
-        let enqueue =
-            |publishes: QueuePublishes| (publishes.target.id, QueueCommand::Enqueue(publishes.batch));
-        let mut commands: Vec<_> = part.publishes.into_iter().map(enqueue).collect();
-        commands.extend(part.settled.into_iter().map(SettledDeliveries::into_command));
-        let input = ShardInput::Apply(commands, Some(Arc::clone(responder)));
+        let enqueue = |publishes: QueuePublishes| {
+            ShardInput::publish(publishes.target.id, publishes.batch, ReplyTo::None)
+        };
+        let mut inputs: Vec<_> = part.publishes.into_iter().map(enqueue).collect();
+        inputs.extend(part.settled.into_iter().map(ShardInput::settle));
+        let input = ShardInput::Apply(inputs, Some(Arc::clone(responder)));
         self.shared.shards[part.shard].push_counted(input, bytes);
     }
 
@@ -265,12 +267,14 @@ impl Transactions {
         for part in parts {
             let ids = part.publishes.iter().map(|publishes| publishes.target.id);
             let released = ids.zip(&part.reserved.publishes).flat_map(|(id, batches)| {
-                batches.iter().map(move |(first, _)| (id, QueueCommand::ReleaseReservation(*first)))
+                batches
+                    .iter()
+                    .map(move |(first, _)| ShardInput::Command(id, QueueCommand::ReleaseReservation(*first)))
             });
-            let mut commands: Vec<_> = released.collect();
+            let mut inputs: Vec<_> = released.collect();
             let requeue = |settled| SettledDeliveries { settlement: Settlement::Fail, ..settled };
-            commands.extend(part.settled.into_iter().map(requeue).map(SettledDeliveries::into_command));
-            self.shared.shards[part.shard].push(ShardInput::Apply(commands, None));
+            inputs.extend(part.settled.into_iter().map(requeue).map(ShardInput::settle));
+            self.shared.shards[part.shard].push(ShardInput::Apply(inputs, None));
         }
         // The client may be gone.
         let _ = reply.send(Err(error));

@@ -29,7 +29,7 @@ pub struct InvalidHeader {
 /// followed by one record with [`Role::Reason`] for each variant, and the queue rejects the one that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// No message waits under the ID.
+    /// No message waits under the ID; or a message has passed deduplication and matches no queue.
     NotFound = 1,
     /// The transaction has the opposite outcome.
     Conflict = 2,
@@ -39,12 +39,15 @@ impl Failure {
     /// In the order of their records.
     pub const ALL: [Self; 2] = [Self::NotFound, Self::Conflict];
 
+    /// Number of results of a mandatory request: its own, and one for each variant.
+    pub const RESULTS: u32 = 3;
+
     /// Returns the text for `basic.return`.
     #[must_use]
     pub fn reply_text(self, request: Role) -> &'static str {
         match (self, request) {
-            (Self::NotFound, Role::Cancel) => "NO_ROUTE",
-            (Self::NotFound, _) => "NO_HALF_MESSAGE",
+            (Self::NotFound, Role::Commit | Role::Rollback) => "NO_HALF_MESSAGE",
+            (Self::NotFound, _) => "NO_ROUTE",
             (Self::Conflict, Role::Commit) => "ALREADY_ROLLED_BACK",
             (Self::Conflict, _) => "ALREADY_COMMITTED",
         }

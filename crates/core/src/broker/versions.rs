@@ -20,6 +20,9 @@ pub const SHOVELS: ClusterVersion = 2;
 /// need. Message groups and traces came with them.
 pub const QUEUE_TABLES: ClusterVersion = 2;
 
+/// Exchanges with deduplication or recent history work in clusters.
+pub const REPLICATED_EXCHANGES: ClusterVersion = 2;
+
 /// The newest version that this release supports.
 pub const NEWEST: ClusterVersion = 2;
 /// The oldest version that this release supports.

@@ -118,7 +118,9 @@ impl Control {
         let shards: BTreeMap<_, _> =
             applied.outcome.changed_queues.iter().map(|queue| (queue.shard, queue.target())).collect();
         for target in shards.into_values() {
-            let _ = self.shared.request(target, ShardInput::ReconfigureBarrier).await;
+            let (reply, applied) = tokio::sync::oneshot::channel();
+            self.shared.shard(target).push(ShardInput::ReconfigureBarrier(reply));
+            let _ = applied.await;
         }
         if self.shared.wait_for_metadata_sync(applied.log_index).await {
             Ok(applied.outcome.created)

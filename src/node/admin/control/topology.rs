@@ -13,7 +13,8 @@ use crate::broker::ids::ConnectionId;
 use crate::broker::topology::{BindingEntry, Command, Destination, ExchangeEntry, QueueEntry};
 use crate::node::admin::events::topology::publish_deletions;
 use crate::node::generated_names;
-use crate::node::inputs::{DeleteCondition, DeleteQueue, MetadataInput, ShardInput};
+use crate::node::inputs::{DeleteQueue, MetadataInput};
+use crate::node::queues::requests::DeleteCondition;
 use crate::node::shared::shutdown_error;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -196,8 +197,7 @@ impl Control {
     pub async fn purge_queue(&self, vhost: &str, name: &str) -> Result<u64, ControlError> {
         let queue = self.accessible_queue(vhost, name)?;
         queue.check_not_stream("queue.purge")?;
-        let purged = self.shared.request(queue.target(), |reply| ShardInput::Purge(queue.id, reply)).await;
-        purged.ok_or_else(|| self.shared.unavailable_error(&queue))?.ok_or_else(|| no_queue(vhost, name))
+        self.shared.purge(&queue).await?.ok_or_else(|| no_queue(vhost, name))
     }
 
     /// Pauses or resumes deliveries of a queue. The setting survives a restart.

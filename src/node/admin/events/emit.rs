@@ -9,7 +9,8 @@ use crate::broker::batch::{Batch, Message};
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST, RouteQuery};
 use crate::broker::trace;
-use crate::node::inputs::{ReplyTo, ShardInput};
+use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::Shared;
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
@@ -105,7 +106,7 @@ impl Shared {
             let mut record = Vec::with_capacity(message.length());
             message.encode(&mut record);
             let bytes = record.len();
-            let input = ShardInput::Publish(target.id, Batch::new(record, 1, 1), ReplyTo::None);
+            let input = ShardInput::publish(target.id, Batch::new(record, 1, 1), ReplyTo::None);
             self.shard(*target).push_counted(input, bytes);
         }
         targets.len() == target_count

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use super::pages::{MessagePages, PageMessage};
 use super::queue_access::QueueAccess;
-use super::transfer_publisher::{TransferOutcome, TransferPublisher};
-use super::transfers::{PreparedTransfer, prepare_transfer};
+use super::transfers::prepare_transfer;
 use super::{PAGE_BYTES, PAGE_MESSAGES, Yielding, interrupted, read_message};
 use crate::broker::queue::{
     BrowseRequest, MessageState, Operation, OperationResult, QueueCommand, is_before_ends,
@@ -19,6 +18,8 @@ use crate::broker::{batch, delay};
 use crate::node::admin::message_jobs::job_request::{JobAction, JobState, TransferDestination};
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::PublishSource;
+use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
 use crate::node::shared::Shared;
 
 /// The job is aborted after this number of messages that could not be moved.
@@ -30,6 +31,8 @@ const RELEASED_MAX: u64 = 32 * 1024;
 const RATE_STEPS_PER_SECOND: u64 = 20;
 /// How often a job that is stopped by a resource alarm checks whether the alarm is over.
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an interrupted job waits for its targets. A message without their response may be in both queues.
+const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Runs the job and records its result.
 pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &Arc<MessageJob>) {
@@ -43,7 +46,7 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &Arc<Mess
         dry_run = spec.dry_run,
         "message job started"
     );
-    let mut job_run = JobRun { shared, queue, job, publisher: TransferPublisher::new(shared) };
+    let mut job_run = JobRun { shared, queue, job };
     let outcome = job_run.run().await;
     let state = match &outcome {
         Ok(()) if job.is_cancelled() => JobState::Cancelled,
@@ -75,13 +78,11 @@ struct JobRun<'a> {
     shared: &'a Arc<Shared>,
     queue: QueueAccess,
     job: &'a Arc<MessageJob>,
-    publisher: TransferPublisher,
 }
 
 impl JobRun<'_> {
     async fn run(&mut self) -> Result<(), String> {
-        let queue = self.queue.id;
-        let counts = self.queue.request(|reply| ShardInput::Counts(queue, reply)).await?;
+        let counts = self.queue.counts().await?;
         self.job.progress().total = counts.ready + counts.unacked + counts.delayed;
         let request =
             BrowseRequest { from: 0, skip: 0, messages_max: self.page_messages(), bytes_max: PAGE_BYTES };
@@ -194,18 +195,16 @@ impl JobRun<'_> {
             self.job.progress().done += count;
         }
         // Released messages need memory until their targets have them.
-        let counts = || self.queue.request(|reply| ShardInput::Counts(self.queue.id, reply));
-        while counts().await?.dead_lettering > RELEASED_MAX && self.may_continue().await {
+        while self.queue.counts().await?.dead_lettering > RELEASED_MAX && self.may_continue().await {
             tokio::time::sleep(ALARM_CHECK_INTERVAL).await;
         }
         Ok(())
     }
 
     async fn copy_to(&mut self, selected: &[PageMessage], to: &TransferDestination) -> Result<(), String> {
-        let (_, transfers) = self.transfers(selected, to)?;
-        let outcomes = self.publisher.publish(&transfers, self.job).await;
-        let stored = outcomes.iter().filter(|outcome| **outcome == TransferOutcome::Stored).count();
-        self.count(stored, outcomes.len() - stored)
+        let (seqs, transfers) = self.transfers(selected, to)?;
+        let stored = self.send(&seqs, transfers).await.len();
+        self.count(stored, seqs.len() - stored)
     }
 
     async fn move_to(&mut self, selected: Vec<PageMessage>, to: &TransferDestination) -> Result<(), String> {
@@ -214,15 +213,28 @@ impl JobRun<'_> {
         let selected: Vec<_> = selected.into_iter().filter(is_claimed).collect();
         // `claimed` releases all messages that are not settled.
         let (seqs, transfers) = self.transfers(&selected, to)?;
-        let outcomes = self.publisher.publish(&transfers, self.job).await;
-        let stored: Vec<_> = seqs
-            .iter()
-            .zip(&outcomes)
-            .filter(|(_, outcome)| **outcome == TransferOutcome::Stored)
-            .map(|(seq, _)| *seq)
-            .collect();
+        let stored = self.send(&seqs, transfers).await;
         claimed.settle_some(&stored);
-        self.count(stored.len(), outcomes.len() - stored.len())
+        self.count(stored.len(), seqs.len() - stored.len())
+    }
+
+    /// Sends the messages with these numbers. Returns those that all their targets have stored.
+    async fn send(&self, seqs: &[u64], mut transfers: TaskTransfers) -> Vec<u64> {
+        tokio::select! {
+            () = transfers.send(self.shared) => {}
+            () = interrupted(self.shared, self.job) => return Vec::new(),
+        }
+        tokio::select! {
+            () = transfers.wait() => {}
+            () = interrupted(self.shared, self.job) => {}
+        }
+        // After the timeout, the remaining messages count as failed.
+        let _ = tokio::time::timeout(CONFIRM_GRACE_PERIOD, transfers.wait()).await;
+        let outcomes = seqs.iter().zip(transfers.outcomes());
+        outcomes
+            .filter(|(_, outcome)| **outcome == Some(TransferOutcome::Stored))
+            .map(|(seq, _)| *seq)
+            .collect()
     }
 
     /// Prepares copies of the messages that can be transferred. Returns them with their sequence numbers.
@@ -230,10 +242,10 @@ impl JobRun<'_> {
         &self,
         selected: &[PageMessage],
         to: &TransferDestination,
-    ) -> Result<(Vec<u64>, Vec<PreparedTransfer>), String> {
+    ) -> Result<(Vec<u64>, TaskTransfers), String> {
         let now_ms = self.shared.clock.now_ms();
         let vhost = &self.job.spec.name.vhost;
-        let (mut seqs, mut transfers) = (Vec::new(), Vec::new());
+        let (mut seqs, mut transfers) = (Vec::new(), TaskTransfers::new(PublishSource::Transfer));
         let mut failure_reason = None;
         for message in selected {
             let Some((content, _)) = batch::read(&message.record) else { continue };
@@ -242,17 +254,16 @@ impl JobRun<'_> {
                 self.queue.entry.delay_queue_of.as_ref().and_then(|_| delay::released_header(content.header));
             let content =
                 header.as_ref().map_or(content, |header| delay::release_message(&content, header, now_ms));
-            match prepare_transfer(self.shared, vhost, to, &content, now_ms) {
-                Ok(transfer) => {
+            match prepare_transfer(self.shared, vhost, to, &content, now_ms, &mut transfers) {
+                Ok(()) => {
                     seqs.push(message.seq);
-                    transfers.push(transfer);
                 }
                 Err(reason) => failure_reason = Some(reason),
             }
         }
         if let Some(reason) = failure_reason {
             self.job.progress().reason = Some(reason);
-            self.count(0, selected.len() - transfers.len())?;
+            self.count(0, selected.len() - seqs.len())?;
         }
         Ok((seqs, transfers))
     }

@@ -5,7 +5,6 @@
 //! - `pages`: reads messages page by page, including those in the cold store
 //! - `operations`: requests for the features of a queue
 //! - `job`: runs a job
-//! - `transfer_publisher`: publishes moved and copied messages and waits for confirms
 //! - `transfers`: prepares messages for their destination
 
 pub(crate) mod filter;
@@ -18,7 +17,6 @@ mod pages;
 pub(crate) mod queue_access;
 #[cfg(test)]
 mod tests;
-mod transfer_publisher;
 mod transfers;
 
 use std::sync::Arc;

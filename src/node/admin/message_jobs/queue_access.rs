@@ -6,12 +6,16 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::broker::ids::{Home, NodeId, QueueId};
-use crate::broker::queue::{Operation, OperationResult};
+use crate::broker::queue::{Operation, OperationResult, QueueCounts};
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
+
+const DELETED: &str = "the queue was deleted";
+const MOVED: &str = "the queue is led by another node now";
 
 /// The node that leads a queue.
 pub(crate) enum QueueLocation {
@@ -36,6 +40,13 @@ enum QueueMailbox {
 }
 
 impl QueueAccess {
+    pub(super) async fn counts(&self) -> Result<QueueCounts, String> {
+        let (reply_to, response) = ReplyTo::requester();
+        self.push(ShardInput::Request(self.id, QueueRequest::Counts, reply_to));
+        let QueueResponse::Counts(counts) = response.wait().await else { return Err(MOVED.to_owned()) };
+        counts.ok_or_else(|| DELETED.to_owned())
+    }
+
     /// Executes an operation with the records that it needs.
     pub(super) async fn operate(
         &self,
@@ -65,8 +76,8 @@ impl QueueAccess {
         self.push(request(reply));
         match answer.await {
             Ok(Some(answer)) => Ok(answer),
-            Ok(None) => Err("the queue was deleted".to_owned()),
-            Err(_) => Err("the queue is led by another node now".to_owned()),
+            Ok(None) => Err(DELETED.to_owned()),
+            Err(_) => Err(MOVED.to_owned()),
         }
     }
 }

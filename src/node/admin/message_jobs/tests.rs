@@ -12,7 +12,6 @@ use super::pages::MessagePages;
 use super::queue_access::{QueueAccess, QueueLocation, locate};
 use super::{PAGE_BYTES, PAGE_MESSAGES};
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::{MailboxLayout, QueueId};
 use crate::broker::queue::{
     BrowseRequest, BrowsedMessage, MemoryPressure, Options, Queue, QueueCommand, RecordLocation,
@@ -23,7 +22,8 @@ use crate::node::admin::message_jobs::filter::MessageFilter;
 use crate::node::admin::message_jobs::job_request::{JobAction, JobSpec, QueueName, TransferDestination};
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
-use crate::node::inputs::{ClientInput, ClientLink, ReplyTo, ShardInput};
+use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::resource_alarm::Resource;
 use crate::node::shared::Shared;
 
@@ -40,7 +40,7 @@ struct TestQueues {
     /// Called when the next messages arrive.
     on_publish: Option<Box<dyn FnOnce()>>,
     /// Publishers that wait for confirms, and the delay of these confirms.
-    unconfirmed: Vec<(Arc<ClientLink>, PendingConfirms)>,
+    unconfirmed: Vec<ReplyTo>,
     confirm_delay: Duration,
 }
 
@@ -136,8 +136,8 @@ impl TestQueues {
                 done = &mut work => Some(done),
                 () = shard.wait_until_filled() => None,
                 () = tokio::time::sleep(self.confirm_delay), if !self.unconfirmed.is_empty() => {
-                    for (client, confirm) in self.unconfirmed.drain(..) {
-                        client.mailbox.push(ClientInput::Confirmed(confirm, true));
+                    for reply_to in self.unconfirmed.drain(..) {
+                        reply_to.complete(true);
                     }
                     None
                 }
@@ -159,7 +159,9 @@ impl TestQueues {
             ShardInput::BrowseMessages(id, seqs, reply) => {
                 reply.send(Some(self.queues[&id].find_messages(&seqs))).unwrap();
             }
-            ShardInput::Counts(id, reply) => reply.send(Some(self.queues[&id].counts())).unwrap(),
+            ShardInput::Request(id, QueueRequest::Counts, reply) => {
+                reply.respond(QueueResponse::Counts(Some(self.queues[&id].counts())));
+            }
             ShardInput::Claim(id, seqs, reply) => {
                 for _ in 0..std::mem::take(&mut self.taken_by_consumers) {
                     self.apply(id, QueueCommand::Get { no_ack: true });
@@ -167,9 +169,13 @@ impl TestQueues {
                 reply.send(Some(self.queues.get_mut(&id).unwrap().claim(&seqs))).unwrap();
             }
             ShardInput::Command(id, command) => self.apply(id, command),
-            ShardInput::Publish(id, batch, ReplyTo::Transfer(client, confirm)) => {
+            ShardInput::Request(
+                id,
+                QueueRequest::Publish { batch, source: PublishSource::Transfer },
+                reply_to,
+            ) => {
                 self.apply(id, QueueCommand::EnqueueMoved(batch));
-                self.unconfirmed.push((client, confirm));
+                self.unconfirmed.push(reply_to);
                 self.on_publish.take().into_iter().for_each(|callback| callback());
             }
             ShardInput::ReadChunk(_, first, reply) => reply.send(self.chunks.get(&first).cloned()).unwrap(),

@@ -6,16 +6,10 @@ use crate::broker::batch::Message;
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{RouteError, RouteQuery};
 use crate::node::admin::message_jobs::job_request::{JobSpec, TransferDestination};
+use crate::node::queues::transfer::TaskTransfers;
 use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
-
-/// A copy of a message and its targets.
-pub(super) struct PreparedTransfer {
-    pub(super) record: Vec<u8>,
-    pub(super) persistent: bool,
-    pub(super) targets: Vec<TargetQueue>,
-}
 
 /// Checks that a job's destination exists.
 pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), String> {
@@ -49,7 +43,8 @@ pub(super) fn prepare_transfer(
     to: &TransferDestination,
     original: &Message<'_>,
     now_ms: u64,
-) -> Result<PreparedTransfer, String> {
+    transfers: &mut TaskTransfers,
+) -> Result<(), String> {
     let properties = Properties::parse(original.header).unwrap_or_default();
     let (mut exchange, mut key) = (text(original.exchange), text(original.routing_key));
     let targets = match to {
@@ -78,9 +73,8 @@ pub(super) fn prepare_transfer(
         due_at_ms: time_to_live_ms.map(|time_to_live_ms| now_ms.saturating_add(time_to_live_ms)),
         ..*original
     };
-    let mut record = Vec::with_capacity(message.length());
-    message.encode(&mut record);
-    Ok(PreparedTransfer { record, persistent: original.persistent, targets })
+    transfers.add(&targets, &message, 0);
+    Ok(())
 }
 
 fn no_death_header() -> String {

@@ -16,11 +16,11 @@ use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::unacked::DeliverySource;
 use crate::broker::delivery_count;
 use crate::broker::ids::{Home, TargetQueue};
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply, QueueCommand};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
 use crate::broker::topology::QueueEntry;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
-use crate::node::inputs::{ConsumeError, ShardInput};
+use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::reply_code::ReplyCode;
@@ -71,7 +71,7 @@ impl Session {
         let channel = self.channel(number)?;
         channel.shared_prefetch.set_limit(limit);
         for (id, target) in channel_consumers(channel) {
-            self.send_command(target, QueueCommand::Resume(id));
+            self.shared.send(target, QueueRequest::Resume(id));
         }
         Ok(())
     }
@@ -105,17 +105,16 @@ impl Session {
         let (id, window_bytes) = (spec.id, spec.window_bytes);
         let initial_timeout_ms =
             self.ack_timeout_ms(&DeliverySource { target: entry.target(), consumer: id, timeout_ms });
-        let (consumer_spec, link) = (Box::new(spec.clone()), Arc::clone(&self.link));
+        let consumer_spec = Box::new(spec.clone());
         // Deliveries to earlier consumers count as output again. A client that starts consumers without
         // reading is therefore stopped.
         self.queued_delivery_bytes = 0;
-        let result = self
-            .shared
-            .request(entry.target(), |reply| ShardInput::Consume(entry.id, consumer_spec, link, reply))
-            .await;
-        result
-            .ok_or_else(|| self.shared.unavailable_error(&entry))?
-            .map_err(|reason| consume_error(reason, &entry))?;
+        let QueueResponse::Consume(result) =
+            self.shared.consume(entry.target(), consumer_spec, &self.link).await
+        else {
+            return Err(self.shared.unavailable_error(&entry));
+        };
+        result.map_err(|reason| consume_error(reason, &entry))?;
         self.consumers.insert(id, number);
         let consumer = ChannelConsumer {
             id,
@@ -207,7 +206,7 @@ impl Session {
     /// Ends a consumer. Handles deliveries that are already in the mailbox first, so that none follows
     /// `basic.cancel-ok`.
     pub(super) async fn end_consumer(&mut self, number: u16, id: ConsumerId, target: TargetQueue) {
-        let _ = self.shared.request(target, |reply| ShardInput::Cancel(target.id, id, reply)).await;
+        self.shared.request(target, QueueRequest::Cancel(id)).wait().await;
         self.drain_mailbox();
         self.forget_consumer(number, id);
     }
@@ -229,11 +228,7 @@ impl Session {
         check_get(&entry)?;
         let target = entry.target();
         let no_ack = get.no_ack;
-        let reply_message =
-            self.shared.request(target, |reply| ShardInput::Get(entry.id, no_ack, reply)).await;
-        let reply_message = reply_message
-            .ok_or_else(|| self.shared.unavailable_error(&entry))?
-            .ok_or_else(|| queue_not_found(&entry))?;
+        let reply_message = self.shared.get(&entry, no_ack).await?.ok_or_else(|| queue_not_found(&entry))?;
         let GetReply::Message { seq, record, redelivered, requeues, ready } = reply_message else {
             self.count_messages(number, |counts| counts.get_empty += 1);
             let empty = basic::AMQPMethod::GetEmpty(basic::GetEmpty {});
@@ -292,10 +287,7 @@ impl Session {
         self.check_read(ObjectKind::Queue, &name)?;
         let entry = self.find_queue(name)?;
         entry.check_not_stream("queue.purge")?;
-        let purged = self.shared.request(entry.target(), |reply| ShardInput::Purge(entry.id, reply)).await;
-        let purged = purged
-            .ok_or_else(|| self.shared.unavailable_error(&entry))?
-            .ok_or_else(|| queue_not_found(&entry))?;
+        let purged = self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry))?;
         let message_count = u32::try_from(purged).unwrap_or(u32::MAX);
         let ok = queue::AMQPMethod::PurgeOk(queue::PurgeOk { message_count });
         self.reply(number, purge.nowait, AMQPClass::Queue(ok));
@@ -307,10 +299,6 @@ impl Session {
         let found = self.shared.topology().check_queue(&self.vhost, name.clone(), self.link.id)?;
         let text = format!("no queue '{name}' in vhost '{}'", self.vhost);
         found.queue.ok_or_else(|| AmqpError::channel(ReplyCode::NotFound, text))
-    }
-
-    pub(super) fn send_command(&self, target: TargetQueue, command: QueueCommand) {
-        self.shared.shard(target).push(ShardInput::Command(target.id, command));
     }
 }
 

@@ -10,7 +10,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::statistics::ConsumerRecord;
-use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{QueueRequest, QueueResponse};
 
 impl Session {
     /// Whether this connection consumes from a queue or holds unacknowledged messages of it.
@@ -43,7 +43,7 @@ impl Session {
         self.suspend_consumers(&consumers).await;
         self.requeue_unacked_of(number, queue);
         for (id, target) in consumers {
-            let _ = self.shared.request(target, |reply| ShardInput::Cancel(target.id, id, reply)).await;
+            self.shared.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();
             self.consume_from_successor(number, id, successor).await;
         }
@@ -80,10 +80,9 @@ impl Session {
             was_active: false,
             stream: None,
         });
-        let (target, link) = (successor.target(), Arc::clone(&self.link));
-        let result =
-            self.shared.request(target, |reply| ShardInput::Consume(successor.id, spec, link, reply)).await;
-        if !matches!(result, Some(Ok(()))) {
+        let target = successor.target();
+        let result = self.shared.consume(target, spec, &self.link).await;
+        if !matches!(result, QueueResponse::Consume(Ok(()))) {
             return self.on_consumer_cancelled(id);
         }
         let channel = self.channels.get_mut(number);

@@ -11,7 +11,8 @@ use crate::node::admin::statistics::ChurnEvent;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
 use crate::node::generated_names;
-use crate::node::inputs::{AppliedCommand, DeleteCondition, DeleteQueue, MetadataInput, ShardInput};
+use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
+use crate::node::queues::requests::DeleteCondition;
 use crate::node::shared::shutdown_error;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -184,10 +185,7 @@ impl Session {
             self.shared.statistics.count_churn(ChurnEvent::QueueDeclared, 1);
             let Some(entry) = applied.outcome.queue else { continue };
             // As in RabbitMQ, a passive declare counts as use of the queue and restarts `x-expires`.
-            let counts =
-                self.shared.request(entry.target(), |reply| ShardInput::Counts(entry.id, reply)).await;
-            let counts = counts.ok_or_else(|| self.shared.unavailable_error(&entry))?;
-            let Some(counts) = counts else { continue };
+            let Some(counts) = self.shared.counts(&entry).await? else { continue };
             self.channel(number)?.last_queue = Some(entry.name.to_string());
             let ok = queue::DeclareOk {
                 queue: entry.name.to_string().into(),

@@ -39,9 +39,6 @@ impl Session {
                 ClientInput::Reply { channel, consumer, record } => {
                     self.deliver_reply(channel, consumer, &record);
                 }
-                ClientInput::Returned { channel, epoch, record } => {
-                    self.return_message(channel, epoch, &record);
-                }
                 ClientInput::MajorityMissing => self.block_for_missing_majority(),
                 ClientInput::Close(error) => self.forced_close = Some(error),
                 ClientInput::StreamPosition(..) => {}

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use super::publish::UncachedRoute;
 use super::session::{Session, channel_not_open};
-use crate::broker::batch::{self, Message};
+use crate::broker::batch::{Batch, Message};
 use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::versions;
 use crate::node::inputs::ShardInput;
-use crate::node::queues::exchange_dedup::{DedupRequest, MandatoryReturn, Publisher, RoutedMessage};
+use crate::node::queues::requests::{DedupRequest, QueueRequest, ReplyTo};
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
-use crate::protocol::properties::Properties;
+use crate::protocol::properties;
 
 impl Session {
     /// Sends a message through the internal queue. Messages without an ID take the same path, so that all
@@ -24,6 +25,15 @@ impl Session {
         route: &UncachedRoute,
     ) -> Result<(), AmqpError> {
         let Some(check) = &route.dedup_check else { return Ok(()) };
+        let queue = check.internal_queue;
+        if self.shared.cluster.is_some() {
+            // The exchange may be from a single node that has created the cluster.
+            versions::require(
+                self.shared.topology().cluster_version(),
+                versions::REPLICATED_EXCHANGES,
+                "deduplication",
+            )?;
+        }
         let channel = self.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let (number, epoch) = (publish.channel, channel.epoch);
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1));
@@ -33,35 +43,33 @@ impl Session {
             self.write_confirms(number);
             return Ok(());
         }
-        let confirm =
-            confirm.map(|confirm| PendingConfirms { channel: number, epoch, ranges: vec![(confirm, 1)] });
-        let publisher = confirm.map(|confirm| Publisher { client: Arc::clone(&self.link), confirm });
         let is_returned = publish.mandatory && route.is_unroutable();
-        let headers = Properties::parse(message.header).ok().and_then(|properties| properties.headers);
-        let copies = [(message, &*route.targets), (delayed, &*route.delay_queues)];
-        let copies = copies.map(|(message, targets)| RoutedMessage::of(message, targets));
-        let bytes = copies.iter().map(|copy| copy.record.len()).sum();
-        let request = DedupRequest {
-            id: check.deduplication.message_id(headers).filter(|_| !route.waiting.is_only_request()),
-            id_expires_at_ms: check.deduplication.expires_at_ms(headers, self.now_ms),
-            routed: copies.into_iter().filter(|copy| !copy.targets.is_empty()).collect(),
-            publisher,
-            mandatory_return: is_returned.then(|| MandatoryReturn::of(&self.link, (number, epoch), message)),
+        let confirm = if is_returned {
+            self.mandatory_requests.begin(queue, message, (number, epoch), confirm).confirm
+        } else {
+            confirm.map(|confirm| PendingConfirms { channel: number, epoch, ranges: vec![(confirm, 1)] })
         };
-        let shard = self.shared.shard(check.internal_queue);
-        shard.push_counted(ShardInput::Deduplicate(check.internal_queue.id, Box::new(request)), bytes);
+        let reply_to =
+            confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&self.link), confirm));
+        let headers = properties::headers(message.header);
+        let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
+        let forms = [(*message, &*route.targets), (*delayed, &*route.delay_queues)];
+        let forms = forms.iter().filter(|(_, targets)| !targets.is_empty());
+        let batch = Batch::of(forms.clone().map(|(message, _)| *message));
+        let check = Box::new(DedupRequest {
+            id: id.map(|id| id.to_vec()),
+            id_expires_at_ms: check.deduplication.expires_at_ms(Some(headers), self.now_ms),
+            targets: forms.map(|(_, targets)| targets.iter().map(|target| target.id).collect()).collect(),
+            is_returned,
+        });
+        let bytes = message.length();
+        self.shared.shard(queue).push_counted(
+            ShardInput::Request(queue.id, QueueRequest::Deduplicate { batch, check }, reply_to),
+            bytes,
+        );
         // The internal queue does not apply back-pressure for its targets, so the publisher must.
-        let receivers = route.targets.iter().chain(&route.delay_queues).chain([&check.internal_queue]);
+        let receivers = route.targets.iter().chain(&route.delay_queues).chain([&queue]);
         receivers.for_each(|target| self.full_receivers.add_if_full(&self.shared, *target));
         Ok(())
-    }
-
-    /// Returns a new mandatory message that matched no queue.
-    pub(super) fn return_message(&mut self, number: u16, epoch: u32, record: &[u8]) {
-        let Some((message, _)) = batch::read(record) else { return };
-        if self.channels.get(number).is_none_or(|channel| channel.epoch != epoch) {
-            return;
-        }
-        self.return_unroutable(number, &message);
     }
 }

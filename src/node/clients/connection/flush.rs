@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::session::Session;
 use super::socket::Socket;
-use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::QueueRequest;
 
 /// An empty output buffer is kept if its capacity is in this range. Smaller buffers are cheap to allocate,
 /// larger ones waste memory.
@@ -173,8 +173,7 @@ impl Session {
                 return true;
             }
             let bytes = std::mem::take(&mut consumer.uncredited_bytes);
-            let command = crate::broker::queue::QueueCommand::Credit(*id, bytes);
-            shared.shard(consumer.target).push(ShardInput::Command(consumer.target.id, command));
+            shared.send(consumer.target, QueueRequest::Credit(*id, bytes));
             false
         });
     }

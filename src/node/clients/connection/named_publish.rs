@@ -21,7 +21,7 @@ use crate::protocol::reply_code::ReplyCode;
 /// Marks the results of mandatory requests among the confirms. Clients cannot publish on this channel.
 pub(super) const REQUEST_CHANNEL: u16 = 0;
 /// The request and its reasons.
-const RECORDS: u64 = 1 + Failure::ALL.len() as u64;
+const RECORDS: u64 = Failure::RESULTS as u64;
 
 /// The meaning of a publish for the internal queues of exchanges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,6 +211,6 @@ impl Session {
                 body,
             );
         }
-        self.on_confirmed(&confirm, is_executed && (failure.is_none() || request.role == Role::Cancel));
+        self.on_confirmed(&confirm, is_executed && (failure.is_none() || !request.role.is_transactional()));
     }
 }

@@ -18,7 +18,8 @@ use crate::broker::topology::{self, DedupCheck, RouteError, RouteQuery, remove_r
 use crate::broker::trace::{Entry, Event};
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::ReplyRoute;
-use crate::node::inputs::{ClientLink, ReplyTo, ShardInput};
+use crate::node::inputs::{ClientLink, ShardInput};
+use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
@@ -454,7 +455,7 @@ pub(super) fn send_batch(
         None => ReplyTo::None,
     };
     let bytes = batch.batch.records.len();
-    shard.push_counted(ShardInput::Publish(batch.target.id, batch.batch, reply_to), bytes);
+    shard.push_counted(ShardInput::publish(batch.target.id, batch.batch, reply_to), bytes);
     full.note_sent(shared, batch.target, bytes);
 }
 

@@ -5,10 +5,11 @@ use tokio::sync::oneshot;
 use super::session::Session;
 use crate::broker::channel::Channel;
 use crate::broker::ids::TargetQueue;
-use crate::broker::queue::{self, ConsumerId};
+use crate::broker::queue::ConsumerId;
 use crate::broker::topology::Command;
 use crate::node::admin::statistics::ChurnEvent;
-use crate::node::inputs::{MetadataInput, ShardInput};
+use crate::node::inputs::MetadataInput;
+use crate::node::queues::requests::QueueRequest;
 
 impl Session {
     /// Ends a channel and requeues its unacknowledged messages in their original order.
@@ -22,7 +23,7 @@ impl Session {
 
     /// Suspends consumers. When this returns, all their deliveries have been handled.
     pub(super) async fn suspend_consumers(&mut self, consumers: &[(ConsumerId, TargetQueue)]) {
-        self.shared.request_for_each(consumers, ShardInput::Suspend).await;
+        self.shared.request_for_each(consumers, QueueRequest::Suspend).await;
         self.drain_mailbox();
     }
 
@@ -37,7 +38,7 @@ impl Session {
         self.send_settled();
         // Cancel only now: another consumer must not take over before the requeued messages, which are older,
         // are back.
-        self.shared.request_for_each(&consumers, ShardInput::Cancel).await;
+        self.shared.request_for_each(&consumers, QueueRequest::Cancel).await;
         self.drain_mailbox();
         consumers.into_iter().for_each(|(id, _)| self.forget_consumer(number, id));
         self.channels.remove(number);
@@ -120,7 +121,7 @@ impl Drop for Session {
         self.unregister_connection();
         for consumer in self.channels.iter().flat_map(|(_, channel)| channel.consumers.iter()) {
             self.shared.statistics.consumers.remove(&consumer.id);
-            self.send_command(consumer.target, queue::QueueCommand::Cancel(consumer.id));
+            self.shared.send(consumer.target, QueueRequest::Cancel(consumer.id));
         }
         for replies in self.channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref()) {
             self.shared.replies.remove(&replies.name);

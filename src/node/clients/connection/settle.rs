@@ -3,8 +3,8 @@
 use super::session::Session;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::Settlement;
-use crate::broker::queue::QueueCommand;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -75,8 +75,7 @@ impl Session {
                     channel.consumers.record_turn(settled.source.consumer);
                 }
                 let shard = shared.shard(settled.source.target);
-                let (id, command) = settled.into_command();
-                shard.push(ShardInput::Command(id, command));
+                shard.push(ShardInput::settle(settled));
             }
             resume_consumers(channel, shared);
         }
@@ -103,7 +102,7 @@ impl Session {
 pub(super) fn resume_consumers(channel: &Channel, shared: &Shared) {
     if channel.shared_prefetch.is_limited() {
         for (id, target) in channel.consumers.in_turn_order() {
-            shared.shard(target).push(ShardInput::Command(target.id, QueueCommand::Resume(id)));
+            shared.send(target, QueueRequest::Resume(id));
         }
     }
 }

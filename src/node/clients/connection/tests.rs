@@ -16,6 +16,7 @@ use crate::broker::topology::{Command, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{QueueRequest, QueueResponse};
 use crate::node::resources::large_message_budget::Usage;
 use crate::protocol::frame;
 use crate::protocol::outbound::Outbound;
@@ -163,9 +164,11 @@ async fn output_is_written_between_slow_requests() {
     play(run(Arc::clone(&shared), socket, origin, slot(&shared)), async {
         peer.write_all(&out.buf).await.unwrap();
         for number in [1, 2] {
-            let ShardInput::Purge(_, reply) = next_shard_input(&shared).await else { panic!("no purge") };
+            let ShardInput::Request(_, QueueRequest::Purge, reply) = next_shard_input(&shared).await else {
+                panic!("no purge")
+            };
             now_ms.fetch_add(10_000, Ordering::Relaxed);
-            reply.send(Some(7)).unwrap();
+            assert!(reply.respond(QueueResponse::Purge(Some(7))));
             await_purged(&mut peer, number, 7).await;
         }
     })
@@ -252,10 +255,15 @@ async fn publish_time_is_taken_after_the_previous_request() {
     out.buf.extend_from_slice(&[frame::BODY, 0, 2, 0, 0, 0, 1, b'x', frame::END]);
     play(run(Arc::clone(&shared), socket, origin, slot(&shared)), async {
         peer.write_all(&out.buf).await.unwrap();
-        let ShardInput::Purge(_, reply) = next_shard_input(&shared).await else { panic!("no purge") };
+        let ShardInput::Request(_, QueueRequest::Purge, reply) = next_shard_input(&shared).await else {
+            panic!("no purge")
+        };
         let before_ms = now_ms.fetch_add(300, Ordering::Relaxed);
-        reply.send(Some(0)).unwrap();
-        let ShardInput::Publish(_, batch, _) = next_shard_input(&shared).await else { panic!("no publish") };
+        assert!(reply.respond(QueueResponse::Purge(Some(0))));
+        let ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) = next_shard_input(&shared).await
+        else {
+            panic!("no publish")
+        };
         let (message, _) = batch::read(&batch.records).unwrap();
         assert_eq!(message.due_at_ms, Some(before_ms + 300 + 201));
     })

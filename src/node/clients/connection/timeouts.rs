@@ -4,7 +4,7 @@
 use super::session::Session;
 use crate::broker::channel::unacked::{AckTimeout, DeliverySource};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::QueueRequest;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -81,7 +81,7 @@ impl Session {
         self.send_pending();
         // The requeued messages are older than the next ready ones. Suspending the consumer keeps others from
         // taking over before they are back.
-        let _ = self.shared.request(target, |reply| ShardInput::Suspend(target.id, consumer, reply)).await;
+        self.shared.request(target, QueueRequest::Suspend(consumer)).wait().await;
         self.drain_mailbox();
         if let Some(channel) = self.channels.get_mut(number) {
             channel.unacked.requeue_from(source);

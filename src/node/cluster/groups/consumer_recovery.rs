@@ -11,6 +11,7 @@ use crate::broker::ids::{NodeId, QueueId};
 use crate::broker::queue::{ConsumerId, QueueCommand};
 use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::QueueRequest;
 
 /// Maximum time for nodes to register their consumers again.
 pub(super) const RECOVERY_TIMEOUT_MS: u64 = 5_000;
@@ -64,22 +65,20 @@ impl ConsumerRecovery {
 
     /// Holds back inputs that must wait for the recovery. Returns all others.
     pub(super) fn delay(&mut self, input: ShardInput) -> Option<ShardInput> {
-        let must_wait = match &input {
-            ShardInput::Consume(_, spec, ..) if !spec.is_recovered => {
+        let ShardInput::Request(_, request, _) = &input else { return Some(input) };
+        let must_wait = match request {
+            QueueRequest::Consume(spec) if !spec.is_recovered => {
                 self.delayed_consumers.insert(spec.id);
                 true
             }
-            ShardInput::Suspend(_, consumer, _) | ShardInput::Cancel(_, consumer, _) => {
-                self.delayed_consumers.contains(consumer)
-            }
-            ShardInput::Command(
-                _,
-                QueueCommand::Credit(consumer, _) | QueueCommand::SetPrefetch(consumer, _),
-            ) => self.delayed_consumers.contains(consumer),
+            QueueRequest::Suspend(consumer)
+            | QueueRequest::Cancel(consumer)
+            | QueueRequest::Credit(consumer, _)
+            | QueueRequest::SetPrefetch(consumer, _) => self.delayed_consumers.contains(consumer),
             // It must not drop messages that clients have.
-            ShardInput::Purge(..) => self.are_deliveries_waiting(),
+            QueueRequest::Purge => self.are_deliveries_waiting(),
             // The queue is in use if its consumers return.
-            ShardInput::Delete(_, condition, _) => condition.if_unused,
+            QueueRequest::Delete(condition) => condition.if_unused,
             _ => false,
         };
         if must_wait {

@@ -10,6 +10,7 @@ use super::consumer_recovery::RECOVERY_TIMEOUT_MS;
 use crate::broker::ids::{NodeId, QueueId};
 use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::QueueRequest;
 
 /// A node whose consumers may return.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ impl DisconnectedNodes {
     /// inputs.
     pub(super) fn delay_delete(&mut self, input: ShardInput) -> Option<ShardInput> {
         match &input {
-            ShardInput::Delete(id, condition, _)
+            ShardInput::Request(id, QueueRequest::Delete(condition), _)
                 if condition.if_unused && may_regain_consumers(&self.nodes, *id) =>
             {
                 self.delayed_deletes.push((*id, input));

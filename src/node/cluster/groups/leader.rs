@@ -17,8 +17,9 @@ use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch};
 use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
-use crate::node::inputs::{DeleteCondition, QueueStatsRequest, ShardInput};
+use crate::node::inputs::{QueueStatsRequest, ShardInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::node::queues::shard::{RecordSink, Shard, ShardStart, record};
 use crate::node::shared::Shared;
 use crate::replication::{Group, shard_of};
@@ -79,7 +80,7 @@ impl Leader {
         };
         let mut shard = Shard::new(start);
         // The next leader must not rely on what the previous one has recorded at its end.
-        let delivers_from = shard.append(record::STARTED, Vec::new(), Bytes::new());
+        let delivers_from = shard.log().append(record::STARTED, Vec::new(), Bytes::new());
         Self {
             term,
             mailbox,
@@ -119,7 +120,7 @@ impl Leader {
         // Entries not proposed here are membership changes, which do not affect the store. They must count as
         // applied, otherwise the log could not be released until the next proposal.
         self.row.applied = self.row.applied.max(index);
-        self.shard.synced(self.committed_index);
+        self.shard.log().synced(self.committed_index);
     }
 
     /// Runs one round: processes inputs and due work, collects responses, and proposes the new records.
@@ -137,7 +138,7 @@ impl Leader {
         }
         if self.delivers_from == u64::MAX && !group.is_transferring() {
             // The transfer has failed.
-            self.delivers_from = self.shard.append(record::STARTED, Vec::new(), Bytes::new());
+            self.delivers_from = self.shard.log().append(record::STARTED, Vec::new(), Bytes::new());
         }
         self.sessions.set_accepts_messages(!self.shard.is_paused() && self.backlog.is_empty());
         let mut inputs = std::mem::take(&mut self.inputs);
@@ -147,14 +148,14 @@ impl Leader {
         self.inputs = inputs;
         // Rejected publishes are part of the replicated session state, so report them before the session rows
         // are logged.
-        self.shard.notify_publishers();
+        self.shard.log().send_results();
         if let Some(marks) = self.sessions.marks() {
             // Cannot fail, because the sessions have just encoded these rows.
             let _ = self.row.table.apply(&marks);
-            self.shard.append(record::SESSION, marks, Bytes::new());
+            self.shard.log().append(record::SESSION, marks, Bytes::new());
         }
         self.shard.finish_round(now_ms);
-        self.sessions.logged(self.shard.last_index());
+        self.sessions.logged(self.shard.log().last_index());
         self.collect_responses(out);
         let last_seen = self.pending_operator_replies.back().map(|(index, _)| *index);
         if self
@@ -164,7 +165,7 @@ impl Leader {
             .is_some_and(|index| index > self.committed_index)
         {
             // Answers depend on buffered records, so log these now.
-            self.shard.flush_appends();
+            self.shard.log().flush();
         }
         self.propose(group, metadata_index);
     }
@@ -209,7 +210,7 @@ impl Leader {
         let mut responses = Vec::new();
         let has_lease = self.pending_responses.has_lease();
         self.sessions.take_responses(self.committed_index, has_lease, &mut responses);
-        let index = self.shard.last_index();
+        let index = self.shard.log().last_index();
         self.pending_responses.add(index, responses, out);
     }
 
@@ -238,7 +239,7 @@ impl Leader {
     fn propose(&mut self, group: &mut Group, metadata_index: u64) {
         // One entry, so that the effects of session inputs and the session rows are replicated together or
         // not at all.
-        let appends = self.shard.take_appends();
+        let appends = self.shard.log().take_appends();
         self.row.metadata_index = self.row.metadata_index.max(metadata_index);
         if let Some(last) = appends.last() {
             self.backlog.push_back((entry::encode(metadata_index, &appends), last.index));
@@ -257,10 +258,10 @@ impl Leader {
 
     /// Starts a checkpoint. Returns false if it cannot start yet.
     pub(super) fn start_checkpoint(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) -> bool {
-        self.shard.flush_appends();
+        self.shard.log().flush();
         // Propose at once. Under load, every round adds records, and the backlog would never be empty.
         self.propose(group, metadata_index);
-        if !self.backlog.is_empty() || self.shard.has_appends() {
+        if !self.backlog.is_empty() || self.shard.log().has_appends() {
             return false;
         }
         let (reply, done) = oneshot::channel();
@@ -288,8 +289,10 @@ impl Leader {
 
     /// Deletes a queue.
     pub(super) fn delete_queue(&mut self, id: QueueId, now_ms: u64) {
-        let (reply, _) = oneshot::channel();
-        self.shard.handle(ShardInput::Delete(id, DeleteCondition::default(), reply), now_ms);
+        self.shard.handle(
+            ShardInput::Request(id, QueueRequest::Delete(DeleteCondition::default()), ReplyTo::None),
+            now_ms,
+        );
     }
 
     /// Handles an operator's request to browse, claim or settle messages.
@@ -320,7 +323,7 @@ impl Leader {
         if let Ok(answer) = answer.try_recv() {
             // The caller may have disappeared.
             let send = move || drop(reply.send(answer));
-            self.pending_operator_replies.push_back((self.shard.last_index(), Box::new(send)));
+            self.pending_operator_replies.push_back((self.shard.log().last_index(), Box::new(send)));
         }
     }
 
@@ -361,8 +364,8 @@ impl Leader {
 
     /// Returns whether all recorded changes are committed.
     pub(super) fn is_all_committed(&mut self) -> bool {
-        self.shard.flush_appends();
-        self.backlog.is_empty() && self.proposed.is_empty() && !self.shard.has_appends()
+        self.shard.log().flush();
+        self.backlog.is_empty() && self.proposed.is_empty() && !self.shard.log().has_appends()
     }
 
     /// Returns the number of queues.
@@ -382,14 +385,13 @@ impl Leader {
 
 /// Adapts a session's input to replicated queues. Queues are only deleted through the metadata group, so a
 /// deletion is reduced to a check whether it is allowed. Transient messages become persistent.
-fn adapt_input(input: ShardInput) -> ShardInput {
-    match input {
-        ShardInput::Delete(id, condition, reply) => {
-            ShardInput::Delete(id, DeleteCondition { check_only: true, ..condition }, reply)
+fn adapt_input(mut input: ShardInput) -> ShardInput {
+    match &mut input {
+        ShardInput::Request(_, QueueRequest::Delete(condition), _) => condition.check_only = true,
+        ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) => {
+            *batch = std::mem::take(batch).into_persistent()
         }
-        ShardInput::Publish(id, batch, reply_to) => {
-            ShardInput::Publish(id, batch.into_persistent(), reply_to)
-        }
-        input => input,
+        _ => {}
     }
+    input
 }

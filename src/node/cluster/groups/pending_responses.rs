@@ -108,7 +108,8 @@ impl PendingResponses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::cluster::queue_requests::{OperationReply, QueueHome};
+    use crate::node::cluster::queue_requests::QueueHome;
+    use crate::node::queues::requests::QueueResponse;
 
     fn node_responses(responses: Vec<Response>) -> Vec<NodeResponses> {
         vec![(3, ResponseBatch { session: 1, home: QueueHome::Group(1), attempt: 1, responses })]
@@ -138,7 +139,7 @@ mod tests {
         let (mut pending, mut out) = (PendingResponses::default(), Vec::new());
         let responses = vec![
             Response::Done(1, 2),
-            Response::Reply(4, OperationReply::Purge(Some(1))),
+            Response::Reply(4, QueueResponse::Purge(Some(1))),
             Response::Done(3, 4),
         ];
         pending.add(7, node_responses(responses), &mut out);

@@ -31,7 +31,7 @@ use crate::node::cluster::members::MemberNode;
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::{LinkOptions, PeerLinks, send_request};
-use crate::node::inputs::{MetadataInput, ShardInput};
+use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::node::shared::Shared;
 use crate::node::upgrade::{self, NodeVersions};
@@ -213,8 +213,7 @@ impl Environment for NodeEnvironment {
         let queues = self.shared.topology().all_queues();
         let mut remaining = 0;
         for queue in queues.iter().filter(|queue| queue.home == home && queue.successor.is_some()) {
-            let counts =
-                self.shared.request(queue.target(), |reply| ShardInput::Counts(queue.id, reply)).await;
+            let counts = self.shared.counts(&queue).await.ok();
             let is_empty = |counts: QueueCounts| {
                 counts.ready + counts.delayed + counts.unacked + counts.dead_lettering == 0
             };

@@ -3,30 +3,29 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::broker::arguments::{StreamConsumer, StreamStart};
+use crate::broker::arguments::StreamStart;
 use crate::broker::batch;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange, SharedPrefetch};
-use crate::node::cluster::queue_requests::{Operation, RemoteConsumer};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
 use crate::node::inputs::{ClientInput, ClientLink};
+use crate::node::queues::requests::QueueRequest;
 
 /// A consumer of a local client.
 #[derive(Debug)]
 pub(super) struct AttachedConsumer {
     pub(super) queue: QueueId,
     /// The values that the server knows.
-    spec: RemoteConsumer,
-    stream: Option<Box<StreamConsumer>>,
+    spec: ConsumerSpec,
     pub(super) client: Arc<ClientLink>,
     /// Prefetch limit of the consumer itself.
     own_prefetch: u16,
-    shared: Arc<SharedPrefetch>,
     /// Bytes that were not written to the client's socket yet.
     unsent_bytes: u64,
     /// The consumer has received messages.
     was_active: bool,
+    is_confirmed: bool,
     pub(super) state: ConsumerState,
     /// Deliveries that the client cannot receive yet: the consumer is not confirmed, or the channel's shared
     /// prefetch limit is reached.
@@ -87,10 +86,10 @@ impl AttachedConsumer {
         if self.spec.no_ack {
             return count;
         }
-        if self.shared.is_limited() {
-            return (0..count).take_while(|_| self.shared.try_take()).count();
+        if self.spec.shared.is_limited() {
+            return (0..count).take_while(|_| self.spec.shared.try_take()).count();
         }
-        self.shared.take_many(count as u64);
+        self.spec.shared.take_many(count as u64);
         count
     }
 
@@ -106,6 +105,7 @@ impl AttachedConsumer {
 
     /// The server has confirmed the consumer.
     pub(super) fn activate(&mut self) {
+        self.is_confirmed = true;
         if self.state == ConsumerState::Requested {
             self.set_state(ConsumerState::Active);
         }
@@ -119,7 +119,7 @@ impl AttachedConsumer {
 
     /// Returns the new prefetch limit for the server if it has changed.
     pub(super) fn take_changed_prefetch(&mut self) -> Option<u16> {
-        let prefetch = stricter_limit(self.own_prefetch, self.shared.limit());
+        let prefetch = stricter_limit(self.own_prefetch, self.spec.shared.limit());
         let before = std::mem::replace(&mut self.spec.prefetch, prefetch);
         (prefetch != before).then_some(prefetch)
     }
@@ -132,19 +132,20 @@ impl AttachedConsumer {
     }
 
     /// Returns the request that starts the consumer on a server. Unwritten bytes reduce its window.
-    pub(super) fn to_request(&self, is_recovered: bool) -> Operation {
+    pub(super) fn to_request(&self, is_recovered: bool) -> QueueRequest {
         let window_bytes = self.spec.window_bytes.saturating_sub(self.unsent_bytes);
-        let consumer =
-            RemoteConsumer { window_bytes, is_recovered, was_active: self.was_active, ..self.spec.clone() };
-        match self.stream.clone() {
-            Some(stream) => Operation::ConsumeStream(consumer, stream),
-            None => Operation::Consume(consumer),
-        }
+        QueueRequest::Consume(Box::new(ConsumerSpec {
+            window_bytes,
+            is_recovered,
+            was_active: self.was_active,
+            shared: Arc::default(),
+            ..self.spec.clone()
+        }))
     }
 
     /// Sets the offset at which the next leader of a stream continues, unless it has stored one.
     pub(super) fn continue_at(&mut self, offset: u64) {
-        if let Some(stream) = &mut self.stream {
+        if let Some(stream) = &mut self.spec.stream {
             stream.start = StreamStart::Offset(offset);
         }
     }
@@ -168,26 +169,22 @@ pub(super) struct AttachedConsumers {
 
 impl AttachedConsumers {
     /// Adds a consumer and returns the request for the server.
-    pub(super) fn add(&mut self, queue: QueueId, spec: &ConsumerSpec, client: Arc<ClientLink>) -> Operation {
-        let consumer = RemoteConsumer {
-            id: spec.id,
-            no_ack: spec.no_ack,
-            exclusive: spec.exclusive,
-            prefetch: stricter_limit(spec.prefetch, spec.shared.limit()),
-            priority: spec.priority,
-            window_bytes: spec.window_bytes,
-            is_recovered: false,
-            was_active: false,
-        };
+    pub(super) fn add(
+        &mut self,
+        queue: QueueId,
+        spec: &ConsumerSpec,
+        client: Arc<ClientLink>,
+    ) -> QueueRequest {
+        let consumer =
+            ConsumerSpec { prefetch: stricter_limit(spec.prefetch, spec.shared.limit()), ..spec.clone() };
         let attached = AttachedConsumer {
             queue,
             spec: consumer,
-            stream: spec.stream.clone(),
             client,
             own_prefetch: spec.prefetch,
-            shared: Arc::clone(&spec.shared),
             unsent_bytes: 0,
             was_active: false,
+            is_confirmed: false,
             state: ConsumerState::Requested,
             withheld: VecDeque::new(),
         };
@@ -204,6 +201,14 @@ impl AttachedConsumers {
     pub(super) fn is_requested(&self, id: ConsumerId) -> bool {
         let attached = self.by_id.get(&id).and_then(|arrival| self.by_arrival.get(arrival));
         attached.is_some_and(|attached| attached.state == ConsumerState::Requested)
+    }
+
+    /// Whether the client knows that its consumer has started.
+    pub(super) fn is_confirmed(&self, id: ConsumerId) -> bool {
+        self.by_id
+            .get(&id)
+            .and_then(|arrival| self.by_arrival.get(arrival))
+            .is_some_and(|attached| attached.is_confirmed)
     }
 
     pub(super) fn remove(&mut self, id: ConsumerId) -> Option<AttachedConsumer> {

@@ -3,14 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::oneshot::Sender;
-
 use crate::broker::batch::mark_as_duplicates;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{ConsumerId, GetReply, QueueCounts};
 use crate::node::cluster::queue_client::request_batching::Urgency;
-use crate::node::cluster::queue_requests::{Operation, PublishSource, QueueRequest};
-use crate::node::inputs::{CommitPart, ConsumeError, DeleteError, ReplyTo};
+use crate::node::cluster::queue_requests::ForwardedRequest;
+use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
 
 /// Approximate memory of a request besides its messages.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
@@ -22,53 +19,41 @@ const RECENT_REQUESTS: usize = 8;
 const SEND_BYTES_MAX: usize = 1024 * 1024;
 const SEND_REQUESTS_MAX: usize = 1024;
 
-/// Receiver of a request's result.
-#[derive(Debug)]
-pub(super) enum ReplyHandle {
-    None,
-    /// The number of messages, and the positions of the rejected ones.
-    Publish(ReplyTo, u32, Vec<(u32, u32)>),
-    /// A commit, and the positions of rejected messages.
-    Commit(CommitPart, Vec<(u32, u32)>),
-    Counts(Sender<Option<QueueCounts>>),
-    Consume(Sender<Result<(), ConsumeError>>, ConsumerId),
-    /// A restored consumer.
-    Recover(ConsumerId),
-    Unit(Sender<()>),
-    /// The flag is `no_ack`: the message counts as acknowledged.
-    Get(Sender<Option<GetReply>>, bool),
-    Purge(Sender<Option<u64>>),
-    Delete(Sender<Result<u64, DeleteError>>),
-}
-
 /// An incomplete request.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
+    pub(super) queue: QueueId,
     pub(super) request: QueueRequest,
-    pub(super) reply: ReplyHandle,
+    /// Positions of the messages that the queue has rejected.
+    pub(super) rejected: Vec<(u32, u32)>,
+    pub(super) reply: ReplyTo,
     pub(super) urgency: Urgency,
     bytes: usize,
 }
 
 impl PendingRequest {
-    pub(super) fn new(queue: QueueId, operation: Operation, reply: ReplyHandle) -> Self {
+    pub(super) fn new(queue: QueueId, operation: QueueRequest, reply: ReplyTo) -> Self {
         let bytes = match &operation {
-            Operation::Publish { batch, .. } => batch.records.len(),
-            Operation::Settle { ranges, .. } | Operation::RecoverDeliveries { ranges, .. } => {
+            QueueRequest::Settle { ranges, .. } | QueueRequest::RecoverDeliveries { ranges, .. } => {
                 size_of_val(ranges.as_slice())
             }
-            _ => 0,
+            request => request.message_bytes(),
         };
         let urgency = match operation {
-            Operation::Settle { .. } | Operation::Credit(..) if matches!(reply, ReplyHandle::None) => {
+            QueueRequest::Settle { .. } | QueueRequest::Credit(..) if matches!(reply, ReplyTo::None) => {
                 Urgency::Stream
             }
-            Operation::Publish { .. } | Operation::Settle { .. } | Operation::Credit(..) => Urgency::Awaited,
+            QueueRequest::Deduplicate { .. }
+            | QueueRequest::Publish { .. }
+            | QueueRequest::Settle { .. }
+            | QueueRequest::Credit(..) => Urgency::Awaited,
             // The client does nothing else until the reply arrives.
             _ => Urgency::Immediate,
         };
         Self {
-            request: QueueRequest { queue, operation },
+            queue,
+            request: operation,
+            rejected: Vec::new(),
             reply,
             bytes: bytes + REQUEST_OVERHEAD_BYTES,
             urgency,
@@ -78,16 +63,22 @@ impl PendingRequest {
     /// Returns whether the server remembers the request permanently. Such requests keep their number when
     /// they are repeated.
     fn is_recorded(&self) -> bool {
-        matches!(self.request.operation, Operation::Publish { .. } | Operation::Settle { .. })
+        matches!(self.request, QueueRequest::Publish { .. } | QueueRequest::Settle { .. })
     }
 
     /// Returns whether the client no longer waits for a reply that only the client needs.
     pub(super) fn is_abandoned(&self) -> bool {
-        match &self.reply {
-            ReplyHandle::Get(asker, _) => asker.is_closed(),
-            ReplyHandle::Consume(asker, _) => asker.is_closed(),
-            _ => false,
-        }
+        matches!(self.request, QueueRequest::Get { .. } | QueueRequest::Consume(_))
+            && !self.reply.is_waiting()
+    }
+
+    fn to_forwarded(&self) -> ForwardedRequest {
+        let operation = match &self.request {
+            // The message is acknowledged after it has arrived, so that it cannot be lost between the nodes.
+            QueueRequest::Get { .. } => QueueRequest::Get { no_ack: false },
+            request => request.clone(),
+        };
+        ForwardedRequest { queue: self.queue, operation }
     }
 
     fn dead_letter_bytes(&self) -> usize {
@@ -96,18 +87,18 @@ impl PendingRequest {
 
     fn is_same_commit(&self, other: &Self) -> bool {
         match (&self.reply, &other.reply) {
-            (ReplyHandle::Commit(one, _), ReplyHandle::Commit(other, _)) => one.is_same(other),
+            (ReplyTo::Commit(one), ReplyTo::Commit(other)) => one.is_same(other),
             _ => false,
         }
     }
 
     pub(super) fn has_publishes(&self) -> bool {
-        matches!(self.request.operation, Operation::Publish { .. }) && !self.has_dead_letters()
+        self.request.batch().is_some() && !self.has_dead_letters()
     }
 
     /// Returns whether the request publishes dead letters. Their source queue waits for the result.
     pub(super) fn has_dead_letters(&self) -> bool {
-        matches!(self.request.operation, Operation::Publish { source: PublishSource::DeadLetters, .. })
+        self.request.has_dead_letters()
     }
 }
 
@@ -165,10 +156,10 @@ impl InFlight {
     /// Returns whether a publisher sends without waiting for each confirm. Only recent requests are checked.
     pub(super) fn is_stream(&self, reply_to: &ReplyTo) -> bool {
         let ReplyTo::Publisher(client, _) = reply_to else {
-            return matches!(reply_to, ReplyTo::None | ReplyTo::DeadLetters(_));
+            return matches!(reply_to, ReplyTo::None);
         };
-        let is_same = |reply: &ReplyHandle| match reply {
-            ReplyHandle::Publish(ReplyTo::Publisher(other, _), ..) => Arc::ptr_eq(client, other),
+        let is_same = |reply: &ReplyTo| match reply {
+            ReplyTo::Publisher(other, _) => Arc::ptr_eq(client, other),
             _ => false,
         };
         self.requests.values().rev().take(RECENT_REQUESTS).any(|pending| is_same(&pending.reply))
@@ -212,11 +203,12 @@ impl InFlight {
     }
 
     /// Marks the dead letters that were sent, before they are sent again. The server may have forgotten the session,
-    /// or a new leader of their source queue may have sent them in the meantime.
-    pub(super) fn mark_sent_dead_letters(&mut self) {
+    /// or a new leader of their source queue may have sent them in the meantime. Likewise messages for
+    /// deduplication, which the server may have passed on without recording their IDs.
+    pub(super) fn mark_sent_transfers(&mut self) {
         for (_, pending) in self.requests.range_mut(..self.next_unsent) {
-            if let Operation::Publish { batch, source: PublishSource::DeadLetters } =
-                &mut pending.request.operation
+            if let QueueRequest::Publish { batch, source: PublishSource::DeadLetters }
+            | QueueRequest::Deduplicate { batch, .. } = &mut pending.request
             {
                 batch.records = mark_as_duplicates(&batch.records);
             }
@@ -226,7 +218,7 @@ impl InFlight {
     /// Marks all requests as unsent. Returns those that the server does not remember; they must be repeated
     /// under new numbers.
     pub(super) fn rewind(&mut self) -> Vec<PendingRequest> {
-        self.mark_sent_dead_letters();
+        self.mark_sent_transfers();
         let removed = self.take_if(|pending| !pending.is_recorded());
         self.next_unsent = self.completed_below();
         removed
@@ -247,7 +239,7 @@ impl InFlight {
     /// Returns the next requests to send and the number of the first one. The server executes all requests of a
     /// batch or none, so a commit is never divided. Otherwise, a failure could leave its publishes without its
     /// acknowledgements.
-    pub(super) fn next_batch(&mut self) -> (u64, Vec<QueueRequest>) {
+    pub(super) fn next_batch(&mut self) -> (u64, Vec<ForwardedRequest>) {
         let first = self.next_unsent;
         let mut all = self.requests.range(first..).peekable();
         let (mut bytes, mut requests, mut previous) = (0, Vec::new(), None);
@@ -261,8 +253,8 @@ impl InFlight {
                 break;
             }
             previous = pending;
-            let nothing = || QueueRequest { queue: QueueId(0), operation: Operation::Noop };
-            requests.push(pending.map_or_else(nothing, |pending| pending.request.clone()));
+            let nothing = || ForwardedRequest { queue: QueueId(0), operation: QueueRequest::Noop };
+            requests.push(pending.map_or_else(nothing, PendingRequest::to_forwarded));
         }
         self.next_unsent += requests.len() as u64;
         (first, requests)

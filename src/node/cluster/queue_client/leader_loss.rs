@@ -10,16 +10,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-
 use super::QueueClient;
 use super::consumers::ConsumerState;
-use super::in_flight::{PendingRequest, ReplyHandle};
-use super::responses::report_outcome;
+use super::in_flight::PendingRequest;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::Home;
 use crate::config::Minority;
-use crate::node::cluster::queue_requests::{Operation, QueueHome, SettleKind};
-use crate::node::inputs::{ClientInput, ReplyTo};
+use crate::node::cluster::queue_requests::QueueHome;
+use crate::node::inputs::ClientInput;
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 /// Requests with a reply fail after the leader timeout multiplied by this.
 const REPLY_TIMEOUT_FACTOR: u64 = 4;
@@ -80,7 +79,7 @@ impl QueueClient {
         }
         // Clients that disconnect do not wait for a new leader.
         let is_consumer_end = |pending: &PendingRequest| {
-            matches!(pending.request.operation, Operation::Suspend(_) | Operation::Cancel(_))
+            matches!(pending.request, QueueRequest::Suspend(_) | QueueRequest::Cancel(_))
         };
         for pending in self.in_flight.take_if(is_consumer_end) {
             self.fail(pending);
@@ -124,14 +123,12 @@ impl QueueClient {
         self.leader_loss.check_dead_letters_at_ms = self.now_ms + DEAD_LETTER_CHECK_INTERVAL_MS;
         let topology = self.shared.topology();
         let is_lost = |pending: &PendingRequest| {
-            let queue = topology.queue_by_id(pending.request.queue);
+            let queue = topology.queue_by_id(pending.queue);
             pending.has_dead_letters() && queue.is_none_or(|queue| queue.home != Home::Node(node))
         };
-        for pending in self.in_flight.take_if(is_lost) {
-            if let ReplyHandle::Publish(ReplyTo::DeadLetters(tickets), ..) = pending.reply {
-                tickets.iter().flatten().for_each(|ticket| ticket.target_lost());
-            }
-        }
+        let lost = self.in_flight.take_if(is_lost);
+        drop(topology);
+        lost.into_iter().for_each(|pending| self.fail(pending));
     }
 
     /// Takes the measures that are due.
@@ -162,32 +159,20 @@ impl QueueClient {
     /// returned.
     fn fail_reply_requests(&mut self) {
         let is_connected = self.has_leader();
-        for pending in self
-            .in_flight
-            .take_if(|pending| expects_reply(pending) && !(is_connected && needs_reply_handling(pending)))
-        {
+        for pending in self.in_flight.take_if(|pending| {
+            expects_reply(pending) && !(is_connected && pending.request.affects_deliveries())
+        }) {
             self.fail(pending);
         }
-        for pending in self.in_flight.all_mut() {
-            match &mut pending.reply {
-                ReplyHandle::Get(sender, _) => *sender = oneshot::channel().0,
-                ReplyHandle::Consume(sender, _) => *sender = oneshot::channel().0,
-                ReplyHandle::Unit(_) => {
-                    if let Operation::Suspend(consumer) | Operation::Cancel(consumer) =
-                        pending.request.operation
-                        && let Some(attached) = self.consumers.get_mut(consumer)
-                    {
-                        attached.state = ConsumerState::Cancelled;
-                    }
-                    if let ReplyHandle::Unit(sender) =
-                        std::mem::replace(&mut pending.reply, ReplyHandle::None)
-                    {
-                        // The client may be gone.
-                        let _ = sender.send(());
-                    }
+        for pending in self.in_flight.all_mut().filter(|pending| pending.request.affects_deliveries()) {
+            let mut response = QueueResponse::Unavailable;
+            if let QueueRequest::Suspend(consumer) | QueueRequest::Cancel(consumer) = pending.request {
+                response = QueueResponse::Done;
+                if let Some(attached) = self.consumers.get_mut(consumer) {
+                    attached.state = ConsumerState::Cancelled;
                 }
-                _ => {}
             }
+            std::mem::take(&mut pending.reply).respond(response);
         }
     }
 
@@ -208,7 +193,7 @@ impl QueueClient {
     /// the alarm.
     fn notify_waiting_publishers(&self) {
         let publisher = |pending: &PendingRequest| match &pending.reply {
-            ReplyHandle::Publish(ReplyTo::Publisher(client, _), ..) => Some((client.id, Arc::clone(client))),
+            ReplyTo::Publisher(client, _) => Some((client.id, Arc::clone(client))),
             _ => None,
         };
         let waiting: BTreeMap<_, _> = self.in_flight.all().filter_map(publisher).collect();
@@ -237,37 +222,38 @@ impl QueueClient {
         }
     }
 
-    /// Fails a request. Dropping the reply channel tells the client that there is no reply.
+    /// Ends a request that cannot reach its queue.
     pub(super) fn fail(&mut self, pending: PendingRequest) {
         self.remove_cancelled_consumer(&pending);
         self.record_cancel(&pending);
-        match pending.reply {
-            // The messages stay in their source queue, which sends them again after a restart.
-            ReplyHandle::Publish(ReplyTo::DeadLetters(_), ..) => {}
-            ReplyHandle::Publish(reply_to, count, _) => report_outcome(reply_to, count, &[(0, count)]),
-            ReplyHandle::Commit(part, _) => {
-                part.fail(self.shared.unavailable_error_for(pending.request.queue));
+        let PendingRequest { queue, request, reply, .. } = pending;
+        if let QueueRequest::Consume(spec) = &request
+            && !self.consumers.is_confirmed(spec.id)
+        {
+            self.consumers.remove(spec.id);
+        }
+        match (request, reply) {
+            (request, ReplyTo::Commit(part)) => {
+                part.fail(self.shared.unavailable_error_for(queue));
                 // Requeue the deliveries that the commit would have settled.
-                if let Operation::Settle { consumer, ranges, .. } = pending.request.operation
+                if let QueueRequest::Settle { consumer, ranges, .. } = request
                     && self.is_replicated()
                 {
-                    let operation = Operation::Settle { consumer, kind: SettleKind::Fail, ranges };
-                    self.in_flight.push(PendingRequest::new(
-                        pending.request.queue,
-                        operation,
-                        ReplyHandle::None,
-                    ));
+                    let request = QueueRequest::Settle { consumer, kind: Settlement::Fail, ranges };
+                    self.in_flight.push(PendingRequest::new(queue, request, ReplyTo::None));
                 }
             }
-            ReplyHandle::Consume(_, id) => drop(self.consumers.remove(id)),
+            (_, ReplyTo::Tickets(tickets)) => {
+                tickets.iter().flatten().for_each(|ticket| ticket.target_gone())
+            }
+            (_, ReplyTo::Publisher(client, confirm)) => {
+                client.mailbox.push(ClientInput::Confirmed(confirm, false))
+            }
             // Without a server, the consumer receives nothing anyway.
-            ReplyHandle::Unit(sender) => drop(sender.send(())),
-            ReplyHandle::Counts(_)
-            | ReplyHandle::Get(..)
-            | ReplyHandle::Purge(_)
-            | ReplyHandle::Delete(_)
-            | ReplyHandle::Recover(_)
-            | ReplyHandle::None => {}
+            (QueueRequest::Suspend(_) | QueueRequest::Cancel(_), reply) => {
+                reply.respond(QueueResponse::Done);
+            }
+            (_, reply) => drop(reply.respond(QueueResponse::Unavailable)),
         }
     }
 }
@@ -276,12 +262,12 @@ impl QueueClient {
     /// Remembers the end of a consumer that could not be reported, because it may cause the auto-delete of
     /// its queue.
     fn record_cancel(&mut self, pending: &PendingRequest) {
-        if let Operation::Cancel(consumer) = pending.request.operation
+        if let QueueRequest::Cancel(consumer) = pending.request
             && self.is_replicated()
         {
             let topology = self.shared.topology();
-            if topology.queue_by_id(pending.request.queue).is_some_and(|queue| queue.auto_delete) {
-                self.unreported_cancels.push((pending.request.queue, consumer));
+            if topology.queue_by_id(pending.queue).is_some_and(|queue| queue.auto_delete) {
+                self.unreported_cancels.push((pending.queue, consumer));
             }
         }
     }
@@ -289,38 +275,17 @@ impl QueueClient {
     /// Reports these consumers to the next leader.
     pub(super) fn resend_cancels(&mut self) {
         for (queue, consumer) in std::mem::take(&mut self.unreported_cancels) {
-            self.in_flight.push(PendingRequest::new(queue, Operation::Cancel(consumer), ReplyHandle::None));
+            self.in_flight.push(PendingRequest::new(queue, QueueRequest::Cancel(consumer), ReplyTo::None));
         }
     }
 }
 
 /// Returns whether a publish can be rejected on its own. Publishes of a commit fail together with it.
 fn can_be_rejected(pending: &PendingRequest) -> bool {
-    pending.has_publishes() && !matches!(pending.reply, ReplyHandle::Commit(..))
+    pending.has_publishes() && !matches!(pending.reply, ReplyTo::Commit(..))
 }
 
 /// Returns whether a client waits for the reply and can handle its absence.
 fn expects_reply(pending: &PendingRequest) -> bool {
-    let is_none = matches!(
-        pending.request.operation,
-        Operation::Publish { .. }
-            | Operation::Settle { .. }
-            | Operation::Credit(..)
-            | Operation::SetPrefetch(..)
-            | Operation::RecoverDeliveries { .. }
-            | Operation::Noop
-    );
-    matches!(pending.reply, ReplyHandle::Commit(..)) || !is_none
-}
-
-/// Returns whether the reply must be handled even if the client no longer waits for it.
-fn needs_reply_handling(pending: &PendingRequest) -> bool {
-    matches!(
-        pending.request.operation,
-        Operation::Get { .. }
-            | Operation::Consume(_)
-            | Operation::ConsumeStream(..)
-            | Operation::Suspend(_)
-            | Operation::Cancel(_)
-    )
+    pending.request.has_response() || matches!(pending.reply, ReplyTo::Commit(_))
 }

@@ -38,14 +38,15 @@ use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_client::request_batching::{SendPermit, Urgency};
-use crate::node::cluster::queue_requests::{Operation, QueueHome, QueueRequest, RequestBatch, SessionId};
+use crate::node::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, SessionId};
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{QueueRequest, ReplyTo};
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
 use consumers::AttachedConsumers;
-use in_flight::{InFlight, PendingRequest, ReplyHandle};
+use in_flight::{InFlight, PendingRequest};
 use leader_discovery::LeaderDiscovery;
 use leader_loss::LeaderLoss;
 
@@ -172,8 +173,8 @@ impl QueueClient {
         let covers = |(first, length): &(u64, u64)| (*first..first + length).contains(&seq);
         self.requests.is_empty()
             && !self.in_flight.any(|pending| {
-                let Operation::Settle { ranges, .. } = &pending.request.operation else { return false };
-                pending.request.queue == queue && ranges.iter().any(covers)
+                let QueueRequest::Settle { ranges, .. } = &pending.request else { return false };
+                pending.queue == queue && ranges.iter().any(covers)
             })
     }
 
@@ -282,14 +283,14 @@ impl QueueClient {
         self.recovered_below = u64::MAX;
         self.consumers.clear_withheld(&mut self.unacked);
         let repeated = self.in_flight.rewind();
-        for (id, attached) in self.consumers.active() {
+        for (_, attached) in self.consumers.active() {
             let operation = attached.to_request(true);
-            self.in_flight.push(PendingRequest::new(attached.queue, operation, ReplyHandle::Recover(id)));
+            self.in_flight.push(PendingRequest::new(attached.queue, operation, ReplyTo::None));
         }
         for ((queue, consumer), ranges) in self.unacked.all() {
             for ranges in ranges.chunks(RECOVERED_RANGES_MAX) {
-                let operation = Operation::RecoverDeliveries { consumer, ranges: ranges.to_vec() };
-                self.in_flight.push(PendingRequest::new(queue, operation, ReplyHandle::None));
+                let operation = QueueRequest::RecoverDeliveries { consumer, ranges: ranges.to_vec() };
+                self.in_flight.push(PendingRequest::new(queue, operation, ReplyTo::None));
             }
         }
         self.resend_cancels();
@@ -303,7 +304,7 @@ impl QueueClient {
         self.attempt = 0;
         self.has_sent = false;
         self.recovered_below = 0;
-        self.in_flight.mark_sent_dead_letters();
+        self.in_flight.mark_sent_transfers();
         let mut previous = std::mem::replace(&mut self.in_flight, InFlight::new());
         previous.take_if(|_| true).into_iter().for_each(|pending| self.in_flight.push(pending));
     }
@@ -367,7 +368,7 @@ impl QueueClient {
         }
     }
 
-    fn send_batch(&self, leader: NodeId, first_number: u64, requests: Vec<QueueRequest>) {
+    fn send_batch(&self, leader: NodeId, first_number: u64, requests: Vec<ForwardedRequest>) {
         let batch = RequestBatch {
             session: self.session,
             from: self.cluster.own_node(),

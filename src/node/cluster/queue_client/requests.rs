@@ -2,65 +2,30 @@
 
 use std::sync::Arc;
 
+use super::QueueClient;
 use super::consumers::ConsumerState;
-use super::in_flight::{PendingRequest, ReplyHandle};
-use super::{Operation, QueueClient};
+use super::in_flight::PendingRequest;
 use crate::broker::batch::{self, Batch, Role};
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, QueueCommand, SeqRange};
+use crate::broker::queue::{ConsumerId, SeqRange};
 use crate::broker::versions;
 use crate::node::cluster::queue_client::request_batching::Urgency;
-use crate::node::cluster::queue_requests::{PublishSource, SettleKind};
-use crate::node::inputs::{ClientInput, CommitPart, CommitResponder, ReplyTo, ShardInput, TransactionInput};
-use crate::node::queues::exchange_dedup::Publisher;
+use crate::node::inputs::{CommitPart, ShardInput, TransactionInput};
+use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
 
 impl QueueClient {
     pub(super) fn handle_request(&mut self, input: ShardInput) {
         match input {
-            ShardInput::Publish(queue, batch, reply_to) => self.publish(queue, batch, reply_to),
-            ShardInput::Command(queue, command) => self.command(queue, command, None),
-            ShardInput::Apply(commands, responder) => {
-                for (queue, command) in commands {
-                    self.command(queue, command, responder.as_ref());
-                }
-            }
-            ShardInput::Counts(queue, reply) => {
-                self.submit(queue, Operation::Counts, ReplyHandle::Counts(reply));
-            }
-            ShardInput::Consume(queue, spec, client, reply) => {
-                let operation = self.consumers.add(queue, &spec, client);
-                self.submit(queue, operation, ReplyHandle::Consume(reply, spec.id));
-            }
-            ShardInput::Suspend(queue, consumer, reply) => {
-                if let Some(attached) = self.consumers.get_mut(consumer) {
-                    attached.set_state(ConsumerState::Suspended);
-                }
-                self.end_consumer(queue, consumer, Operation::Suspend(consumer), ReplyHandle::Unit(reply));
-                self.requeue_withheld(consumer);
-            }
-            ShardInput::Cancel(queue, consumer, reply) => {
-                self.cancel(queue, consumer, ReplyHandle::Unit(reply));
-            }
-            ShardInput::Get(queue, no_ack, reply) => {
-                // Acknowledge the message after it has arrived, so that it cannot be lost on the way.
-                self.submit(queue, Operation::Get { no_ack: false }, ReplyHandle::Get(reply, no_ack));
-            }
-            ShardInput::Purge(queue, reply) => {
-                self.submit(queue, Operation::Purge, ReplyHandle::Purge(reply));
-            }
-            ShardInput::Delete(queue, condition, reply) => {
-                self.submit(queue, Operation::Delete(condition), ReplyHandle::Delete(reply));
-            }
-            other => self.reject_unsupported(other),
-        }
-    }
-
-    /// Handles inputs that only a local shard supports.
-    fn reject_unsupported(&self, input: ShardInput) {
-        match input {
-            ShardInput::Deduplicate(_, request) => {
-                if let Some(Publisher { client, confirm }) = request.publisher {
-                    client.mailbox.push(ClientInput::Confirmed(confirm, false));
+            ShardInput::Request(queue, request, reply_to) => self.forward(queue, request, reply_to),
+            ShardInput::Apply(inputs, responder) => {
+                for input in inputs {
+                    let ShardInput::Request(queue, request, _) = input else { continue };
+                    self.forward(
+                        queue,
+                        request,
+                        responder.as_ref().map(CommitPart::new).map_or(ReplyTo::None, ReplyTo::Commit),
+                    );
                 }
             }
             ShardInput::Reserve(reserve) => {
@@ -73,74 +38,62 @@ impl QueueClient {
                 // The sender may be gone.
                 let _ = reply.send(());
             }
-            // Dropping the reply channel reports the failure.
+            // Only for local shards.
             _ => {}
         }
     }
 
-    fn publish(&mut self, queue: QueueId, batch: Batch, reply_to: ReplyTo) {
+    fn forward(&mut self, queue: QueueId, request: QueueRequest, reply_to: ReplyTo) {
+        match request {
+            QueueRequest::Publish { batch, source } => return self.publish(queue, batch, source, reply_to),
+            QueueRequest::Consume(spec) => {
+                let ReplyTo::Consumer(client, _) = &reply_to else { return };
+                let request = self.consumers.add(queue, &spec, Arc::clone(client));
+                return self.submit(queue, request, reply_to);
+            }
+            QueueRequest::Suspend(consumer) => {
+                if let Some(attached) = self.consumers.get_mut(consumer) {
+                    attached.set_state(ConsumerState::Suspended);
+                }
+                self.end_consumer(queue, consumer, request, reply_to);
+                return self.requeue_withheld(consumer);
+            }
+            QueueRequest::Cancel(consumer) => return self.cancel(queue, consumer, reply_to),
+            QueueRequest::Resume(consumer) => return self.resume(queue, consumer),
+            QueueRequest::Settle { consumer, ref ranges, .. } => {
+                self.unacked.discard(queue, consumer, ranges)
+            }
+            QueueRequest::Credit(consumer, bytes) => {
+                self.consumers.credit(consumer, bytes);
+                if !self.is_connected {
+                    return;
+                }
+            }
+            _ => {}
+        }
+        self.submit(queue, request, reply_to);
+    }
+
+    fn publish(&mut self, queue: QueueId, batch: Batch, source: PublishSource, reply_to: ReplyTo) {
         self.names_publishers =
             self.names_publishers || self.shared.topology().cluster_version() >= versions::QUEUE_TABLES;
         let is_named = batch.publisher != 0 && self.names_publishers;
-        let (count, source) = (
-            batch.count,
-            if is_named { PublishSource::Connection(batch.publisher) } else { source_of(&reply_to) },
-        );
-        let batch = self.with_home_durability(batch);
-        let is_stream = self.in_flight.is_stream(&reply_to);
+        let source = if is_named { PublishSource::Connection(batch.publisher) } else { source };
+        // Groups store every message.
+        let batch = if self.is_replicated() { batch.into_persistent() } else { batch };
+        let is_stream = source == PublishSource::DeadLetters || self.in_flight.is_stream(&reply_to);
         let is_committed =
             batch::read(&batch.records).is_some_and(|(first, _)| first.role == Role::Committed);
-        let handle = ReplyHandle::Publish(reply_to, count, Vec::new());
-        let mut pending = PendingRequest::new(queue, Operation::Publish { batch, source }, handle);
-        if is_committed {
-            // The current round may contain the commit, which waits for this request.
+        let is_deduplicated = source == PublishSource::Publisher && matches!(reply_to, ReplyTo::Tickets(_));
+        let mut pending = PendingRequest::new(queue, QueueRequest::Publish { batch, source }, reply_to);
+        if is_committed || is_deduplicated {
+            // The current round may contain the publisher's request, which waits for this one.
             pending.urgency = Urgency::Immediate;
         } else if is_stream {
             pending.urgency = Urgency::Stream;
             self.cluster.request_batching.record_stream_batch(self.now_us);
         }
         self.submit_pending(pending);
-    }
-
-    /// Marks all messages for a group as persistent, because groups store every message.
-    fn with_home_durability(&self, batch: Batch) -> Batch {
-        if self.is_replicated() { batch.into_persistent() } else { batch }
-    }
-
-    fn command(&mut self, queue: QueueId, command: QueueCommand, commit: Option<&Arc<CommitResponder>>) {
-        match command {
-            QueueCommand::Enqueue(batch) => {
-                let batch = self.with_home_durability(batch);
-                let handle = commit.map_or(ReplyHandle::None, |responder| {
-                    ReplyHandle::Commit(CommitPart::new(responder), Vec::new())
-                });
-                self.submit(queue, Operation::Publish { batch, source: PublishSource::Publisher }, handle);
-            }
-            QueueCommand::Ack(consumer, ranges) => {
-                self.settle(queue, (consumer, SettleKind::Ack, ranges), commit);
-            }
-            QueueCommand::Requeue(consumer, ranges) => {
-                self.settle(queue, (consumer, SettleKind::Requeue, ranges), commit);
-            }
-            QueueCommand::Fail(consumer, ranges) => {
-                self.settle(queue, (consumer, SettleKind::Fail, ranges), commit);
-            }
-            QueueCommand::Reject(consumer, ranges) => {
-                self.settle(queue, (consumer, SettleKind::Reject, ranges), commit);
-            }
-            QueueCommand::Cancel(consumer) => {
-                self.cancel(queue, consumer, ReplyHandle::None);
-            }
-            QueueCommand::Credit(consumer, bytes) => {
-                self.consumers.credit(consumer, bytes);
-                if self.is_connected {
-                    self.submit(queue, Operation::Credit(consumer, bytes), ReplyHandle::None);
-                }
-            }
-            QueueCommand::Resume(consumer) => self.resume(queue, consumer),
-            // Only for local shards.
-            _ => {}
-        }
     }
 
     /// The prefetch limit shared by the channel's consumers has capacity again or has changed.
@@ -154,32 +107,24 @@ impl QueueClient {
         }
         attached.deliver_withheld();
         if let Some(prefetch) = limit {
-            self.submit(queue, Operation::SetPrefetch(consumer, prefetch), ReplyHandle::None);
+            self.submit(queue, QueueRequest::SetPrefetch(consumer, prefetch), ReplyTo::None);
         }
     }
 
     pub(super) fn settle(
         &mut self,
         queue: QueueId,
-        (consumer, kind, ranges): (ConsumerId, SettleKind, Vec<SeqRange>),
-        commit: Option<&Arc<CommitResponder>>,
+        consumer: ConsumerId,
+        kind: Settlement,
+        ranges: Vec<SeqRange>,
     ) {
-        let handle = commit.map_or(ReplyHandle::None, |responder| {
-            ReplyHandle::Commit(CommitPart::new(responder), Vec::new())
-        });
-        self.unacked.discard(queue, consumer, &ranges);
-        self.submit(queue, Operation::Settle { consumer, kind, ranges }, handle);
-    }
-
-    /// Settles a message received by a get that was automatic or whose client is gone.
-    pub(super) fn settle_fetched(&mut self, queue: QueueId, seq: u64, kind: SettleKind) {
-        self.settle(queue, (BASIC_GET_CONSUMER, kind, vec![(seq, 1)]), None);
+        self.forward(queue, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None);
     }
 
     /// Cancels a consumer. Deliveries in flight reach its client if that waits for the end and has prefetch
     /// capacity; otherwise they are requeued.
-    pub(super) fn cancel(&mut self, queue: QueueId, consumer: ConsumerId, handle: ReplyHandle) {
-        let is_gone = matches!(handle, ReplyHandle::None);
+    pub(super) fn cancel(&mut self, queue: QueueId, consumer: ConsumerId, reply_to: ReplyTo) {
+        let is_gone = matches!(reply_to, ReplyTo::None);
         if let Some(attached) = self.consumers.get_mut(consumer)
             && attached.state != ConsumerState::Cancelled
         {
@@ -187,11 +132,11 @@ impl QueueClient {
             if !is_gone && attached.has_withheld() {
                 // Suspend the consumer first. Otherwise the requeued messages could be delivered to it again,
                 // or after newer ones.
-                self.end_consumer(queue, consumer, Operation::Suspend(consumer), ReplyHandle::None);
+                self.end_consumer(queue, consumer, QueueRequest::Suspend(consumer), ReplyTo::None);
             }
         }
         self.requeue_withheld(consumer);
-        self.end_consumer(queue, consumer, Operation::Cancel(consumer), handle);
+        self.end_consumer(queue, consumer, QueueRequest::Cancel(consumer), reply_to);
     }
 
     /// Requeues messages that the consumer's client will not receive.
@@ -199,7 +144,7 @@ impl QueueClient {
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         let (queue, ranges) = (attached.queue, attached.take_withheld());
         if !ranges.is_empty() {
-            self.settle(queue, (consumer, SettleKind::Requeue, ranges), None);
+            self.settle(queue, consumer, Settlement::Requeue, ranges);
         }
     }
 
@@ -209,21 +154,20 @@ impl QueueClient {
         &mut self,
         queue: QueueId,
         consumer: ConsumerId,
-        operation: Operation,
-        handle: ReplyHandle,
+        operation: QueueRequest,
+        reply_to: ReplyTo,
     ) {
-        let pending = PendingRequest::new(queue, operation, handle);
+        let pending = PendingRequest::new(queue, operation, reply_to);
         if self.has_leader() {
             return self.in_flight.push(pending);
         }
-        let is_consume =
-            |pending: &PendingRequest| pending.request.operation.started_consumer() == Some(consumer);
+        let is_consume = |pending: &PendingRequest| pending.request.started_consumer() == Some(consumer);
         self.in_flight.take_if(is_consume).into_iter().for_each(|pending| self.fail(pending));
         self.fail(pending);
     }
 
-    fn submit(&mut self, queue: QueueId, operation: Operation, handle: ReplyHandle) {
-        self.submit_pending(PendingRequest::new(queue, operation, handle));
+    fn submit(&mut self, queue: QueueId, operation: QueueRequest, reply_to: ReplyTo) {
+        self.submit_pending(PendingRequest::new(queue, operation, reply_to));
     }
 
     fn submit_pending(&mut self, pending: PendingRequest) {
@@ -236,14 +180,14 @@ impl QueueClient {
 
     /// Repeats a request that is not numbered permanently.
     pub(super) fn request_again(&mut self, pending: PendingRequest) {
-        match &pending.request.operation {
+        match &pending.request {
             // Consumers and their deliveries are restored with their current values.
-            Operation::Credit(..)
-            | Operation::Noop
-            | Operation::SetPrefetch(..)
-            | Operation::RecoverDeliveries { .. } => {}
-            Operation::Suspend(_) | Operation::Cancel(_) => self.fail(pending),
-            _ if matches!(pending.reply, ReplyHandle::Recover(_)) => {}
+            QueueRequest::Credit(..)
+            | QueueRequest::Noop
+            | QueueRequest::SetPrefetch(..)
+            | QueueRequest::RecoverDeliveries { .. } => {}
+            QueueRequest::Suspend(_) | QueueRequest::Cancel(_) => self.fail(pending),
+            QueueRequest::Consume(spec) if spec.is_recovered => {}
             // The consumer was cancelled before the server replied.
             operation if operation.started_consumer().is_some_and(|id| !self.consumers.is_requested(id)) => {
                 self.fail(pending);
@@ -251,13 +195,5 @@ impl QueueClient {
             _ if pending.is_abandoned() => self.fail(pending),
             _ => self.in_flight.push(pending),
         }
-    }
-}
-
-fn source_of(reply_to: &ReplyTo) -> PublishSource {
-    match reply_to {
-        ReplyTo::None | ReplyTo::Publisher(..) | ReplyTo::Dedup(_) => PublishSource::Publisher,
-        ReplyTo::DeadLetters(_) => PublishSource::DeadLetters,
-        ReplyTo::Transfer(..) => PublishSource::Transfer,
     }
 }

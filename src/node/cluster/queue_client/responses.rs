@@ -2,12 +2,14 @@
 
 use super::QueueClient;
 use super::consumers::ConsumerState;
-use super::in_flight::{PendingRequest, ReplyHandle};
+use super::in_flight::PendingRequest;
 use crate::broker::arguments::describe_object;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, GetReply};
-use crate::node::cluster::queue_requests::{Operation, OperationReply, Response, ResponseBatch, SettleKind};
-use crate::node::inputs::{ClientInput, ReplyTo};
+use crate::node::cluster::queue_requests::{Response, ResponseBatch};
+use crate::node::inputs::ClientInput;
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -29,12 +31,8 @@ impl QueueClient {
         }
         match response {
             Response::Rejected(number, positions) => {
-                if let Some(PendingRequest {
-                    reply: ReplyHandle::Publish(.., rejected) | ReplyHandle::Commit(.., rejected),
-                    ..
-                }) = self.in_flight.get_mut(number)
-                {
-                    *rejected = positions;
+                if let Some(pending) = self.in_flight.get_mut(number) {
+                    pending.rejected = positions;
                 }
             }
             Response::Done(first, last) | Response::PublishesDone(first, last) => {
@@ -81,19 +79,16 @@ impl QueueClient {
 
     fn complete(&mut self, pending: PendingRequest) {
         self.remove_cancelled_consumer(&pending);
-        let queue = pending.request.queue;
         match pending.reply {
-            ReplyHandle::Publish(reply_to, count, rejected) => report_outcome(reply_to, count, &rejected),
-            ReplyHandle::Commit(part, rejected) if rejected.is_empty() => part.done(),
-            ReplyHandle::Commit(part, _) => part.fail(self.queue_full_error(queue)),
-            // There is no reply to send, or dropping the channel reports the failure.
-            _ => {}
+            ReplyTo::Commit(part) if pending.rejected.is_empty() => part.done(),
+            ReplyTo::Commit(part) => part.fail(self.queue_full_error(pending.queue)),
+            reply_to => reply_to.report(pending.request.result_count(), &pending.rejected),
         }
     }
 
     /// No deliveries follow the end of a consumer.
     pub(super) fn remove_cancelled_consumer(&mut self, pending: &PendingRequest) {
-        if let Operation::Cancel(consumer) = pending.request.operation {
+        if let QueueRequest::Cancel(consumer) = pending.request {
             self.consumers.remove(consumer);
         }
     }
@@ -107,77 +102,32 @@ impl QueueClient {
         AmqpError::channel(ReplyCode::PreconditionFailed, text)
     }
 
-    fn handle_reply(&mut self, number: u64, reply: OperationReply) {
+    fn handle_reply(&mut self, number: u64, response: QueueResponse) {
         let Some(pending) = self.in_flight.get_mut(number) else { return };
-        let queue = pending.request.queue;
-        // The client may be gone. The cases in which this matters are handled.
-        match (std::mem::replace(&mut pending.reply, ReplyHandle::None), reply) {
-            (ReplyHandle::Counts(sender), OperationReply::Counts(counts)) => drop(sender.send(counts)),
-            (ReplyHandle::Unit(sender), OperationReply::Done) => drop(sender.send(())),
-            (ReplyHandle::Purge(sender), OperationReply::Purge(count)) => drop(sender.send(count)),
-            (ReplyHandle::Delete(sender), OperationReply::Delete(deleted)) => drop(sender.send(deleted)),
-            (ReplyHandle::Consume(sender, id), OperationReply::Consume(accepted)) => {
-                let is_accepted = accepted.is_ok();
-                if !is_accepted {
-                    self.consumers.remove(id);
+        let queue = pending.queue;
+        let is_received = std::mem::take(&mut pending.reply).respond(response.clone());
+        match (pending.request.clone(), response) {
+            (QueueRequest::Consume(spec), QueueResponse::Consume(Err(_))) => {
+                if let Some(attached) = self.consumers.remove(spec.id).filter(|_| spec.is_recovered) {
+                    attached.client.mailbox.push(ClientInput::ConsumerCancelled(spec.id));
                 }
-                if sender.send(accepted).is_err() && is_accepted {
-                    self.cancel(queue, id, ReplyHandle::None);
-                } else if let Some(attached) = self.consumers.get_mut(id) {
+            }
+            (QueueRequest::Consume(spec), _) if !spec.is_recovered => {
+                if !is_received {
+                    self.cancel(queue, spec.id, ReplyTo::None);
+                } else if let Some(attached) = self.consumers.get_mut(spec.id) {
                     attached.activate();
                 }
             }
-            (ReplyHandle::Recover(id), OperationReply::Consume(Err(_))) => {
-                if let Some(attached) = self.consumers.remove(id) {
-                    attached.client.mailbox.push(ClientInput::ConsumerCancelled(id));
-                }
-            }
-            (ReplyHandle::Get(sender, no_ack), OperationReply::Get(message)) => {
-                let seq = match &message {
-                    Some(GetReply::Message { seq, .. }) => Some(*seq),
-                    Some(GetReply::Empty) | None => None,
-                };
-                if seq.is_some() && self.is_replicated() {
-                    self.unacked.add(queue, BASIC_GET_CONSUMER, seq.into_iter());
-                }
-                let is_received = sender.send(message).is_ok();
-                if let Some(seq) = seq.filter(|_| no_ack || !is_received) {
-                    self.settle_fetched(
-                        queue,
-                        seq,
-                        if is_received { SettleKind::Ack } else { SettleKind::Requeue },
-                    );
+            (QueueRequest::Get { no_ack }, QueueResponse::Get(Some(GetReply::Message { seq, .. }))) => {
+                if no_ack || !is_received {
+                    let kind = if is_received { Settlement::Ack } else { Settlement::Requeue };
+                    self.settle(queue, BASIC_GET_CONSUMER, kind, vec![(seq, 1)]);
+                } else if self.is_replicated() {
+                    self.unacked.add(queue, BASIC_GET_CONSUMER, std::iter::once(seq));
                 }
             }
             _ => {}
         }
     }
-}
-
-/// Reports the result of a publish in the same way as a shard.
-pub(super) fn report_outcome(reply_to: ReplyTo, count: u32, rejected: &[(u32, u32)]) {
-    match reply_to {
-        ReplyTo::None => {}
-        ReplyTo::Publisher(client, confirm) | ReplyTo::Transfer(client, confirm) if rejected.is_empty() => {
-            client.mailbox.push(ClientInput::Confirmed(confirm, true));
-        }
-        ReplyTo::Publisher(client, confirm) | ReplyTo::Transfer(client, confirm) => {
-            let (accepted, nacked) = confirm.split(count, rejected);
-            client.mailbox.push(ClientInput::Confirmed(nacked, false));
-            if !accepted.ranges.is_empty() {
-                client.mailbox.push(ClientInput::Confirmed(accepted, true));
-            }
-        }
-        // The server has dead-lettered rejected messages again or dropped them.
-        ReplyTo::DeadLetters(tickets) => tickets.iter().flatten().for_each(|ticket| ticket.target_done()),
-        ReplyTo::Dedup(tickets) => {
-            for (position, ticket) in (0..).zip(tickets) {
-                ticket.done(!contains(position, rejected));
-            }
-        }
-    }
-}
-
-fn contains(position: u32, ranges: &[(u32, u32)]) -> bool {
-    ranges.iter().any(|(first, count)| (*first..first.saturating_add(*count)).contains(&position))
 }

@@ -11,7 +11,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::ids::{Home, NodeId};
 use crate::node::cluster::handle::{Cluster, QueueServerInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_requests::{QueueHome, ResponseBatch};
@@ -125,30 +125,9 @@ impl QueueServer {
 }
 
 fn hand_over(shared: &Shared, cluster: &Cluster, input: ShardInput) {
-    let Some(queue) = queue_of(&input) else { return };
-    let shard = cluster.layout.mailbox_of(Home::Node(cluster.own_node()), queue);
+    let ShardInput::Request(queue, request, _) = &input else { return };
+    let shard = cluster.layout.mailbox_of(Home::Node(cluster.own_node()), *queue);
     let Some(shard) = shared.local_shards().get(usize::from(shard)) else { return };
-    match &input {
-        ShardInput::Publish(_, batch, _) => {
-            let bytes = batch.records.len();
-            shard.push_counted(input, bytes);
-        }
-        _ => shard.push(input),
-    }
-}
-
-/// Returns the queue of a session's request.
-fn queue_of(input: &ShardInput) -> Option<QueueId> {
-    match input {
-        ShardInput::Publish(queue, ..)
-        | ShardInput::Command(queue, _)
-        | ShardInput::Counts(queue, _)
-        | ShardInput::Consume(queue, ..)
-        | ShardInput::Suspend(queue, ..)
-        | ShardInput::Cancel(queue, ..)
-        | ShardInput::Get(queue, ..)
-        | ShardInput::Purge(queue, _)
-        | ShardInput::Delete(queue, ..) => Some(*queue),
-        _ => None,
-    }
+    let bytes = request.message_bytes();
+    shard.push_counted(input, bytes);
 }

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use super::QueueServer;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{Delivery, DeliveryEntry, QueueCommand, QueueCounts};
+use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
 use crate::node::cluster::handle::QueueServerInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_client::tests::test_group::{FakePeers, QUEUE, batch, shared};
-use crate::node::cluster::queue_requests::{
-    Operation, OperationReply, PublishSource, QueueHome, QueueRequest, RemoteConsumer, RequestBatch, Response,
-};
-use crate::node::inputs::{ClientInput, ClientLink, ReplyTo, ShardInput};
+use crate::node::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
 
 struct TestServer {
@@ -27,9 +27,9 @@ impl TestServer {
         Self { shared, peers, queue_server }
     }
 
-    fn forward(&mut self, first_number: u64, metadata_index: u64, requests: Vec<Operation>) {
+    fn forward(&mut self, first_number: u64, metadata_index: u64, requests: Vec<QueueRequest>) {
         let queue_requests =
-            requests.into_iter().map(|operation| QueueRequest { queue: QUEUE, operation }).collect();
+            requests.into_iter().map(|operation| ForwardedRequest { queue: QUEUE, operation }).collect();
         let (session, from, home) = (70, 2, QueueHome::Node(1));
         let forward = RequestBatch {
             session,
@@ -66,7 +66,7 @@ impl TestServer {
 
     /// Starts a consumer and returns the client that the shard sees.
     fn consume(&mut self) -> Arc<ClientLink> {
-        let consumer = RemoteConsumer {
+        let consumer = Box::new(ConsumerSpec {
             id: 8,
             no_ack: false,
             exclusive: false,
@@ -75,14 +75,19 @@ impl TestServer {
             window_bytes: 1000,
             is_recovered: false,
             was_active: false,
+            ..ConsumerSpec::default()
+        });
+        self.forward(1, 0, vec![QueueRequest::Consume(consumer)]);
+        let Some(ShardInput::Request(_, QueueRequest::Consume(_), ReplyTo::Consumer(link, reply))) =
+            self.shard().pop()
+        else {
+            panic!()
         };
-        self.forward(1, 0, vec![Operation::Consume(consumer)]);
-        let Some(ShardInput::Consume(_, _, link, reply)) = self.shard().pop() else { panic!() };
-        reply.send(Ok(())).unwrap();
+        reply.send(QueueResponse::Consume(Ok(()))).unwrap();
         let responses = self.responses();
         assert!(matches!(
             responses.as_slice(),
-            [Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)]
+            [Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)]
         ));
         link
     }
@@ -98,28 +103,32 @@ fn deliver(link: &ClientLink, seqs: std::ops::Range<u64>) {
 #[test]
 fn requests_wait_for_the_metadata_that_their_sender_knows() {
     let mut server = TestServer::new();
-    server.forward(1, 7, vec![Operation::Counts]);
+    server.forward(1, 7, vec![QueueRequest::Counts]);
     assert!(server.shard().is_empty());
     server.shared.cluster.as_ref().unwrap().set_metadata_index(7);
     server.notify(QueueServerInput::MetadataApplied);
-    let Some(ShardInput::Counts(QUEUE, reply)) = server.shard().pop() else { panic!() };
+    let Some(ShardInput::Request(QUEUE, QueueRequest::Counts, reply)) = server.shard().pop() else {
+        panic!()
+    };
     assert!(server.responses().is_empty());
-    reply.send(Some(QueueCounts { ready: 3, ..QueueCounts::default() })).unwrap();
+    reply.respond(QueueResponse::Counts(Some(QueueCounts { ready: 3, ..QueueCounts::default() })));
     assert!(server.queue_server.wants_round());
     let responses = server.responses();
     assert!(
-        matches!(&responses[..], [Response::Reply(1, OperationReply::Counts(Some(counts))), Response::Done(1, 1)] if counts.ready == 3)
+        matches!(&responses[..], [Response::Reply(1, QueueResponse::Counts(Some(counts))), Response::Done(1, 1)] if counts.ready == 3)
     );
 }
 
 #[test]
 fn publishes_complete_after_the_shard_and_rejections_contain_positions() {
     let mut server = TestServer::new();
-    let publish = |ids| Operation::Publish { batch: batch(ids, true), source: PublishSource::Publisher };
+    let publish = |ids| QueueRequest::Publish { batch: batch(ids, true), source: PublishSource::Publisher };
     server.forward(1, 0, vec![publish(0..2), publish(2..6)]);
     let mut inputs = server.shard().into_iter();
     let mut reply_to = || match inputs.next() {
-        Some(ShardInput::Publish(_, _, ReplyTo::Publisher(client, confirm))) => (client, confirm),
+        Some(ShardInput::Request(_, QueueRequest::Publish { .. }, ReplyTo::Publisher(client, confirm))) => {
+            (client, confirm)
+        }
         other => panic!("{other:?}"),
     };
     let ((client, first), (_, second)) = (reply_to(), reply_to());
@@ -142,9 +151,14 @@ fn moved_messages_keep_their_source() {
     server.forward(
         1,
         0,
-        vec![Operation::Publish { batch: batch(0..1, true), source: PublishSource::Transfer }],
+        vec![QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::Transfer }],
     );
-    let Some(ShardInput::Publish(_, _, ReplyTo::Transfer(client, confirm))) = server.shard().pop() else {
+    let Some(ShardInput::Request(
+        _,
+        QueueRequest::Publish { source: PublishSource::Transfer, .. },
+        ReplyTo::Publisher(client, confirm),
+    )) = server.shard().pop()
+    else {
         panic!()
     };
     client.mailbox.push(ClientInput::Confirmed(confirm, false));
@@ -157,11 +171,22 @@ fn moved_messages_keep_their_source() {
 #[test]
 fn a_pending_dead_letter_does_not_delay_other_requests() {
     let mut server = TestServer::new();
-    let publish = |source| Operation::Publish { batch: batch(0..1, true), source };
+    let publish = |source| QueueRequest::Publish { batch: batch(0..1, true), source };
     server.forward(1, 0, vec![publish(PublishSource::DeadLetters), publish(PublishSource::Publisher)]);
     let mut inputs = server.shard();
-    let Some(ShardInput::Publish(_, _, ReplyTo::Publisher(client, confirm))) = inputs.pop() else { panic!() };
-    let Some(ShardInput::Publish(_, _, ReplyTo::DeadLetters(tickets))) = inputs.pop() else { panic!() };
+    let Some(ShardInput::Request(_, QueueRequest::Publish { .. }, ReplyTo::Publisher(client, confirm))) =
+        inputs.pop()
+    else {
+        panic!()
+    };
+    let Some(ShardInput::Request(
+        _,
+        QueueRequest::Publish { source: PublishSource::DeadLetters, .. },
+        ReplyTo::Tickets(tickets),
+    )) = inputs.pop()
+    else {
+        panic!()
+    };
     client.mailbox.push(ClientInput::Confirmed(confirm, true));
     assert!(matches!(server.responses()[..], [Response::Done(2, 2)]));
     tickets.iter().flatten().for_each(|ticket| ticket.target_done());
@@ -171,7 +196,7 @@ fn a_pending_dead_letter_does_not_delay_other_requests() {
 #[test]
 fn repeated_requests_are_not_executed_again() {
     let mut server = TestServer::new();
-    let publish = || Operation::Publish { batch: batch(0..1, true), source: PublishSource::Publisher };
+    let publish = || QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::Publisher };
     server.forward(1, 0, vec![publish()]);
     assert_eq!(server.shard().len(), 1);
     server.forward(1, 0, vec![publish(), publish()]);
@@ -188,25 +213,33 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     let link = server.consume();
     deliver(&link, 10..14);
     assert!(matches!(server.responses()[..], [Response::Deliver(_)]));
-    let settled = Operation::Settle {
-        consumer: 8,
-        kind: crate::node::cluster::queue_requests::SettleKind::Ack,
-        ranges: vec![(11, 1)],
+    let settled = QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(11, 1)] };
+    server.forward(2, 0, vec![settled, QueueRequest::Get { no_ack: false }]);
+    let Some(ShardInput::Request(_, QueueRequest::Get { no_ack: false }, got)) = server.shard().pop() else {
+        panic!()
     };
-    server.forward(2, 0, vec![settled, Operation::Get { no_ack: false }]);
-    let Some(ShardInput::Get(_, false, got)) = server.shard().pop() else { panic!() };
     assert!(matches!(server.responses()[..], [Response::Done(2, 2)]));
     server.notify(QueueServerInput::Link(2, LinkState::Down));
     let inputs = server.shard();
-    let [ShardInput::Suspend(QUEUE, 8, _)] = inputs.as_slice() else { panic!("{inputs:?}") };
+    let [ShardInput::Request(QUEUE, QueueRequest::Suspend(8), _)] = inputs.as_slice() else {
+        panic!("{inputs:?}")
+    };
     // In flight when the link broke.
     deliver(&link, 14..15);
-    let Some(ShardInput::Suspend(_, _, reply)) = inputs.into_iter().next() else { panic!() };
-    reply.send(()).unwrap();
+    let Some(ShardInput::Request(_, QueueRequest::Suspend(_), reply)) = inputs.into_iter().next() else {
+        panic!()
+    };
+    reply.respond(QueueResponse::Done);
     server.queue_server.round(7);
     let inputs = server.shard();
-    let [ShardInput::Command(QUEUE, QueueCommand::Fail(8, ranges)), ShardInput::Cancel(QUEUE, 8, _)] =
-        inputs.as_slice()
+    let [
+        ShardInput::Request(
+            QUEUE,
+            QueueRequest::Settle { consumer: 8, kind: Settlement::Fail, ranges },
+            ReplyTo::None,
+        ),
+        ShardInput::Request(QUEUE, QueueRequest::Cancel(8), _),
+    ] = inputs.as_slice()
     else {
         panic!("{inputs:?}")
     };
@@ -220,14 +253,14 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
         requeues: 0,
         ready: 0,
     };
-    got.send(Some(message)).unwrap();
+    got.respond(QueueResponse::Get(Some(message)));
     server.queue_server.round(8);
     let inputs = server.shard();
     assert!(
-        matches!(inputs.as_slice(), [ShardInput::Command(QueueId(5), QueueCommand::Fail(0, ranges))] if ranges == &[(20, 1)])
+        matches!(inputs.as_slice(), [ShardInput::Request(QueueId(5), QueueRequest::Settle { consumer: 0, kind: Settlement::Fail, ranges }, ReplyTo::None)] if ranges == &[(20, 1)])
     );
     // A session that does not know that it has ended must be notified.
-    server.forward(4, 0, vec![Operation::Counts]);
+    server.forward(4, 0, vec![QueueRequest::Counts]);
     assert!(matches!(server.responses()[..], [Response::ResendFrom(4)]));
 }
 

@@ -19,12 +19,11 @@ use crate::node::cluster::handle::{Cluster, Peers};
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::cluster::members::MemberNode;
 use crate::node::cluster::peer::{LinkState, PeerMessage};
-use crate::node::inputs::{
-    AppliedCommand, DeleteCondition, DeleteError, DeleteQueue, MetadataInput, ShardInput,
-};
+use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply, MetadataState};
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
+use crate::node::queues::requests::{DeleteCondition, DeleteError, QueueRequest, QueueResponse};
 use crate::node::shared::{METADATA_SHARD, Shared};
 use crate::protocol::error::AmqpError;
 use crate::replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
@@ -474,13 +473,14 @@ impl MetadataCluster {
         let Some(node) = self.nodes.get_mut(&owner) else { return };
         match input {
             ShardInput::Create(queue) => drop(node.queues.insert(queue.id)),
-            ShardInput::Delete(id, ..) if self.unresponsive_queues.contains(&id) => {}
-            ShardInput::Delete(id, condition, reply) if condition.check_only => {
+            ShardInput::Request(id, QueueRequest::Delete(_), _) if self.unresponsive_queues.contains(&id) => {
+            }
+            ShardInput::Request(id, QueueRequest::Delete(condition), reply) if condition.check_only => {
                 let is_used = condition.if_unused && self.in_use.contains(&id);
                 let answer = if is_used { Err(DeleteError::InUse) } else { Ok(7) };
-                let _ = reply.send(answer);
+                reply.respond(QueueResponse::Delete(answer));
             }
-            ShardInput::Delete(id, ..) => drop(node.queues.remove(&id)),
+            ShardInput::Request(id, QueueRequest::Delete(_), _) => drop(node.queues.remove(&id)),
             _ => {}
         }
     }

@@ -9,8 +9,9 @@ use tokio::sync::oneshot;
 use crate::broker::ids::{Home, METADATA_GROUP};
 use crate::broker::topology::Command;
 use crate::node::cluster::peer::{LinkState, PeerMessage, SnapshotPiece};
-use crate::node::inputs::{DeleteCondition, MetadataInput};
+use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::MetadataCommand;
+use crate::node::queues::requests::DeleteCondition;
 
 #[test]
 fn a_new_cluster_accepts_declarations_immediately() {

@@ -1,9 +1,6 @@
-//! Dead letters and other messages transferred between queues. They are routed like publishes and settled in
-//! their source only when every target has stored them.
+//! Transfers that begin in a shard, mostly dead letters: limits their work, and waits for full targets.
 //!
-//! The targets sync their records before the source writes its settlement. A crash therefore leaves the
-//! message in its source, in its targets, or in both, but never in neither. The source marks the messages that it may
-//! have sent before, and consumers get them as redelivered.
+//! A queue marks the messages that it may have sent before, and consumers get them as redelivered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,19 +8,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Shard;
+use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
-use crate::broker::batch::{self, Batch, Message};
+use crate::broker::arguments::Overflow;
+use crate::broker::batch::{self, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
-use crate::broker::maps::Map;
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::{DeadLetterTicket, ReplyTo, ShardInput};
+use crate::node::queues::requests::{PublishSource, ReplyTo};
+use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
 use crate::node::shared::Shared;
-use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
-/// A batch is closed at this size. Also the number of bytes a source may send to a full shard, so that queues
-/// with few dead letters do not wait behind those with many.
-const BATCH_BYTES: usize = 256 * 1024;
 /// Retry interval for dead letters whose target is full.
 const RETRY_DELAY_MS: u64 = 20;
 
@@ -47,39 +42,26 @@ pub(super) struct Transfers {
     pub(super) pending: PendingTransfers,
     /// Work for transfers in this round.
     round_work: usize,
-    open_batches: Vec<TransferBatch>,
-    /// By target: position of its last open batch.
-    last_batches: Map<QueueId, usize>,
+    pub(super) batches: TransferBatches,
+    /// For groups: until this time no other node can lead, Unix milliseconds.
+    lease_until_ms: u64,
     /// For groups: batches that must wait until the records up to this index are committed.
     uncommitted: VecDeque<(u64, TransferBatch)>,
-    /// Dead letters of the current command that stay in their queue until its next turn.
-    kept_in_queue: Vec<(u64, DeathReason)>,
     /// By source queue: the full target that blocks its next dead letter.
     blocked: BTreeMap<QueueId, TargetQueue>,
     /// By source queue: messages sent to a full shard of this node.
     sent_while_full: BTreeMap<QueueId, SentWhileFull>,
     /// Queues of half messages that wait before their next checks, with their check queues.
     pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
-    /// Messages stored in this shard, with the log index that must be synced before their source is notified.
-    awaiting_sync: VecDeque<(u64, Arc<DeadLetterTicket>)>,
     targets: Vec<TargetQueue>,
 }
 
 /// Messages sent to a shard of this node although it was full. Shards always accept dead letters, and a full
 /// shard waits only for its disk, log or consumers, never for dead letters. Two shards therefore cannot block
-/// each other.
+/// each other. Each source may send one batch, so that those with few dead letters do not wait behind the others.
 struct SentWhileFull {
     target: TargetQueue,
     bytes: usize,
-}
-
-struct TransferBatch {
-    target: TargetQueue,
-    records: Vec<u8>,
-    /// Replaces `records` for one large message whose bytes all its targets share.
-    shared_record: Option<Bytes>,
-    persistent: u32,
-    tickets: Vec<Option<Arc<DeadLetterTicket>>>,
 }
 
 impl Transfers {
@@ -87,111 +69,85 @@ impl Transfers {
         self.round_work += steps / STEPS_PER_UNIT;
     }
 
-    pub(super) fn stored(&mut self, index: u64, tickets: Vec<Option<Arc<DeadLetterTicket>>>) {
-        self.awaiting_sync.extend(tickets.into_iter().flatten().map(|ticket| (index, ticket)));
-    }
-
-    /// Notifies the sources of messages whose records are synced.
-    pub(super) fn notify_sources(&mut self, synced: u64) {
-        while self.awaiting_sync.front().is_some_and(|(index, _)| *index <= synced) {
-            if let Some((_, ticket)) = self.awaiting_sync.pop_front() {
-                ticket.target_done();
-            }
-        }
-    }
-
     /// Whether a target of the queue's next dead letter is not available.
     pub(super) fn is_blocked(&self, id: QueueId) -> bool {
         self.blocked.contains_key(&id)
     }
 
-    /// Adds a message to a batch for each target. A large message is encoded and stored once for all of them.
+    /// Adds a message that its targets treat as a dead letter.
     pub(super) fn add(
         &mut self,
         targets: &[TargetQueue],
         message: &Message<'_>,
         copies: u32,
-        ticket: Option<&Arc<DeadLetterTicket>>,
+        ticket: Option<&Arc<Ticket>>,
     ) {
-        if targets.len() < 2 || message.length() < SHARED_BYTES_MIN {
-            return targets
-                .iter()
-                .for_each(|target| self.add_copy(*target, message, copies, ticket.cloned()));
-        }
-        let mut record = Vec::new();
-        message.encode(&mut record);
-        batch::set_copies(&mut record, copies);
-        let record = share(record.into(), targets.len());
-        for target in targets {
-            // Later messages need a new batch, to keep the order.
-            self.last_batches.remove(&target.id);
-            self.open_batches.push(TransferBatch {
-                target: *target,
-                records: Vec::new(),
-                shared_record: Some(record.clone()),
-                persistent: message.persistent.into(),
-                tickets: vec![ticket.cloned()],
-            });
-        }
-    }
-
-    fn add_copy(
-        &mut self,
-        target: TargetQueue,
-        message: &Message<'_>,
-        copies: u32,
-        ticket: Option<Arc<DeadLetterTicket>>,
-    ) {
-        let last = self.last_batches.get(&target.id).copied();
-        let at = last.filter(|at| self.open_batches[*at].records.len() < BATCH_BYTES).unwrap_or_else(|| {
-            self.open_batches.push(TransferBatch {
-                target,
-                records: Vec::new(),
-                shared_record: None,
-                persistent: 0,
-                tickets: Vec::new(),
-            });
-            self.last_batches.insert(target.id, self.open_batches.len() - 1);
-            self.open_batches.len() - 1
-        });
-        let batch = &mut self.open_batches[at];
-        let start = batch.records.len();
-        message.encode(&mut batch.records);
-        batch::set_copies(&mut batch.records[start..], copies);
-        batch.persistent += u32::from(message.persistent);
-        batch.tickets.push(ticket);
+        self.batches.add(PublishSource::DeadLetters, targets, message, copies, ticket);
     }
 }
 
 impl Shard {
-    /// Adds a dead letter of a queue to the pending transfers. If there are too many, it stays in its queue.
+    /// Adds a dead letter of a queue to the pending transfers.
     pub(super) fn dead_letter(&mut self, id: QueueId, seq: u64, reason: DeathReason, record: Bytes) {
         let Some(slot) = self.slots.get(&id) else { return };
-        // Later dead letters stay too, to keep the order.
-        if self.transfers.pending.is_full() || !self.transfers.kept_in_queue.is_empty() {
-            return self.transfers.kept_in_queue.push((seq, reason));
-        }
-        let ticket = DeadLetterTicket::new(Arc::clone(&self.mailbox), id, seq);
-        let ticket = Some(Arc::new(DeadLetterTicket { reason: Some(reason), ..ticket }));
+        let ticket = Some(Ticket::new(&self.mailbox, Origin::Queue(id, seq, reason)));
         let source = Arc::clone(&slot.entry);
         let is_repeated = slot.queue.may_have_sent(seq, reason, &record);
         let record = if is_repeated { batch::mark_as_duplicates(&record) } else { record };
         self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, is_in_queue: true });
     }
 
-    /// Returns the other dead letters of a command to their queue.
-    pub(super) fn keep_dead_letters(&mut self, id: QueueId) {
-        let kept = std::mem::take(&mut self.transfers.kept_in_queue);
-        if let Some(slot) = self.slots.get_mut(&id).filter(|_| !kept.is_empty()) {
-            slot.queue.postpone_dead_letters(&kept);
+    /// Returns dead letters to their queue until its next turn.
+    pub(super) fn keep_dead_letters(&mut self, id: QueueId, kept: &[(u64, DeathReason)]) {
+        if let Some(slot) = self.slots.get_mut(&id) {
+            slot.queue.postpone_dead_letters(kept);
             self.transfers.pending.wait_for_turn(id);
         }
+    }
+
+    /// Handles messages that a full queue has refused, and dead-letters them if its overflow mode asks for it.
+    pub(super) fn refuse(
+        &mut self,
+        id: QueueId,
+        runs: Vec<Bytes>,
+        source: PublishSource,
+        reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let tickets = match reply_to {
+            // They stay in their source until their next targets have stored them.
+            ReplyTo::Tickets(tickets) if source == PublishSource::DeadLetters => tickets,
+            reply_to => {
+                self.log.reject(reply_to);
+                Vec::new()
+            }
+        };
+        tickets.iter().flatten().for_each(|ticket| ticket.mark_refused());
+        let mut tickets = tickets.into_iter();
+        if let Some(queue) = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry))
+            && queue.settings.overflow == Overflow::RejectPublishDlx
+            && source != PublishSource::Transfer
+        {
+            for mut records in runs {
+                while let Some(summary) = batch::summarize(&records) {
+                    let message = PendingTransfer {
+                        source: Arc::clone(&queue),
+                        reason: DeathReason::MaxLength,
+                        record: records.split_to(summary.length),
+                        ticket: tickets.next().flatten(),
+                        is_in_queue: false,
+                    };
+                    self.dead_letter_refused(message, now_ms);
+                }
+            }
+        }
+        tickets.flatten().for_each(|ticket| ticket.target_done());
     }
 
     /// Adds a message that a full queue has refused to the pending transfers. No queue has it, so memory for these
     /// messages is limited. Above the limit, copies are dropped. Other messages are transferred now, but only to
     /// one queue each.
-    pub(super) fn dead_letter_refused(&mut self, message: PendingTransfer, now_ms: u64) {
+    fn dead_letter_refused(&mut self, message: PendingTransfer, now_ms: u64) {
         let refused_bytes = self.transfers.pending.refused_bytes() + message.size();
         if refused_bytes > self.shared.config.limits.mailbox_bytes && batch::copies(&message.record) > 1 {
             message.ticket.iter().for_each(|ticket| ticket.target_done());
@@ -313,7 +269,12 @@ impl Shard {
         let id = message.source.id;
         let later = self.transfers.pending.take_back(id);
         let tickets = std::iter::once(message).chain(later).filter_map(|message| message.ticket);
-        let kept: Vec<_> = tickets.filter_map(|ticket| Some((ticket.seq, ticket.reason?))).collect();
+        let kept: Vec<_> = tickets
+            .filter_map(|ticket| match ticket.origin() {
+                Origin::Queue(_, seq, reason) => Some((seq, reason)),
+                _ => None,
+            })
+            .collect();
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.queue.postpone_dead_letters(&kept);
             self.update_slot(id);
@@ -354,40 +315,39 @@ impl Shard {
         tracing::warn!(vhost = &*source.vhost, source_queue = &*source.name, "dead letter dropped: {reason}");
     }
 
-    pub(super) fn send_transfers(&mut self) {
-        self.transfers.last_batches.clear();
-        if self.record_sink.is_group() {
-            return self.send_committed_transfers();
-        }
-        if self.is_sync_urgent && !self.transfers.open_batches.is_empty() {
-            // The outcome of a transaction must precede its message in the log.
-            self.flush_appends();
-        }
-        for batch in std::mem::take(&mut self.transfers.open_batches) {
-            self.send_transfer_batch(batch);
-        }
+    /// For groups: sets the end of the leader lease.
+    pub(crate) fn set_lease(&mut self, until_ms: u64) {
+        self.transfers.lease_until_ms = until_ms;
     }
 
-    /// Sends messages whose dead-lettering is committed, as long as this node holds the leader lease.
-    fn send_committed_transfers(&mut self) {
-        let index = self.index;
-        let batches = self.transfers.open_batches.drain(..).map(|batch| (index, batch));
-        self.transfers.uncommitted.extend(batches);
-        let has_lease = self.now_ms < self.lease_until_ms;
-        while has_lease && self.transfers.uncommitted.front().is_some_and(|(index, _)| *index <= self.synced)
-        {
-            if let Some((_, batch)) = self.transfers.uncommitted.pop_front() {
-                self.send_transfer_batch(batch);
-            }
+    /// Sends the batches. A group waits until their causes are committed, and needs the leader lease.
+    pub(super) fn send_transfers(&mut self) {
+        let Transfers { batches, uncommitted, lease_until_ms, .. } = &mut self.transfers;
+        if batches.is_empty() && uncommitted.is_empty() {
+            return;
         }
-        self.is_sync_urgent |= !self.transfers.uncommitted.is_empty();
+        let mut ready = batches.take();
+        if self.log.is_group() {
+            uncommitted.extend(ready.drain(..).map(|batch| (self.log.last_index(), batch)));
+            if self.now_ms < *lease_until_ms {
+                ready.extend(take_up_to(uncommitted, self.log.synced_index()));
+            }
+            if !uncommitted.is_empty() {
+                self.log.hurry();
+            }
+        } else {
+            // The outcome of a transaction must precede its message in the log.
+            self.log.flush_if_urgent();
+        }
+        ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
     }
 
     fn send_transfer_batch(&mut self, batch: TransferBatch) {
-        let local_shard = self.shared.local_shards().get(usize::from(batch.target.shard));
+        let local_shard = self.shared.local_shards().get(usize::from(batch.target().shard));
         if local_shard.is_some_and(|shard| !shard.has_capacity()) {
-            let sources = batch.bytes_by_source().into_iter();
-            sources.for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target, bytes));
+            batch
+                .source_queues()
+                .for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target(), bytes));
         }
         batch.send(&self.shared);
     }
@@ -411,28 +371,4 @@ impl Shard {
 fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
     shared.accepts_dead_letters(target)
         || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
-}
-
-impl TransferBatch {
-    fn bytes_by_source(&self) -> BTreeMap<QueueId, usize> {
-        let mut sources = BTreeMap::new();
-        let mut records = self.shared_record.as_deref().unwrap_or(&self.records);
-        for ticket in &self.tickets {
-            let length = batch::summarize(records).map_or(0, |record| record.length);
-            records = records.get(length..).unwrap_or_default();
-            if let Some(ticket) = ticket {
-                *sources.entry(ticket.queue).or_default() += length;
-            }
-        }
-        sources
-    }
-
-    fn send(self, shared: &Shared) {
-        let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
-        let mut batch = Batch::new(self.records, count, self.persistent);
-        batch.records = self.shared_record.unwrap_or(batch.records);
-        let bytes = batch.records.len();
-        let input = ShardInput::Publish(self.target.id, batch, ReplyTo::DeadLetters(self.tickets));
-        shared.shard(self.target).push_counted(input, bytes);
-    }
 }

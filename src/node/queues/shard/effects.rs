@@ -2,17 +2,27 @@
 
 use std::sync::Arc;
 
-use super::inputs::send_reply;
-use super::overflow::RejectedRun;
 use super::{Shard, record};
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, Effect, GetReply, QueueCommand};
 use crate::node::inputs::{ClientInput, MetadataInput, ShardInput};
+use crate::node::queues::requests::QueueResponse;
+
+/// The results of a command for the sender of its messages.
+#[derive(Default)]
+pub(super) struct Applied {
+    /// The messages are durable when the log is synced up to this index.
+    pub(super) log_index: u64,
+    /// Rejected messages: their position in the batch and their number, and their records.
+    pub(super) rejected: Vec<((u32, u32), bytes::Bytes)>,
+    /// Numbers of the half messages that were committed.
+    pub(super) committed: Vec<u64>,
+}
 
 impl Shard {
-    /// Executes effects in order. Returns the log index of messages that were made durable, or 0.
-    pub(super) fn execute_effects(&mut self, id: QueueId, effects: &mut Vec<Effect>, now_ms: u64) -> u64 {
-        let mut index = 0;
+    /// Executes effects in order.
+    pub(super) fn execute_effects(&mut self, id: QueueId, effects: &mut Vec<Effect>, now_ms: u64) -> Applied {
+        let (mut applied, mut kept_dead_letters) = (Applied::default(), Vec::new());
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver(delivery) => {
@@ -27,53 +37,69 @@ impl Shard {
                 }
                 Effect::AwaitSync => {
                     let mailbox = Arc::clone(&self.mailbox);
-                    self.when_synced(move || mailbox.push(ShardInput::Command(id, QueueCommand::Synced)));
+                    self.log.when_synced(move || mailbox.push(ShardInput::Command(id, QueueCommand::Synced)));
                 }
-                Effect::SyncNow => self.is_sync_urgent = true,
-                Effect::AwaitTransfer(seq) => self.commit_confirms.add(seq),
+                Effect::SyncNow => self.log.hurry(),
+                Effect::AwaitTransfer(seq) => applied.committed.push(seq),
                 Effect::Check(record, count) => drop(self.send_check(id, &record, count, now_ms)),
                 Effect::Notify(notice) => self.report(id, *notice),
                 // Written before, together with those of deliveries.
                 Effect::Trace(..) => {}
                 Effect::ReplyToGet(reply) => self.answer_get(id, reply),
                 Effect::LogEnqueue { first, records, ids, .. } if ids.is_empty() => {
-                    index = self.append(record::ENQUEUE, record::enqueue(id, first), records);
+                    applied.log_index = self.log.append(record::ENQUEUE, record::enqueue(id, first), records);
                 }
                 Effect::LogEnqueue { first, records, ids, .. } => {
                     let head = record::enqueue_with_ids(id, first, &ids);
-                    index = self.append(record::ENQUEUE_WITH_IDS, head, records);
+                    applied.log_index = self.log.append(record::ENQUEUE_WITH_IDS, head, records);
                 }
                 Effect::LogIds(ids) => {
-                    index = self.append(record::IDS, record::ids(id, &ids), bytes::Bytes::new());
+                    applied.log_index =
+                        self.log.append(record::IDS, record::ids(id, &ids), bytes::Bytes::new());
                 }
                 // The original message's record is among those logged so far.
-                Effect::DuplicatesDropped => index = self.index,
+                Effect::DuplicatesDropped => applied.log_index = self.log.last_index(),
                 Effect::LogSettle(ranges) => {
-                    self.append(record::SETTLE, record::settle(id, &ranges), bytes::Bytes::new());
+                    self.log.append(record::SETTLE, record::settle(id, &ranges), bytes::Bytes::new());
                 }
                 Effect::LogRequeues(runs) => {
-                    self.append(record::REQUEUED, record::changes(id, &runs), bytes::Bytes::new());
+                    self.log.append(record::REQUEUED, record::changes(id, &runs), bytes::Bytes::new());
                 }
                 Effect::LogRetries(runs) => {
-                    self.append(record::RETRY, record::changes(id, &runs), bytes::Bytes::new());
+                    self.log.append(record::RETRY, record::changes(id, &runs), bytes::Bytes::new());
                 }
                 Effect::DeadLetter { seq, reason, record } => {
-                    self.dead_letter(id, seq, reason, record);
+                    // Later dead letters stay in the queue too, to keep the order.
+                    if self.transfers.pending.is_full() || !kept_dead_letters.is_empty() {
+                        kept_dead_letters.push((seq, reason));
+                    } else {
+                        self.dead_letter(id, seq, reason, record);
+                    }
                 }
                 Effect::PublishRejected { position, count, records } => {
-                    self.rejected.push(RejectedRun { position, count, records });
+                    applied.rejected.push(((position, count), records));
                 }
-                Effect::HistoryMessage(number, record) => self.replay_message(number, &record, now_ms),
-                Effect::HistoryReplayDone(number) => self.finish_history_replay(number),
+                Effect::HistoryMessage(number, record) => {
+                    self.history_replays.transfer(number, &record, &self.shared, &mut self.transfers, now_ms);
+                }
+                Effect::HistoryReplayDone(number) => {
+                    // Messages that are published after the response follow the history.
+                    self.send_transfers();
+                    self.history_replays.finish(number);
+                }
                 Effect::LoadChunk(first) => self.cold.load_chunk(id, first),
-                Effect::DeleteChunk(first) => self.memory.delete_chunk_later(self.index, id, first),
+                Effect::DeleteChunk(first) => {
+                    self.memory.delete_chunk_later(self.log.last_index(), id, first)
+                }
                 Effect::LoadDueMessages(request) => self.cold.load_due_messages(id, request),
                 Effect::AutoDelete => self.shared.metadata.push(MetadataInput::DropQueue(id, None)),
                 Effect::QueueExpired => self.shared.metadata.push(MetadataInput::DropQueue(id, Some(now_ms))),
             }
         }
-        self.keep_dead_letters(id);
-        index
+        if !kept_dead_letters.is_empty() {
+            self.keep_dead_letters(id, &kept_dead_letters);
+        }
+        applied
     }
 
     #[inline]
@@ -85,7 +111,7 @@ impl Shard {
 
     fn answer_get(&mut self, id: QueueId, reply: GetReply) {
         if let Some(pending_get) = self.slots.get_mut(&id).and_then(|slot| slot.pending_gets.pop_front()) {
-            send_reply(pending_get, Some(reply));
+            pending_get.respond(QueueResponse::Get(Some(reply)));
         }
     }
 }

@@ -3,155 +3,98 @@
 //! An ID is pending until all target queues have stored its message. A duplicate that arrives in that time
 //! shares the outcome. Then the ID is recorded, and the publishers receive their confirms when this record is
 //! synced. A crash in between may leave a stored message whose ID is unknown. Its publisher has received no
-//! confirm, so no confirmed message is lost or duplicated.
-
-use std::collections::VecDeque;
-use std::sync::Arc;
+//! confirm. In a cluster, the publisher's node repeats the message and marks it as a possible duplicate.
 
 use super::Shard;
-use crate::broker::batch::Batch;
+use crate::broker::batch::{self, Batch};
 use crate::broker::deduplication::Id;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
+use crate::broker::named::Failure;
 use crate::broker::queue::QueueCommand;
-use crate::node::inputs::{ReplyTo, ShardInput};
-use crate::node::queues::exchange_dedup::{
-    DedupRequest, DedupTicket, MandatoryReturn, Publisher, RoutedMessage,
-};
+use crate::node::queues::requests::{DedupRequest, PublishSource, ReplyTo};
+use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 
-/// A batch is closed at this size.
-const BATCH_BYTES: usize = 256 * 1024;
-
-/// Messages that passed the check and are being stored.
+/// Messages that have passed the check and are being transferred.
 #[derive(Default)]
 pub(super) struct ExchangeDedup {
-    /// By internal queue: publishers of duplicates of a pending message.
-    pending: Map<QueueId, Map<Id, Vec<Publisher>>>,
-    /// Batches of this round, by target.
-    open_batches: Vec<DedupBatch>,
-    /// Messages stored in this shard, with the log index that must be synced before they are acknowledged.
-    awaiting_sync: VecDeque<(u64, Vec<Arc<DedupTicket>>)>,
+    last_number: u64,
+    messages: Map<u64, PassedMessage>,
+    /// For each of their IDs in an internal queue: the publishers of duplicates.
+    duplicates: Map<(QueueId, Id), Vec<ReplyTo>>,
 }
 
-struct DedupBatch {
-    target: TargetQueue,
-    records: Vec<u8>,
-    persistent: u32,
-    tickets: Vec<Arc<DedupTicket>>,
-}
-
-impl ExchangeDedup {
-    /// Acknowledges messages whose records are synced.
-    pub(super) fn notify_synced(&mut self, synced: u64) {
-        while self.awaiting_sync.front().is_some_and(|(index, _)| *index <= synced) {
-            let (_, tickets) = self.awaiting_sync.pop_front().unwrap_or_default();
-            tickets.iter().for_each(|ticket| ticket.done(true));
-        }
-    }
-
-    fn add(&mut self, target: TargetQueue, message: &RoutedMessage, ticket: &Arc<DedupTicket>) {
-        let fits = |batch: &DedupBatch| batch.target.id == target.id && batch.records.len() < BATCH_BYTES;
-        let at = self.open_batches.iter().rposition(fits).unwrap_or_else(|| {
-            self.open_batches.push(DedupBatch {
-                target,
-                records: Vec::new(),
-                persistent: 0,
-                tickets: Vec::new(),
-            });
-            self.open_batches.len() - 1
-        });
-        let batch = &mut self.open_batches[at];
-        batch.records.extend_from_slice(&message.record);
-        batch.persistent += u32::from(message.persistent);
-        batch.tickets.push(Arc::clone(ticket));
-    }
+struct PassedMessage {
+    key: Option<(QueueId, Id)>,
+    id_expires_at_ms: u64,
+    is_id_durable: bool,
+    publisher: ReplyTo,
 }
 
 impl Shard {
-    /// Routes a message to its targets unless its ID has been seen.
-    pub(super) fn deduplicate(&mut self, internal_queue: QueueId, request: DedupRequest, now_ms: u64) {
-        // If the exchange was deleted, no duplicate can arrive, so no check is needed.
-        let slot = self.slots.get(&internal_queue);
-        if let (Some(id), Some(slot)) = (&request.id, slot) {
-            if slot.queue.has_seen_id(id, now_ms) {
-                // The record of the ID is covered by a sync up to the current index.
-                return self.confirm_when_synced(self.index, request.publisher);
+    /// Transfers a message to its targets unless the internal queue has seen its ID.
+    pub(super) fn deduplicate(
+        &mut self,
+        queue: QueueId,
+        batch: &Batch,
+        check: DedupRequest,
+        mut publisher: ReplyTo,
+        now_ms: u64,
+    ) {
+        let key = check.id.map(|id| (queue, Id::from(id)));
+        if let Some(key) = &key {
+            if self.slots.get(&queue).is_some_and(|slot| slot.queue.has_seen_id(&key.1, now_ms)) {
+                return self.log.confirm_at(self.log.last_index(), publisher);
             }
-            let pending = self.exchange_dedup.pending.entry(internal_queue).or_default();
-            if let Some(publishers) = pending.get_mut(id) {
-                return publishers.extend(request.publisher);
-            }
-            if !request.routed.is_empty() {
-                pending.insert(Arc::clone(id), Vec::new());
-            }
-        }
-        let ticket = Arc::new(DedupTicket::new(Arc::clone(&self.mailbox), internal_queue, &request));
-        for message in &request.routed {
-            message.targets.iter().for_each(|target| self.exchange_dedup.add(*target, message, &ticket));
-        }
-        request.mandatory_return.into_iter().for_each(MandatoryReturn::send);
-        if request.routed.is_empty() {
-            // Do not record the ID of an unroutable message. It may be sent again when a queue is bound.
-            self.confirm_when_synced(0, request.publisher);
-        }
-    }
-
-    /// Sends the batches of this round to their queues.
-    pub(super) fn send_dedup_batches(&mut self) {
-        for open in self.exchange_dedup.open_batches.drain(..) {
-            let count = u32::try_from(open.tickets.len()).unwrap_or(u32::MAX);
-            let batch = Batch::new(open.records, count, open.persistent);
-            let bytes = batch.records.len();
-            let input = ShardInput::Publish(open.target.id, batch, ReplyTo::Dedup(open.tickets));
-            self.shared.shard(open.target).push_counted(input, bytes);
-        }
-    }
-
-    /// Messages were stored in a queue of this shard. They are safe when the log is synced up to `index`.
-    pub(super) fn dedup_stored(&mut self, index: u64, tickets: Vec<Arc<DedupTicket>>) {
-        self.is_sync_urgent |= index > self.synced;
-        self.exchange_dedup.awaiting_sync.push_back((index, tickets));
-    }
-
-    /// All target queues have answered for a message.
-    pub(super) fn dedup_finished(&mut self, ticket: &DedupTicket, now_ms: u64) {
-        let (mut index, is_rejected) = (0, ticket.is_rejected());
-        let mut publishers: Vec<_> = ticket.publisher.clone().into_iter().collect();
-        if let Some(id) = &ticket.id {
-            let pending = self.exchange_dedup.pending.get_mut(&ticket.internal_queue);
-            publishers.extend(pending.and_then(|pending| pending.remove(id)).unwrap_or_default());
-            if !is_rejected {
-                let command =
-                    QueueCommand::RecordId(Arc::clone(id), ticket.id_expires_at_ms, ticket.is_durable);
-                index = self.apply(ticket.internal_queue, command, now_ms).unwrap_or(0);
+            if let Some(publishers) = self.exchange_dedup.duplicates.get_mut(key) {
+                return publishers.push(publisher);
             }
         }
-        for publisher in publishers {
-            if is_rejected {
-                self.confirmed.push((publisher.client, publisher.confirm, false));
-            } else {
-                self.confirm_when_synced(index, Some(publisher));
-            }
+        if check.is_returned {
+            self.log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound as u32, 1)]));
         }
+        let targets: Vec<Vec<TargetQueue>> = {
+            let topology = self.shared.topology();
+            let existing = |id: &QueueId| Some(topology.queue_by_id(*id)?.target());
+            check.targets.iter().map(|ids| ids.iter().filter_map(existing).collect()).collect()
+        };
+        let forms = batch::messages(&batch.records).zip(&targets);
+        let target_count = forms.clone().map(|(_, targets)| targets.len()).sum();
+        if target_count == 0 {
+            // The ID is not recorded, so that the message can be sent again when a queue is bound.
+            return self.log.confirm_at(0, publisher);
+        }
+        let dedup = &mut self.exchange_dedup;
+        dedup.last_number += 1;
+        let ticket = Ticket::new(&self.mailbox, Origin::Deduplication(dedup.last_number));
+        ticket.split_target(target_count);
+        // A single node forgets an ID together with its message. The next leader of a group must know all of them.
+        let mut is_id_durable = self.log.is_group();
+        for (message, targets) in forms {
+            is_id_durable |= message.persistent && targets.iter().any(|target| target.durable);
+            self.transfers.batches.add(PublishSource::Publisher, targets, &message, 0, Some(&ticket));
+        }
+        dedup.duplicates.extend(key.clone().map(|key| (key, Vec::new())));
+        let message =
+            PassedMessage { key, id_expires_at_ms: check.id_expires_at_ms, is_id_durable, publisher };
+        dedup.messages.insert(dedup.last_number, message);
     }
 
-    /// The exchange was deleted. Rejects pending duplicates, because the outcome of their first message can
-    /// no longer be reported.
-    pub(super) fn fail_pending_duplicates(&mut self, internal_queue: QueueId) {
-        let pending = self.exchange_dedup.pending.remove(&internal_queue).unwrap_or_default();
-        for publisher in pending.into_values().flatten() {
-            self.confirmed.push((publisher.client, publisher.confirm, false));
+    pub(super) fn finish_deduplication(&mut self, number: u64, outcome: TransferOutcome, now_ms: u64) {
+        let Some(message) = self.exchange_dedup.messages.remove(&number) else { return };
+        let duplicates = message.key.as_ref().and_then(|key| self.exchange_dedup.duplicates.remove(key));
+        let publishers = std::iter::once(message.publisher).chain(duplicates.into_iter().flatten());
+        if outcome != TransferOutcome::Stored {
+            return publishers.for_each(|publisher| self.log.reject(publisher));
         }
-    }
-
-    /// Confirms a publish when the log is synced up to `index`.
-    pub(super) fn confirm_when_synced(&mut self, index: u64, publisher: Option<Publisher>) {
-        let Some(Publisher { client, confirm }) = publisher else { return };
-        if index > self.synced {
-            self.is_sync_urgent = true;
-            self.unsynced.push_back((index, client, confirm));
-        } else {
-            self.confirmed.push((client, confirm, true));
-        }
+        let recorded = message.key.and_then(|(queue, id)| {
+            self.apply(
+                queue,
+                QueueCommand::RecordId(id, message.id_expires_at_ms, message.is_id_durable),
+                now_ms,
+            )
+        });
+        let index = recorded.unwrap_or_default().log_index;
+        publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
     }
 }

@@ -1,59 +1,37 @@
 //! Transactional messages: sends checks, and confirms commits when the target queues have their messages.
 
-use std::sync::Arc;
-
-use super::{Shard, WARNING_INTERVAL_MS};
+use super::{Shard, ShardLog, Slot, WARNING_INTERVAL_MS};
 use crate::broker::batch::{self, Message, Role};
-use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::{QueueId, TargetQueue};
+use crate::broker::maps::Map;
 use crate::broker::named;
 use crate::node::admin::events::emit::text;
-use crate::node::inputs::{ClientLink, ReplyTo};
+use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::Shared;
 
 /// Confirms that wait until committed messages have left their exchange.
 #[derive(Default)]
-pub(super) struct CommitConfirms {
-    /// Numbers of the messages that the current batch has committed.
-    current: Vec<u64>,
-    held: Vec<(QueueId, Vec<u64>, Arc<ClientLink>, PendingConfirms)>,
-}
+pub(super) struct CommitConfirms(Vec<(QueueId, Vec<u64>, ReplyTo)>);
 
 impl CommitConfirms {
-    pub(super) fn add(&mut self, seq: u64) {
-        self.current.push(seq);
+    pub(super) fn hold(&mut self, id: QueueId, committed: Vec<u64>, reply_to: ReplyTo) {
+        if !matches!(reply_to, ReplyTo::None) {
+            self.0.push((id, committed, reply_to));
+        }
     }
 
-    /// Keeps the confirms of the current batch if it has committed messages. Otherwise returns them.
-    #[inline]
-    pub(super) fn hold(&mut self, id: QueueId, reply_to: ReplyTo) -> ReplyTo {
-        if self.current.is_empty() {
-            return reply_to;
-        }
-        let seqs = std::mem::take(&mut self.current);
-        let ReplyTo::Publisher(client, confirm) = reply_to else { return reply_to };
-        self.held.push((id, seqs, client, confirm));
-        ReplyTo::None
+    /// Confirms the commits whose messages have been transferred.
+    pub(super) fn release(&mut self, slots: &Map<QueueId, Slot>, log: &mut ShardLog) {
+        let transferred = self.0.extract_if(.., |(id, seqs, _)| {
+            let queue = slots.get(id).map(|slot| &slot.queue);
+            while seqs.pop_if(|seq| queue.is_none_or(|queue| !queue.contains(*seq))).is_some() {}
+            seqs.is_empty()
+        });
+        transferred.for_each(|(.., reply_to)| log.confirm_at(log.last_index(), reply_to));
     }
 }
 
 impl Shard {
-    pub(super) fn confirm_transferred_commits(&mut self) {
-        let transferred = self.commit_confirms.held.extract_if(.., |(id, seqs, ..)| {
-            let queue = self.slots.get(id).map(|slot| &slot.queue);
-            while seqs.pop_if(|seq| queue.is_none_or(|queue| !queue.contains(*seq))).is_some() {}
-            seqs.is_empty()
-        });
-        for (.., client, confirm) in transferred {
-            if self.index > self.synced {
-                self.is_sync_urgent = true;
-                self.unsynced.push_back((self.index, client, confirm));
-            } else {
-                self.confirmed.push((client, confirm, true));
-            }
-        }
-    }
-
     /// Publishes a check through the default exchange. It is not repeated if it is lost, because the next one follows.
     pub(super) fn send_check(&mut self, id: QueueId, record: &[u8], count: u32, now_ms: u64) -> Option<()> {
         let slot = self.slots.get_mut(&id)?;

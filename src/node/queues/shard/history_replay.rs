@@ -1,86 +1,100 @@
 //! Replays the messages kept by a recent-history exchange to a new binding.
 
-use tokio::sync::oneshot;
+use std::sync::Arc;
 
-use super::Shard;
-use super::inputs::send_reply;
+use super::dead_letters::Transfers;
+use super::transfer_routing;
 use crate::broker::batch::{self, Message};
 use crate::broker::ids::QueueId;
-use crate::broker::queue::QueueCommand;
-use crate::broker::topology::{ReplayTarget, RouteQuery, remove_repeated_keys};
-use crate::protocol::properties::Properties;
-use crate::protocol::table;
+use crate::broker::maps::Map;
+use crate::broker::topology::{QueueEntry, ReplayTarget};
+use crate::node::inputs::ShardInput;
+use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{QueueResponse, ReplyTo};
+use crate::node::queues::transfer::{Origin, Ticket};
+use crate::node::shared::Shared;
 
-/// A replay in progress.
-pub(super) struct HistoryReplay {
-    number: u64,
-    internal_queue: QueueId,
-    destination: ReplayTarget,
-    reply: oneshot::Sender<()>,
+/// Replays in progress, by number.
+#[derive(Default)]
+pub(super) struct HistoryReplays {
+    last_number: u64,
+    replays: Map<u64, HistoryReplay>,
 }
 
-impl Shard {
-    pub(super) fn replay_history(
+struct HistoryReplay {
+    history: Arc<QueueEntry>,
+    target: ReplayTarget,
+    reply_to: ReplyTo,
+    /// For all messages together. The end of the history counts as one more target.
+    ticket: Arc<Ticket>,
+}
+
+impl HistoryReplays {
+    /// Returns the number of the replay.
+    pub(super) fn begin(
         &mut self,
-        internal_queue: QueueId,
-        destination: ReplayTarget,
-        reply: oneshot::Sender<()>,
-        now_ms: u64,
-    ) {
-        self.last_history_replay += 1;
-        let number = self.last_history_replay;
-        self.history_replays.push(HistoryReplay { number, internal_queue, destination, reply });
-        if self.apply(internal_queue, QueueCommand::ReplayHistory(number), now_ms).is_none() {
-            self.drop_history_replays(internal_queue);
-        }
+        history: &Arc<QueueEntry>,
+        target: ReplayTarget,
+        reply_to: ReplyTo,
+        shard: &Arc<Mailbox<ShardInput>>,
+    ) -> u64 {
+        self.last_number += 1;
+        let ticket = Ticket::new(shard, Origin::HistoryReplay(self.last_number));
+        self.replays.insert(
+            self.last_number,
+            HistoryReplay { history: Arc::clone(history), target, reply_to, ticket },
+        );
+        self.last_number
     }
 
     /// Transfers one message of the history.
-    pub(super) fn replay_message(&mut self, number: u64, record: &[u8], now_ms: u64) {
-        let Some(replay) = self.history_replays.iter().find(|replay| replay.number == number) else { return };
-        let Some((message, _)) = batch::read(record) else { return };
+    pub(super) fn transfer(
+        &self,
+        number: u64,
+        record: &[u8],
+        shared: &Shared,
+        transfers: &mut Transfers,
+        now_ms: u64,
+    ) {
+        let Some((replay, (message, _))) = self.replays.get(&number).zip(batch::read(record)) else { return };
         let message = Message { enqueued_ms: now_ms, ..message };
         let mut targets = Vec::new();
-        match &replay.destination {
-            ReplayTarget::Queue(target) => targets.push(*target),
-            ReplayTarget::Exchange { vhost, name } => {
-                let properties = Properties::parse(message.header).unwrap_or_default();
-                let cc = properties.headers.and_then(|headers| table::find(headers, b"CC"));
-                let keys = cc.iter().flat_map(|cc| cc.items()).filter(|(kind, _)| *kind == b'S');
-                let keys = keys.filter_map(|(_, key)| std::str::from_utf8(key.get(4..)?).ok());
-                let routing_key = std::str::from_utf8(message.routing_key).unwrap_or_default();
-                let mut keys: Vec<_> = std::iter::once(routing_key).chain(keys).collect();
-                remove_repeated_keys(&mut keys);
-                let properties = Some(&properties);
-                let query = RouteQuery {
-                    vhost,
-                    exchange: name,
-                    keys: &keys,
-                    properties,
-                    allow_internal: true,
-                    // A kept message has already been delayed, if it asked for a delay.
-                    is_delay_over: true,
-                    steps_max: self.shared.config.limits.routing_steps_max,
-                };
-                // If the exchange was deleted, there are no targets.
-                let _ = self.shared.topology().route(&query, &mut targets);
+        match &replay.target {
+            ReplayTarget::Queue(id) => {
+                targets.extend(shared.topology().queue_by_id(*id).map(|queue| queue.target()))
             }
+            // A kept message has already been delayed. If the exchange was deleted, there are no targets.
+            ReplayTarget::Exchange(name) => drop(transfer_routing::route(
+                shared,
+                &replay.history.vhost,
+                name,
+                &message,
+                true,
+                &mut targets,
+            )),
         }
-        self.transfers.add(&targets, &message, batch::copies(record), None);
+        // On a single node, mailboxes keep later messages behind the history. Waiting would delay all declarations.
+        let ticket = shared.cluster.is_some().then_some(&replay.ticket);
+        ticket.inspect(|ticket| ticket.split_target(targets.len() + 1));
+        transfers.add(&targets, &message, batch::copies(record), ticket);
     }
 
-    /// Completes a replay. Messages published from now on follow the history.
-    pub(super) fn finish_history_replay(&mut self, number: u64) {
-        let Some(position) = self.history_replays.iter().position(|replay| replay.number == number) else {
-            return;
-        };
-        let replay = self.history_replays.remove(position);
-        self.send_transfers();
-        send_reply(replay.reply, ());
+    /// No more messages follow.
+    pub(super) fn finish(&self, number: u64) {
+        if let Some(replay) = self.replays.get(&number) {
+            replay.ticket.target_done();
+        }
     }
 
-    /// The exchange was deleted.
-    pub(super) fn drop_history_replays(&mut self, internal_queue: QueueId) {
-        self.history_replays.retain(|replay| replay.internal_queue != internal_queue);
+    /// The targets have all messages.
+    pub(super) fn respond(&mut self, number: u64) {
+        if let Some(replay) = self.replays.remove(&number) {
+            replay.reply_to.respond(QueueResponse::Done);
+        }
+    }
+
+    /// The exchange with this internal queue was deleted.
+    pub(super) fn forget(&mut self, history: QueueId) {
+        self.replays.retain(|_, replay| replay.history.id != history);
     }
 }

@@ -5,42 +5,33 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::reconfigure::Reconfiguration;
-use super::{Shard, Slot};
+use super::{Applied, Shard, Slot};
 use crate::broker::arguments::QueueType;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::{
-    ConsumerSpec, Effect, MigrationState, Operation, OperationResult, Options, Priorities, Queue,
-    QueueCommand, QueueCounts,
+    ConsumerSpec, MigrationState, Operation, OperationResult, Options, Priorities, Queue, QueueCommand,
+    QueueCounts,
 };
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions;
 use crate::node::admin::statistics::ChurnEvent;
-use crate::node::inputs::{
-    ClientInput, ClientLink, ConsumeError, DeleteCondition, DeleteError, ReplyTo, ShardInput,
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::queues::requests::{
+    ConsumeError, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse, ReplyTo,
 };
+use crate::node::queues::transfer::{Origin, TransferOutcome};
 
 impl Shard {
     /// Handles one input.
     pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
         match input {
-            ShardInput::Publish(id, batch, reply_to) => self.publish(id, batch, reply_to, now_ms),
-            ShardInput::Deduplicate(id, request) => self.deduplicate(id, *request, now_ms),
-            ShardInput::DedupCompleted(ticket) => self.dedup_finished(&ticket, now_ms),
-            ShardInput::ReplayHistory(id, destination, reply) => {
-                self.replay_history(id, destination, reply, now_ms);
-            }
-            ShardInput::Command(id, command) => {
-                if matches!(command, QueueCommand::DeadLettered(_)) {
-                    self.shared.statistics.count_confirmed_dead_letters(1);
-                }
-                self.apply(id, command, now_ms);
-            }
+            ShardInput::Request(id, request, reply_to) => self.execute(id, request, reply_to, now_ms),
+            ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
+            ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
             ShardInput::Reserve(reserve) => self.reserve(&reserve, now_ms),
-            ShardInput::Apply(commands, responder) => {
-                for (id, command) in commands {
-                    self.apply(id, command, now_ms);
-                }
+            ShardInput::Apply(inputs, responder) => {
+                inputs.into_iter().for_each(|input| self.handle(input, now_ms));
                 if let Some(responder) = responder {
                     self.answer_commit_when_synced(responder);
                 }
@@ -57,26 +48,6 @@ impl Shard {
                 self.reconfigurations.push_back(Reconfiguration::Notify(reply));
             }
             ShardInput::Statistics(request) => self.reply_statistics(*request),
-            ShardInput::Counts(id, reply) => send_reply(reply, self.counts(id, now_ms)),
-            ShardInput::Consume(id, spec, client, reply) => {
-                send_reply(reply, self.consume(id, *spec, client, now_ms));
-            }
-            ShardInput::Suspend(id, consumer, reply) => {
-                self.apply(id, QueueCommand::Suspend(consumer), now_ms);
-                send_reply(reply, ());
-            }
-            ShardInput::Cancel(id, consumer, reply) => {
-                self.apply(id, QueueCommand::Cancel(consumer), now_ms);
-                self.consumers.remove(&consumer);
-                send_reply(reply, ());
-            }
-            ShardInput::Get(id, no_ack, reply) => match self.slots.get_mut(&id) {
-                Some(slot) => {
-                    slot.pending_gets.push_back(reply);
-                    self.apply(id, QueueCommand::Get { no_ack }, now_ms);
-                }
-                None => send_reply(reply, None),
-            },
             ShardInput::Browse(id, request, reply) => {
                 send_reply(reply, self.slots.get(&id).map(|slot| slot.queue.browse(request)));
             }
@@ -89,13 +60,11 @@ impl Shard {
             }
             ShardInput::Operate(id, request, reply) => {
                 let result = self.operate(id, *request, now_ms);
-                self.is_sync_urgent = true;
-                self.when_synced(move || send_reply(reply, result));
+                self.log.hurry();
+                self.log.when_synced(move || send_reply(reply, result));
             }
             ShardInput::ReadChunk(id, first, reply) => self.cold.read_chunk(id, first, reply),
-            ShardInput::Purge(id, reply) => send_reply(reply, self.purge(id, now_ms)),
-            ShardInput::Delete(id, condition, reply) => send_reply(reply, self.delete(id, condition)),
-            ShardInput::LogSynced(index) => self.synced(index),
+            ShardInput::LogSynced(index) => self.log.synced(index),
             ShardInput::ChunkStored(id, first, is_spilled) => {
                 self.chunk_stored(id, first, is_spilled, now_ms);
             }
@@ -106,47 +75,103 @@ impl Shard {
         }
     }
 
-    fn publish(&mut self, id: QueueId, batch: Batch, reply_to: ReplyTo, now_ms: u64) {
+    fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
+        let mut apply = |command| {
+            self.apply(id, command, now_ms);
+            QueueResponse::Done
+        };
+        let response = match request {
+            QueueRequest::Publish { batch, source } => {
+                return self.publish(id, batch, source, reply_to, now_ms);
+            }
+            QueueRequest::Settle { consumer, kind, ranges } => apply(kind.command(consumer, ranges)),
+            QueueRequest::RecoverDeliveries { consumer, ranges } => {
+                apply(QueueCommand::RecoverDeliveries(consumer, ranges))
+            }
+            QueueRequest::Suspend(consumer) => apply(QueueCommand::Suspend(consumer)),
+            QueueRequest::Resume(consumer) => apply(QueueCommand::Resume(consumer)),
+            QueueRequest::Credit(consumer, bytes) => apply(QueueCommand::Credit(consumer, bytes)),
+            QueueRequest::SetPrefetch(consumer, prefetch) => {
+                apply(QueueCommand::SetPrefetch(consumer, prefetch))
+            }
+            QueueRequest::Consume(spec) => {
+                let ReplyTo::Consumer(client, _) = &reply_to else { return };
+                QueueResponse::Consume(self.consume(id, *spec, Arc::clone(client), now_ms))
+            }
+            QueueRequest::Cancel(consumer) => {
+                let response = apply(QueueCommand::Cancel(consumer));
+                self.consumers.remove(&consumer);
+                response
+            }
+            QueueRequest::Get { no_ack } => match self.slots.get_mut(&id) {
+                Some(slot) => {
+                    slot.pending_gets.push_back(reply_to);
+                    self.apply(id, QueueCommand::Get { no_ack }, now_ms);
+                    return;
+                }
+                None => QueueResponse::Get(None),
+            },
+            QueueRequest::Purge => QueueResponse::Purge(self.purge(id, now_ms)),
+            QueueRequest::Delete(condition) => QueueResponse::Delete(self.delete(id, condition)),
+            QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
+            QueueRequest::Deduplicate { batch, check } => {
+                return self.deduplicate(id, &batch, *check, reply_to, now_ms);
+            }
+            QueueRequest::ReplayHistory(target) => {
+                let Some(slot) = self.slots.get(&id) else { return };
+                let number = self.history_replays.begin(&slot.entry, target, reply_to, &self.mailbox);
+                self.apply(id, QueueCommand::ReplayHistory(number), now_ms);
+                return;
+            }
+            QueueRequest::Noop | QueueRequest::ConsumeStream(..) => return,
+        };
+        reply_to.respond(response);
+    }
+
+    fn publish(
+        &mut self,
+        id: QueueId,
+        batch: Batch,
+        source: PublishSource,
+        mut reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
         let count = batch.count;
         self.memory.batch_received(batch.records.len());
-        let command = match reply_to {
-            ReplyTo::DeadLetters(_) => QueueCommand::EnqueueDeadLetters(batch),
-            ReplyTo::Transfer(..) => QueueCommand::EnqueueMoved(batch),
+        let command = match source {
+            PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
+            PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
             _ => QueueCommand::Enqueue(batch),
         };
         // If the queue was deleted, its messages are gone; confirm anyway.
-        let index = self.apply(id, command, now_ms).unwrap_or(0);
-        let reply_to =
-            if self.rejected.is_empty() { reply_to } else { self.reject(id, reply_to, count, now_ms) };
-        match self.commit_confirms.hold(id, reply_to) {
-            ReplyTo::None => {}
-            ReplyTo::Publisher(client, confirm) | ReplyTo::Transfer(client, confirm)
-                if index > self.synced =>
-            {
-                self.is_sync_urgent = true;
-                self.unsynced.push_back((index, client, confirm));
-            }
-            ReplyTo::Publisher(client, confirm) | ReplyTo::Transfer(client, confirm) => {
-                self.confirmed.push((client, confirm, true));
-            }
-            ReplyTo::DeadLetters(tickets) => self.transfers.stored(index, tickets),
-            ReplyTo::Dedup(tickets) => self.dedup_stored(index, tickets),
+        let Applied { log_index, rejected, committed } = self.apply(id, command, now_ms).unwrap_or_default();
+        if !rejected.is_empty() {
+            let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+            self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);
+        }
+        if source != PublishSource::DeadLetters && matches!(reply_to, ReplyTo::Tickets(_)) {
+            self.log.hurry_up_to(log_index);
+        }
+        if committed.is_empty() {
+            self.log.confirm_at(log_index, reply_to);
+        } else {
+            self.commit_confirms.hold(id, committed, reply_to);
         }
     }
 
-    /// The log is synced up to this index: confirms everything that waited for it.
-    pub(crate) fn synced(&mut self, index: u64) {
-        self.synced = self.synced.max(index);
-        self.memory.records_synced(self.synced);
-        while self.unsynced.front().is_some_and(|(index, ..)| *index <= self.synced) {
-            if let Some((_, client, confirm)) = self.unsynced.pop_front() {
-                self.confirmed.push((client, confirm, true));
+    /// All targets of a transfer have responded.
+    fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
+        match origin {
+            Origin::Queue(id, seq, reason) if outcome == TransferOutcome::TargetGone => {
+                self.apply(id, QueueCommand::ResendDeadLetter(seq, reason), now_ms);
             }
-        }
-        while self.after_sync.front().is_some_and(|(index, _)| *index <= self.synced)
-            && let Some((_, then)) = self.after_sync.pop_front()
-        {
-            then();
+            Origin::Queue(id, seq, _) => {
+                self.shared.statistics.count_confirmed_dead_letters(1);
+                self.apply(id, QueueCommand::DeadLettered(seq), now_ms);
+            }
+            Origin::Deduplication(number) => self.finish_deduplication(number, outcome, now_ms),
+            Origin::HistoryReplay(number) => self.history_replays.respond(number),
+            Origin::Task(_) => {}
         }
     }
 
@@ -160,8 +185,6 @@ impl Shard {
         let mut effects = Vec::new();
         let to_unix_ms = |at_ms| self.shared.clock.to_unix_ms(at_ms);
         let result = self.slots.get_mut(&id)?.queue.operate(request, now_ms, &to_unix_ms, &mut effects);
-        // An operator's commit is answered when its outcome is durable.
-        effects.retain(|effect| !matches!(effect, Effect::AwaitTransfer(_)));
         self.execute_effects(id, &mut effects, now_ms);
         self.apply(id, QueueCommand::Tick, now_ms)?;
         Some(result)
@@ -198,7 +221,7 @@ impl Shard {
         self.cold.count_deleted(bytes_on_disk(slot));
         self.apply(id, QueueCommand::Purge, now_ms);
         // `queue.purge-ok` promises that the messages are gone.
-        self.is_sync_urgent = true;
+        self.log.hurry();
         Some(counts.ready + counts.delayed)
     }
 
@@ -244,15 +267,16 @@ impl Shard {
         self.cold.count_deleted(bytes_on_disk(&slot));
         self.message_ids.queue_changed(slot.id_bytes, 0);
         self.cold.delete_queue(id);
-        self.fail_pending_duplicates(id);
-        self.drop_history_replays(id);
+        self.history_replays.forget(id);
         self.forget_transfers(id);
         for consumer in slot.queue.consumer_ids() {
             if let Some(client) = self.consumers.remove(&consumer) {
                 client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
             }
         }
-        slot.pending_gets.into_iter().for_each(|reply| send_reply(reply, None));
+        for reply_to in slot.pending_gets {
+            reply_to.respond(QueueResponse::Get(None));
+        }
     }
 }
 

@@ -49,9 +49,6 @@ pub(super) struct MemoryAccount {
     last_small_checked: QueueId,
     /// Number of chunks being spilled.
     spilling: usize,
-    /// Appended and not yet synced: (log index, bytes).
-    unsynced: VecDeque<(u64, usize)>,
-    unsynced_bytes: usize,
     /// Chunks to delete once the log is synced up to an index. Until then they may be the only copy.
     chunks_to_delete: VecDeque<(u64, QueueId, u64)>,
     /// Log index at which a queue with features last wrote to the cold store. Its chunks must not be ahead of the
@@ -122,8 +119,6 @@ impl MemoryAccount {
             small: BTreeSet::new(),
             last_small_checked: QueueId::default(),
             spilling,
-            unsynced: VecDeque::new(),
-            unsynced_bytes: 0,
             chunks_to_delete: VecDeque::new(),
             features_index: 0,
             checkpoint: None,
@@ -178,20 +173,6 @@ impl MemoryAccount {
         candidates
     }
 
-    /// Notes bytes that were appended to the log.
-    pub(super) fn records_appended(&mut self, index: u64, bytes: usize) {
-        self.unsynced.push_back((index, bytes));
-        self.unsynced_bytes += bytes;
-    }
-
-    /// The log is synced up to this index.
-    pub(super) fn records_synced(&mut self, synced: u64) {
-        while let Some((_, bytes)) = self.unsynced.front().copied().filter(|(index, _)| *index <= synced) {
-            self.unsynced.pop_front();
-            self.unsynced_bytes -= bytes;
-        }
-    }
-
     pub(super) fn delete_chunk_later(&mut self, index: u64, id: QueueId, first: u64) {
         self.chunks_to_delete.push_back((index, id, first));
     }
@@ -235,7 +216,7 @@ impl Shard {
         // Memory that cannot be spilled must not pause publishers indefinitely.
         let expected_bytes = memory.hot_bytes.saturating_add(memory.largest_batch_bytes);
         let wait_for_disk = expected_bytes > memory.hard_limit_bytes() && memory.spilling > 0;
-        let wait_for_log = memory.unsynced_bytes > UNSYNCED_BYTES_MAX;
+        let wait_for_log = self.log.unsynced_bytes() > UNSYNCED_BYTES_MAX;
         self.mailbox.set_paused(wait_for_consumers || wait_for_disk || wait_for_log);
     }
 
@@ -264,7 +245,7 @@ impl Shard {
             self.cold.batch().put_queue(id.0, &slot.queue.row());
         }
         if !chunks.is_empty() && slot.queue.has_features() {
-            self.memory.features_index = self.index;
+            self.memory.features_index = self.log.last_index();
         }
         self.memory.spilling += chunks.len();
         chunks.into_iter().for_each(|chunk| self.cold.store_chunk(id, chunk, true));
@@ -309,14 +290,14 @@ impl Shard {
 
     /// Deletes chunks whose settlement is synced.
     pub(super) fn delete_settled_chunks(&mut self) {
-        if self.memory.chunks_to_delete.front().is_none_or(|(index, ..)| *index > self.synced) {
+        if self.memory.chunks_to_delete.front().is_none_or(|(index, ..)| *index > self.log.synced_index()) {
             return;
         }
         // Writes that wait for the log do not affect these chunks. If the deletions waited for them, the chunks
         // would still exist when a checkpoint releases the log records that settle them.
         self.send_cold_writes();
         while let Some((index, id, first)) = self.memory.chunks_to_delete.front().copied() {
-            if index > self.synced {
+            if index > self.log.synced_index() {
                 break;
             }
             self.memory.chunks_to_delete.pop_front();
@@ -327,15 +308,17 @@ impl Shard {
 
     /// Sends the writes to the cold store that need not wait for the log.
     pub(super) fn send_cold_writes(&mut self) {
-        let index = if self.record_sink.is_group() { self.index } else { self.memory.features_index };
-        self.is_sync_urgent |= self.cold.hold_until_committed(index) && index > self.synced;
-        self.cold.send_committed(self.synced);
+        let index = if self.log.is_group() { self.log.last_index() } else { self.memory.features_index };
+        if self.cold.hold_until_committed(index) {
+            self.log.hurry_up_to(index);
+        }
+        self.cold.send_committed(self.log.synced_index());
     }
 
     pub(super) fn begin_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
         let mut remaining: Vec<_> = self.slots.keys().copied().collect();
         remaining.sort_unstable();
-        let index = self.index;
+        let index = self.log.last_index();
         self.memory.checkpoint = Some(Checkpoint { index, safe_index: index, remaining, reply });
     }
 
@@ -348,10 +331,10 @@ impl Shard {
             bytes += self.checkpoint_queue(id);
         }
         if bytes > 0 {
-            checkpoint.safe_index = self.index;
+            checkpoint.safe_index = self.log.last_index();
         }
-        self.is_sync_urgent |= checkpoint.safe_index > self.synced;
-        if checkpoint.remaining.is_empty() && self.synced >= checkpoint.safe_index {
+        self.log.hurry_up_to(checkpoint.safe_index);
+        if checkpoint.remaining.is_empty() && self.log.synced_index() >= checkpoint.safe_index {
             // Delete the chunks before the log forgets their settlement.
             self.delete_settled_chunks();
             self.send_cold_writes();
@@ -367,7 +350,7 @@ impl Shard {
             return 64;
         }
         if slot.queue.has_features() {
-            self.memory.features_index = self.index;
+            self.memory.features_index = self.log.last_index();
         }
         let chunks = slot.queue.checkpoint();
         slot.written_row.clone_from(&row);

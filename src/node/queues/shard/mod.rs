@@ -6,7 +6,6 @@
 //! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
 //! - `reconfigure`: changed queue settings
-//! - `overflow`: messages rejected by full queues
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
@@ -16,7 +15,7 @@
 //! - `transactions`: reservations for transactional messages
 //! - `memory`: spilling to the cold store, and checkpoints
 //! - `record`: format of queue records in the log
-//! - `record_sink`: destination of records: the node's log or a Raft group
+//! - `log`: records, and what waits until they are durable
 
 mod dead_letters;
 mod effects;
@@ -24,13 +23,12 @@ mod exchange_dedup;
 mod half_messages;
 mod history_replay;
 mod inputs;
+mod log;
 mod memory;
 mod message_ids;
-mod overflow;
 mod pending_transfers;
 mod reconfigure;
 pub(crate) mod record;
-mod record_sink;
 mod reports;
 mod statistics;
 #[cfg(test)]
@@ -46,30 +44,25 @@ use std::task::Poll;
 use tokio::sync::oneshot;
 
 use super::cold::ColdLink;
-use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::broker::queue::{ConsumerId, Effect, GetReply, Queue, QueueCommand};
+use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::inputs::{ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
-use crate::storage::Append;
 use dead_letters::Transfers;
+use effects::Applied;
 use exchange_dedup::ExchangeDedup;
-use history_replay::HistoryReplay;
+use history_replay::HistoryReplays;
 pub(crate) use inputs::queue_options;
+pub(crate) use log::RecordSink;
+use log::ShardLog;
 use memory::MemoryAccount;
 use message_ids::MessageIdAccount;
-use overflow::RejectedRun;
 use reconfigure::Reconfiguration;
-pub(crate) use record_sink::RecordSink;
-
-/// Records that no client waits for may be delayed by this time, in milliseconds, and up to this number of
-/// bytes, so that one sync covers more of them.
-const APPEND_DELAY_MS: u64 = 5;
-const DELAYED_APPEND_BYTES_MAX: usize = 1024 * 1024;
 
 /// Messages handled before other tasks get their turn. Each input counts as some messages in addition to
 /// those it contains, so that a publish to thousands of queues does not delay other connections.
@@ -88,7 +81,7 @@ struct Slot {
     id_bytes: usize,
     /// Publishers wait for the queue.
     is_full: bool,
-    pending_gets: VecDeque<oneshot::Sender<Option<GetReply>>>,
+    pending_gets: VecDeque<ReplyTo>,
     /// The queue's row as last written to the cold store.
     written_row: Vec<u8>,
     /// No warning about a missing queue for checks or traces is logged before this time.
@@ -99,9 +92,7 @@ struct Slot {
 pub(crate) struct Shard {
     shared: Arc<Shared>,
     mailbox: Arc<Mailbox<ShardInput>>,
-    /// The shard's number in the log.
-    log_shard: u16,
-    record_sink: RecordSink,
+    log: ShardLog,
     cold: ColdLink,
     /// Start time of the current round.
     now_ms: u64,
@@ -109,31 +100,10 @@ pub(crate) struct Shard {
     consumers: Map<ConsumerId, Arc<ClientLink>>,
     timers: BTreeSet<(u64, QueueId)>,
     timer: Timer,
-    /// The last log index that was assigned.
-    index: u64,
-    synced: u64,
-    appends: Vec<Append>,
-    /// Size of `appends` in bytes.
-    append_bytes: usize,
-    /// When the oldest of them was added.
-    appends_since_ms: Option<u64>,
-    /// A client waits for one of them, so they must not be delayed.
-    is_sync_urgent: bool,
-    /// Publishers whose batches wait for the log, ordered by index.
-    unsynced: VecDeque<(u64, Arc<ClientLink>, PendingConfirms)>,
-    /// Other replies that wait for the log, ordered by index.
-    after_sync: VecDeque<(u64, Box<dyn FnOnce() + Send>)>,
     commit_confirms: half_messages::CommitConfirms,
-    /// Confirms to send; false means that the messages were rejected.
-    confirmed: Vec<(Arc<ClientLink>, PendingConfirms, bool)>,
-    /// Messages rejected by the current command.
-    rejected: Vec<RejectedRun>,
-    /// For groups: end of the leader lease, Unix milliseconds. Until then no other node can lead the group.
-    lease_until_ms: u64,
     transfers: Transfers,
     exchange_dedup: ExchangeDedup,
-    history_replays: Vec<HistoryReplay>,
-    last_history_replay: u64,
+    history_replays: HistoryReplays,
     memory: MemoryAccount,
     message_ids: MessageIdAccount,
     effects: Vec<Effect>,
@@ -165,30 +135,17 @@ impl Shard {
         let mut shard = Self {
             shared: start.shared,
             mailbox: start.mailbox,
-            log_shard: start.log_shard,
-            record_sink: start.record_sink,
             cold: start.cold,
+            log: ShardLog::new(start.log_shard, start.record_sink, start.index),
             now_ms: 0,
             slots: Map::default(),
             consumers: Map::default(),
             timers: BTreeSet::new(),
             timer: Timer::default(),
-            index: start.index,
-            synced: start.index,
-            appends: Vec::new(),
-            append_bytes: 0,
-            appends_since_ms: None,
-            is_sync_urgent: false,
-            unsynced: VecDeque::new(),
-            after_sync: VecDeque::new(),
             commit_confirms: half_messages::CommitConfirms::default(),
-            confirmed: Vec::new(),
-            rejected: Vec::new(),
-            lease_until_ms: 0,
             transfers: Transfers::default(),
             exchange_dedup: ExchangeDedup::default(),
-            history_replays: Vec::new(),
-            last_history_replay: 0,
+            history_replays: HistoryReplays::default(),
             memory: MemoryAccount::new(limit_bytes, start.spilling),
             message_ids,
             effects: Vec::new(),
@@ -222,8 +179,8 @@ impl Shard {
 
     /// Runs until the node stops.
     pub(crate) async fn run(mut self) {
-        self.append(record::STARTED, Vec::new(), bytes::Bytes::new());
-        self.send_appends();
+        self.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
+        self.log.flush();
         let mut inputs = Vec::new();
         while self.stop.is_none() {
             self.wait().await;
@@ -277,7 +234,7 @@ impl Shard {
             return Some(0);
         }
         let memory_ms = self.memory.next_check_ms(now_ms);
-        let appends_ms = self.appends_since_ms.map(|since_ms| since_ms + APPEND_DELAY_MS);
+        let appends_ms = self.log.due_at_ms();
         timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms()).min()
     }
 
@@ -304,19 +261,18 @@ impl Shard {
         self.due_queues = ids;
     }
 
-    /// Applies a command and executes its effects. Returns `None` if the queue does not exist, otherwise the
-    /// log index of messages that were made durable, or 0.
-    fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<u64> {
+    /// Applies a command and executes its effects. Returns `None` if the queue does not exist.
+    fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
         let slot = self.slots.get_mut(&id)?;
         let mut effects = std::mem::take(&mut self.effects);
         slot.queue.apply(command, now_ms, &mut effects);
         if slot.entry.settings.features().is_traced {
             self.trace(id, &effects, now_ms);
         }
-        let index = self.execute_effects(id, &mut effects, now_ms);
+        let applied = self.execute_effects(id, &mut effects, now_ms);
         self.effects = effects;
         self.update_slot(id);
-        Some(index)
+        Some(applied)
     }
 
     /// Updates the queue's timer and its memory usage.
@@ -342,8 +298,7 @@ impl Shard {
         }
         // Publishers do not wait for a target that is not available. Replicated queues have most publishers on other
         // nodes.
-        let is_full =
-            slot.queue.is_outpaced() && !self.transfers.is_blocked(id) && !self.record_sink.is_group();
+        let is_full = slot.queue.is_outpaced() && !self.transfers.is_blocked(id) && !self.log.is_group();
         if is_full != slot.is_full {
             self.shared.full_queues.set_full(id, is_full);
             slot.is_full = is_full;
@@ -354,72 +309,44 @@ impl Shard {
     pub(crate) fn finish_round(&mut self, now_ms: u64) {
         self.transfer_pending(now_ms);
         self.send_transfers();
-        self.send_dedup_batches();
-        self.confirm_transferred_commits();
-        self.send_due_appends(now_ms);
-        self.transfers.notify_sources(self.synced);
-        self.exchange_dedup.notify_synced(self.synced);
-        self.notify_publishers();
+        self.commit_confirms.release(&self.slots, &mut self.log);
+        self.log.flush_if_due(now_ms);
+
+        self.log.send_results();
         self.work_on_checkpoint();
         self.spill(now_ms);
         self.delete_settled_chunks();
         self.send_cold_writes();
     }
 
-    /// Confirms or rejects publishes whose outcome is known.
-    pub(crate) fn notify_publishers(&mut self) {
-        for (client, confirm, accepted) in self.confirmed.drain(..) {
-            client.mailbox.push(ClientInput::Confirmed(confirm, accepted));
-        }
+    pub(crate) fn log(&mut self) -> &mut ShardLog {
+        &mut self.log
     }
 
-    /// Calls `then` when all records so far are synced.
-    fn when_synced(&mut self, then: impl FnOnce() + Send + 'static) {
-        if self.index > self.synced {
-            self.after_sync.push_back((self.index, Box::new(then)));
-        } else {
-            then();
-        }
+    /// Whether publishers should pause to let consumers, the disk or the log catch up.
+    pub(crate) fn is_paused(&self) -> bool {
+        !self.mailbox.has_capacity()
     }
 
-    /// Adds a record to the log. Returns its index.
-    pub(crate) fn append(&mut self, kind: u8, head: Vec<u8>, body: bytes::Bytes) -> u64 {
-        self.index += 1;
-        self.append_bytes += body.len();
-        self.appends.push(Append { shard: self.log_shard, index: self.index, kind, head, body });
-        self.index
+    pub(crate) fn has_queue(&self, id: QueueId) -> bool {
+        self.slots.contains_key(&id)
     }
 
-    /// Writes pending records to the log if a client waits for them. Others may be delayed, so that one sync
-    /// covers more.
-    fn send_due_appends(&mut self, now_ms: u64) {
-        if self.appends.is_empty() {
-            self.is_sync_urgent = false;
-            return;
-        }
-        let since_ms = *self.appends_since_ms.get_or_insert(now_ms);
-        if self.is_sync_urgent
-            || now_ms >= since_ms + APPEND_DELAY_MS
-            || self.append_bytes >= DELAYED_APPEND_BYTES_MAX
-        {
-            self.send_appends();
-        }
+    pub(crate) fn queue_ids(&self) -> Vec<QueueId> {
+        self.slots.keys().copied().collect()
     }
 
-    /// Writes delayed records if they contain messages or tables. Settlements alone stay delayed.
-    fn send_delayed_enqueues(&mut self) {
-        let is_message =
-            |append: &Append| [record::ENQUEUE, record::ENQUEUE_WITH_IDS, record::IDS].contains(&append.kind);
-        if self.appends.iter().any(is_message) {
-            self.send_appends();
-        }
+    pub(crate) fn queue_count(&self) -> usize {
+        self.slots.len()
     }
 
-    fn send_appends(&mut self) {
-        self.memory.records_appended(self.index, std::mem::take(&mut self.append_bytes));
-        self.is_sync_urgent = false;
-        self.appends_since_ms = None;
-        self.record_sink.append(&mut self.appends);
+    /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
+    #[cfg(test)]
+    pub(crate) fn digests(
+        &self,
+        read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
+    ) -> std::collections::BTreeMap<QueueId, Option<crate::broker::queue::Digest>> {
+        self.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
     }
 
     /// Records which messages were never delivered, so that a restart does not mark them as redelivered.
@@ -427,11 +354,11 @@ impl Shard {
         let marks: Vec<_> = self.slots.iter().map(|(id, slot)| (*id, slot.queue.delivered_below())).collect();
         for (id, below) in marks {
             if self.slots.get(&id).is_some_and(|slot| slot.entry.durable) {
-                self.append(record::DELIVERED, record::changes(id, &below), bytes::Bytes::new());
+                self.log.append(record::DELIVERED, record::changes(id, &below), bytes::Bytes::new());
             }
         }
-        self.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
-        self.send_appends();
+        self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
+        self.log.flush();
         if let Some(reply) = self.stop.take() {
             // The requester may have stopped waiting.
             let _ = reply.send(());

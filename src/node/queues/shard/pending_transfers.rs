@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::DeathReason;
 use crate::broker::topology::QueueEntry;
-use crate::node::inputs::DeadLetterTicket;
+use crate::node::queues::transfer::Ticket;
 
 /// Maximum size of pending messages that are still in their queue. More would only delay those of others.
 const IN_QUEUE_BYTES_MAX: usize = 256 * 1024;
@@ -19,7 +19,7 @@ pub(super) struct PendingTransfer {
     pub(super) source: Arc<QueueEntry>,
     pub(super) reason: DeathReason,
     pub(super) record: Bytes,
-    pub(super) ticket: Option<Arc<DeadLetterTicket>>,
+    pub(super) ticket: Option<Arc<Ticket>>,
     /// The source still has the message and can keep it. Otherwise the source was full and has refused it.
     pub(super) is_in_queue: bool,
 }

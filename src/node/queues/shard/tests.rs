@@ -13,6 +13,7 @@ use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
+use crate::node::queues::requests::QueueRequest;
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
 use crate::storage::{ColdStore, Log, LogOptions};
@@ -184,7 +185,9 @@ fn queues_with_many_dead_letters_take_turns() {
     test.shard.mailbox.take(&mut inputs);
     let mut lengths = Vec::new();
     for input in inputs {
-        let ShardInput::Publish(_, batch, _) = input else { panic!("{input:?}") };
+        let ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) = input else {
+            panic!("{input:?}")
+        };
         let mut records = &batch.records[..];
         while let Some((message, length)) = crate::broker::batch::read(records) {
             lengths.push(message.body.len());
@@ -228,7 +231,7 @@ impl TestShard {
             due_at_ms: Some(now_ms + 1),
             ..Message::default()
         };
-        self.shard.apply(id, QueueCommand::Enqueue(Batch::of([message])), now_ms).unwrap()
+        self.shard.apply(id, QueueCommand::Enqueue(Batch::of([message])), now_ms).unwrap().log_index
     }
 }
 
@@ -239,10 +242,10 @@ fn transaction_checks_wait_for_the_log() {
     test.request(id, Role::Half, &vec![7; MIB], NOW_MS);
     for start_ms in [NOW_MS, NOW_MS + 100] {
         (start_ms..start_ms + 100).for_each(|now_ms| test.round(now_ms));
-        let bytes: usize = test.shard.take_appends().iter().map(|append| append.body.len()).sum();
+        let bytes: usize = test.shard.log.take_appends().iter().map(|append| append.body.len()).sum();
         assert!((20 * MIB..40 * MIB).contains(&bytes), "{bytes} bytes are not synced");
         assert!(test.shard.next_round_ms(start_ms + 99) > Some(start_ms + 99), "it waits");
-        test.shard.synced(test.shard.last_index());
+        test.shard.log.synced(test.shard.log.last_index());
     }
 }
 
@@ -250,7 +253,7 @@ fn transaction_checks_wait_for_the_log() {
 fn a_leader_needs_a_majority_to_answer_that_an_id_is_unknown() {
     let (mut test, _) = TestShard::new();
     let id = test.add_half_queue();
-    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > test.shard.synced);
+    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > test.shard.log.synced_index());
 }
 
 #[test]
@@ -274,9 +277,9 @@ fn a_committed_message_and_its_key_are_one_log_record() {
         test.shard.insert(Arc::clone(&test.shard.slots[&id].entry), queue);
         let message =
             Message { header: &[0; 14], role: Role::Committed, persistent: true, ..Message::default() };
-        let before = test.shard.last_index();
+        let before = test.shard.log.last_index();
         test.shard.apply(id, QueueCommand::EnqueueDeadLetters(Batch::of([message; 2])), NOW_MS);
-        assert_eq!((test.counts(id), test.shard.last_index()), ((1, 0), before + 1));
+        assert_eq!((test.counts(id), test.shard.log.last_index()), ((1, 0), before + 1));
     }
 }
 
@@ -285,12 +288,12 @@ fn on_a_single_node_half_messages_reach_the_cold_store_after_the_log() {
     let (mut test, _) = TestShard::new();
     let dir = tempfile::tempdir().unwrap();
     let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
-    test.shard.record_sink = RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop)));
+    test.shard.log = ShardLog::new(1, RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop))), 0);
     let id = test.add_half_queue();
     test.request(id, Role::Half, &vec![7; 8 * MIB], NOW_MS + 60_000);
     test.round(NOW_MS);
     assert!(!test.cold.write().unwrap());
-    test.shard.synced(test.shard.last_index());
+    test.shard.log.synced(test.shard.log.last_index());
     test.round(NOW_MS);
     assert!(test.cold.write().unwrap());
 }

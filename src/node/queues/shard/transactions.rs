@@ -26,7 +26,7 @@ impl Shard {
         // needs the tables for the new messages.
         let mut targets = request.publishes.iter().filter_map(|(id, ..)| self.slots.get(id));
         if !request.settlements.is_empty() || targets.any(|slot| slot.entry.settings.features.is_some()) {
-            self.send_delayed_enqueues();
+            self.log.flush_enqueues();
         }
         let reply = TransactionInput::Reserved(request.transaction, request.part, reservation);
         self.shared.transactions.push(reply);
@@ -34,8 +34,8 @@ impl Shard {
 
     /// The commands applied last belong to a commit. Answers its client when they are synced.
     pub(super) fn answer_commit_when_synced(&mut self, responder: Arc<CommitResponder>) {
-        self.is_sync_urgent = true;
-        self.when_synced(move || drop(responder));
+        self.log.hurry();
+        self.log.when_synced(move || drop(responder));
     }
 
     /// A deleted queue needs no sequence numbers, because its messages are gone.

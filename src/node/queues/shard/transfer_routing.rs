@@ -8,9 +8,10 @@ use crate::broker::batch::{self, Message, Role};
 use crate::broker::dead_letter::{Death, dead_letter_header, queues_since_rejection};
 use crate::broker::ids::TargetQueue;
 use crate::broker::queue::{DeathReason, commit_key};
-use crate::broker::topology::{QueueEntry, RouteError, RouteQuery, remove_repeated_keys};
+use crate::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 use crate::broker::{delay, named};
-use crate::node::inputs::DeadLetterTicket;
+use crate::node::queues::transfer::Ticket;
+use crate::node::shared::Shared;
 use crate::protocol::properties::{self, Properties};
 use crate::protocol::table;
 
@@ -44,7 +45,7 @@ impl Transfer<'_> {
         transfers: &mut Transfers,
         targets: &[TargetQueue],
         copies: u32,
-        ticket: Option<&Arc<DeadLetterTicket>>,
+        ticket: Option<&Arc<Ticket>>,
         now_ms: u64,
     ) {
         let header = &self.header[..];
@@ -103,14 +104,7 @@ impl Shard {
             )
         };
         // Keys in `BCC` are used for routing, but are not in the new header.
-        let delay_queues = self.route_transfer(
-            source,
-            exchange,
-            original.routing_key,
-            original.header,
-            is_delay_over,
-            targets,
-        );
+        let delay_queues = self.route_transfer(source, exchange, &original, is_delay_over, targets);
         Some(Transfer { original, header, delay_queues, cause })
     }
 
@@ -129,7 +123,13 @@ impl Shard {
             Death { queue: &entry.name, reason, at_ms: self.shared.clock.to_unix_ms(now_ms), routing_key };
         let header = dead_letter_header(&original, &death)?;
         let key = routing_key.map_or(original.routing_key, str::as_bytes);
-        let delay_queues = self.route_transfer(entry, exchange, key, &header, false, targets);
+        let delay_queues = self.route_transfer(
+            entry,
+            exchange,
+            &Message { routing_key: key, header: &header, ..original },
+            false,
+            targets,
+        );
         if reason != DeathReason::Rejected {
             let headers = Properties::parse(&header).ok()?.headers.unwrap_or_default();
             let visited = queues_since_rejection(headers);
@@ -145,30 +145,13 @@ impl Shard {
         &mut self,
         entry: &QueueEntry,
         exchange: &str,
-        key: &[u8],
-        header: &[u8],
+        message: &Message<'_>,
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
     ) -> Vec<TargetQueue> {
-        let properties = Properties::parse(header).unwrap_or_default();
-        let mut keys = vec![std::str::from_utf8(key).unwrap_or_default()];
-        let lists = [&b"CC"[..], b"BCC"].map(|name| table::find(properties.headers?, name));
-        for (kind, item) in lists.iter().flatten().flat_map(|list| list.items()) {
-            keys.extend(item.get(4..).filter(|_| kind == b'S').and_then(|key| std::str::from_utf8(key).ok()));
-        }
-        remove_repeated_keys(&mut keys);
-        let properties = Some(&properties);
-        let query = RouteQuery {
-            vhost: &entry.vhost,
-            exchange,
-            keys: &keys,
-            properties,
-            allow_internal: true,
-            is_delay_over,
-            steps_max: self.shared.config.limits.routing_steps_max,
-        };
-        let routed = self.shared.topology().route_dead_letter(&query, targets);
-        let steps = routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
+        let routed = route(&self.shared, &entry.vhost, exchange, message, is_delay_over, targets);
+        let steps =
+            routed.as_ref().map_or(self.shared.config.limits.routing_steps_max, |routed| routed.steps);
         self.transfers.count_routing_steps(steps);
         if routed == Err(RouteError::TooManySteps) {
             self.report_dropped(entry, &self.shared.too_many_steps(&entry.vhost, exchange));
@@ -176,4 +159,33 @@ impl Shard {
         // If the exchange is missing, there are no targets.
         routed.unwrap_or_default().delay_queues
     }
+}
+
+/// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
+pub(super) fn route(
+    shared: &Shared,
+    vhost: &str,
+    exchange: &str,
+    message: &Message<'_>,
+    is_delay_over: bool,
+    targets: &mut Vec<TargetQueue>,
+) -> Result<RouteInfo, RouteError> {
+    let properties = Properties::parse(message.header).unwrap_or_default();
+    let mut keys = vec![std::str::from_utf8(message.routing_key).unwrap_or_default()];
+    let lists = [&b"CC"[..], b"BCC"].map(|name| table::find(properties.headers?, name));
+    for (kind, item) in lists.iter().flatten().flat_map(|list| list.items()) {
+        keys.extend(item.get(4..).filter(|_| kind == b'S').and_then(|key| std::str::from_utf8(key).ok()));
+    }
+    remove_repeated_keys(&mut keys);
+    let properties = Some(&properties);
+    let query = RouteQuery {
+        vhost,
+        exchange,
+        keys: &keys,
+        properties,
+        allow_internal: true,
+        is_delay_over,
+        steps_max: shared.config.limits.routing_steps_max,
+    };
+    shared.topology().route_dead_letter(&query, targets)
 }

@@ -31,7 +31,7 @@ pub(super) trait MessageSource {
 }
 
 /// Properties of a consumer.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ConsumerSpec {
     pub id: ConsumerId,
     /// Deliveries need no acknowledgement.
@@ -45,12 +45,14 @@ pub struct ConsumerSpec {
     /// Maximum number of bytes in flight to the consumer.
     pub window_bytes: u64,
     /// The prefetch that all consumers of the channel share.
+    #[serde(skip)]
     pub shared: Arc<SharedPrefetch>,
     /// The consumer existed before a leader change.
     pub is_recovered: bool,
     /// It received messages before the leader change. With a single active consumer, this was the active one.
     pub was_active: bool,
     /// Present if the queue is a stream.
+    #[serde(skip)]
     pub stream: Option<Box<StreamConsumer>>,
 }
 

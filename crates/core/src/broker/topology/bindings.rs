@@ -206,10 +206,8 @@ impl Vhost {
     ) -> Option<HistoryReplay> {
         let internal_queue = self.exchanges.get(source).history_queue_for(None)?;
         let target = match (to, queue) {
-            (_, Some(queue)) => ReplayTarget::Queue(queue.target()),
-            (to, None) => {
-                ReplayTarget::Exchange { vhost: Arc::clone(&self.name), name: to.name().to_owned() }
-            }
+            (_, Some(queue)) => ReplayTarget::Queue(queue.id),
+            (to, None) => ReplayTarget::Exchange(to.name().to_owned()),
         };
         Some(HistoryReplay { internal_queue, target })
     }

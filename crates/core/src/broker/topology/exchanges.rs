@@ -10,7 +10,7 @@ use crate::broker::arguments::{
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Matcher, validate_consistent_hash};
-use crate::broker::ids::{Home, NodeId};
+use crate::broker::ids::NodeId;
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::broker::versions;
@@ -170,7 +170,8 @@ impl Topology {
     ) -> Result<Outcome, AmqpError> {
         let name = without_line_breaks(name).into_owned();
         errors::check_not_default_exchange(&name)?;
-        let supports_transactions = self.cluster_version() >= versions::QUEUE_TABLES;
+        let version = self.cluster_version();
+        let supports_transactions = version >= versions::QUEUE_TABLES;
         let vhost = self.vhosts.get_mut(vhost_name).ok_or_else(|| errors::no_vhost(vhost_name))?;
         let existing = vhost.exchanges.find(&name).map(|slot| vhost.exchanges.get(slot));
         if passive {
@@ -208,7 +209,7 @@ impl Topology {
             }
         }
         if self.queues.is_clustered() {
-            check_cluster_support(kind, &declaration.arguments)?;
+            check_cluster_support(version, kind, &declaration.arguments)?;
         }
         let argument_bytes = table_bytes(&declaration.arguments);
         vhost.large_arguments.check(argument_bytes, &vhost.name)?;
@@ -229,25 +230,20 @@ impl Topology {
         exchange.set_effective_policy(vhost.policies.effective(ObjectKind::Exchange, &name));
         if exchange.needs_internal_queue() {
             let id = self.queues.reserve_next_id(&mut changes);
-            self.queues.add_internal_queue(id, &vhost.name, &mut exchange, Home::Node(requesting_node));
+            // Also for a transient exchange, which must not stop working with one node.
+            let home = self.queues.assign_home(id, true, requesting_node);
+            self.queues.add_internal_queue(id, &vhost.name, &mut exchange, home);
         }
         if supports_transactions && vhost.policies.may_need_half_queue(&exchange) {
             exchange.create_half_queue(&vhost.name, requesting_node, &mut self.queues, &mut changes);
         }
-        let half_queues = exchange.half_queue.iter().cloned().collect();
+        let new_queues =
+            delay_queue.iter().chain(&exchange.internal_queue).chain(&exchange.half_queue).cloned().collect();
         changes.extend(exchange.rows(vhost_name, &self.queues).map(Change::Put));
-        let internal_queue = exchange.internal_queue.clone();
         vhost.large_arguments.add(argument_bytes);
         vhost.exchanges.insert(exchange);
         self.version += 1;
-        Ok(Outcome {
-            queue: delay_queue,
-            internal_queue,
-            half_queues,
-            created: true,
-            changes,
-            ..Outcome::default()
-        })
+        Ok(Outcome { queue: delay_queue, new_queues, created: true, changes, ..Outcome::default() })
     }
 
     pub(super) fn delete_exchange(

@@ -50,17 +50,12 @@ pub struct HistoryReplay {
 }
 
 /// Destination of replayed messages.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReplayTarget {
     /// A queue.
-    Queue(TargetQueue),
-    /// An exchange, which routes them on.
-    Exchange {
-        /// The vhost of the exchange.
-        vhost: Arc<str>,
-        /// The name of the exchange.
-        name: String,
-    },
+    Queue(QueueId),
+    /// An exchange in the same vhost, which routes them on.
+    Exchange(String),
 }
 
 /// Validates `x-recent-history-length`.
@@ -74,8 +69,12 @@ pub(super) fn check_history_length(arguments: &FieldTable) -> Result<(), AmqpErr
     }
 }
 
-/// Refuses exchanges with an internal queue: it would be on one node, but all nodes need it to publish.
-pub(super) fn check_cluster_support(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), AmqpError> {
+/// Refuses exchanges with an internal queue while some nodes cannot reach it.
+pub(super) fn check_cluster_support(
+    version: versions::ClusterVersion,
+    kind: ExchangeKind,
+    arguments: &FieldTable,
+) -> Result<(), AmqpError> {
     let feature = match kind {
         ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
             format!("exchange type '{}'", kind.name())
@@ -83,7 +82,7 @@ pub(super) fn check_cluster_support(kind: ExchangeKind, arguments: &FieldTable) 
         _ if is_deduplicating(kind, arguments) => "x-message-deduplication on exchanges".to_owned(),
         _ => return Ok(()),
     };
-    Err(precondition_failed(format!("{feature} is not available in a cluster")))
+    versions::require(version, versions::REPLICATED_EXCHANGES, &feature)
 }
 
 impl ExchangeEntry {
@@ -150,7 +149,7 @@ impl Queues {
             vhost: Arc::clone(vhost),
             // Clients cannot declare a name with this prefix, and this queue cannot be found by its name.
             name: format!("amq.exchange.{}", exchange.name).into(),
-            durable: exchange.durable,
+            durable: exchange.durable || matches!(home, Home::Group(_)),
             exclusive: None,
             auto_delete: false,
             arguments: FieldTable::default(),

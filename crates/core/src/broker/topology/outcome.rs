@@ -15,10 +15,8 @@ pub struct Outcome {
     pub created: bool,
     /// Changes of rows to persist, in order.
     pub changes: Vec<Change>,
-    /// The new internal queue of a declared exchange.
-    pub internal_queue: Option<Arc<QueueEntry>>,
-    /// New queues for half messages. A policy can create many.
-    pub half_queues: Vec<Arc<QueueEntry>>,
+    /// Queues that their shards must create, including the internal ones of exchanges.
+    pub new_queues: Vec<Arc<QueueEntry>>,
     /// Recent messages to send to the new binding.
     pub history_replay: Option<HistoryReplay>,
     /// Deleted queues. Their shards delete the messages and cancel the consumers.

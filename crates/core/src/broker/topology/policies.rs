@@ -150,10 +150,10 @@ impl Topology {
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| no_vhost(vhost))?;
         let policy = Policy::new(name, scope, spec).map_err(precondition_failed)?;
         let mut changes = vec![Change::Put(row(&vhost.name, scope, &policy))];
-        let half_queues = vhost.create_half_queues(&policy, requesting_node, &mut self.queues, &mut changes);
+        let new_queues = vhost.create_half_queues(&policy, requesting_node, &mut self.queues, &mut changes);
         let created = vhost.policies.in_scope_mut(scope).insert(policy);
         self.vhosts_with_new_policies.insert(Arc::clone(&vhost.name));
-        Ok(Outcome { created, changes, half_queues, ..Outcome::default() })
+        Ok(Outcome { created, changes, new_queues, ..Outcome::default() })
     }
 
     /// Deletes a policy. This takes effect with the next [`Self::apply_policies`].

@@ -116,7 +116,14 @@ impl Topology {
         changes.push(Change::Put(successor.row(&self.queues)));
         let changed_queues = self.queues.add_predecessor(&successor).into_iter().collect();
         self.version += 1;
-        Outcome { queue: Some(successor), created: true, changes, changed_queues, ..Outcome::default() }
+        Outcome {
+            new_queues: vec![Arc::clone(&successor)],
+            queue: Some(successor),
+            created: true,
+            changes,
+            changed_queues,
+            ..Outcome::default()
+        }
     }
 
     /// Marks the migration as complete.

@@ -257,7 +257,13 @@ impl Topology {
         vhost.queues.insert(Arc::clone(&queue.name), Arc::clone(&queue));
         self.queues.insert(&queue);
         self.version += 1;
-        Ok(Outcome { queue: Some(queue), created: true, changes, ..Outcome::default() })
+        Ok(Outcome {
+            new_queues: vec![Arc::clone(&queue)],
+            queue: Some(queue),
+            created: true,
+            changes,
+            ..Outcome::default()
+        })
     }
 
     /// Returns whether a connection owns exclusive queues.

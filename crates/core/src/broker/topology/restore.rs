@@ -233,7 +233,7 @@ impl Topology {
             .get_mut(vhost)
             .ok_or_else(|| RestoreError::new(&object, "its vhost does not exist"))?;
         let slot = vhost.exchange_slot(exchange).map_err(|error| RestoreError::new(&object, error))?;
-        let home = self.queues.restore_home(id, home, false);
+        let home = self.queues.restore_home(id, home, true);
         self.queues.add_internal_queue(id, &vhost.name, vhost.exchanges.get_mut(slot), home);
         self.queues.resume_ids_at(id.0 + 1);
         Ok(())

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use super::{Control, ControlError, MessageProperties};
 use crate::broker::batch;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::delivery_count;
 use crate::broker::ids::TargetQueue;
-use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply, QueueCommand};
+use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use crate::broker::topology::QueueEntry;
 use crate::node::detached;
 use crate::node::detached::ResultSender;
-use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
 
 /// Limits of one request, because all fetched messages are held in memory.
@@ -128,10 +129,14 @@ impl Control {
         };
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         while fetched.len() < count.min(GET_MESSAGES_MAX) && bytes < GET_BYTES_MAX && !requester.is_closed() {
-            let answer =
-                self.shared.request(entry.target(), |reply| ShardInput::Get(entry.id, no_ack, reply)).await;
-            let GetReply::Message { seq, record, redelivered, requeues, ready } =
-                self.check_answer(entry, answer)?
+            let GetReply::Message { seq, record, redelivered, requeues, ready } = self
+                .shared
+                .get(entry, no_ack)
+                .await
+                .map_err(|error| super::control_error(&error))?
+                .ok_or_else(|| {
+                    ControlError::NotFound(format!("no queue '{}' in vhost '{}'", entry.name, entry.vhost))
+                })?
             else {
                 break;
             };
@@ -175,13 +180,13 @@ impl Drop for UnsettledMessages {
             .chunk_by(|one, other| one + 1 == *other)
             .filter_map(|run| Some((*run.first()?, run.len() as u64)))
             .collect();
-        let command = match self.mode {
-            AckMode::AckRequeueTrue => QueueCommand::Requeue(BASIC_GET_CONSUMER, ranges),
-            AckMode::AckRequeueFalse => QueueCommand::Ack(BASIC_GET_CONSUMER, ranges),
-            AckMode::RejectRequeueTrue => QueueCommand::Fail(BASIC_GET_CONSUMER, ranges),
-            AckMode::RejectRequeueFalse => QueueCommand::Reject(BASIC_GET_CONSUMER, ranges),
+        let kind = match self.mode {
+            AckMode::AckRequeueTrue => Settlement::Requeue,
+            AckMode::AckRequeueFalse => Settlement::Ack,
+            AckMode::RejectRequeueTrue => Settlement::Fail,
+            AckMode::RejectRequeueFalse => Settlement::Reject,
         };
-        self.shared.shard(self.target).push(ShardInput::Command(self.target.id, command));
+        self.shared.send(self.target, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind, ranges });
     }
 }
 
@@ -197,6 +202,7 @@ mod tests {
     use crate::broker::topology::{self, Topology};
     use crate::config::Config;
     use crate::node::clock::Clock;
+    use crate::node::queues::requests::{QueueResponse, ReplyTo};
 
     /// Returns a node with one queue. The test acts as its shard.
     fn node() -> (Arc<Shared>, Arc<QueueEntry>) {
@@ -221,16 +227,17 @@ mod tests {
         let mut request =
             Box::pin(control.get_detached(Arc::clone(&entry), 10, AckMode::AckRequeueTrue, None));
         assert!(poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx).is_pending())).await);
-        let ShardInput::Get(_, false, reply) = next_input(&shared).await else {
+        let ShardInput::Request(_, QueueRequest::Get { no_ack: false }, reply) = next_input(&shared).await
+        else {
             panic!("no message was requested")
         };
         drop(request);
         let message =
             GetReply::Message { seq: 7, record: Bytes::new(), redelivered: false, requeues: 0, ready: 9 };
-        assert!(reply.send(Some(message)).is_ok(), "the request was dropped");
+        assert!(reply.respond(QueueResponse::Get(Some(message))), "the request was dropped");
         let requeue = next_input(&shared).await;
         let is_requeued = |input: &ShardInput| {
-            matches!(input, ShardInput::Command(id, QueueCommand::Requeue(BASIC_GET_CONSUMER, ranges))
+            matches!(input, ShardInput::Request(id, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind: Settlement::Requeue, ranges }, ReplyTo::None)
                 if *id == entry.id && *ranges == [(7, 1)])
         };
         assert!(is_requeued(&requeue));

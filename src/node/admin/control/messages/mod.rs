@@ -100,16 +100,6 @@ impl Control {
             }
         }
     }
-
-    /// Unwraps a queue's answer: the outer `None` means no response, the inner one that the queue was
-    /// deleted.
-    fn check_answer<T>(&self, entry: &QueueEntry, answer: Option<Option<T>>) -> Result<T, ControlError> {
-        let deleted = || {
-            let text = format!("no queue '{}' in vhost '{}'", entry.name, entry.vhost);
-            ControlError::NotFound(text)
-        };
-        answer.ok_or_else(|| control_error(&self.shared.unavailable_error(entry)))?.ok_or_else(deleted)
-    }
 }
 
 /// Converts an error and keeps its reply code and name, as RabbitMQ's HTTP API does.

@@ -13,8 +13,9 @@ use bytes::Bytes;
 use super::super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
 use super::super::{GroupTask, GroupTaskParams};
 use crate::broker::batch::{Batch, Message};
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{GroupId, MailboxLayout, NodeId, QueueId};
-use crate::broker::queue::Digest;
+use crate::broker::queue::{ConsumerSpec, Digest};
 use crate::broker::topology::{Command, QueueEntry, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
@@ -22,11 +23,11 @@ use crate::node::cluster::handle::{Cluster, Peers};
 use crate::node::cluster::inputs::{GroupInput, GroupStatus, QueueClientInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_requests::{
-    Operation, PublishSource, QueueHome, QueueRequest, RemoteConsumer, RequestBatch, Response, ResponseBatch,
-    SettleKind,
+    ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads, read_chunk};
+use crate::node::queues::requests::{PublishSource, QueueRequest};
 use crate::node::shared::Shared;
 use crate::replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
 use crate::storage::cold::MemoryFiles;
@@ -459,7 +460,7 @@ pub(super) struct Session {
     pub(super) id: u64,
     pub(super) attempt: u64,
     pub(super) next: u64,
-    pub(super) sent: Vec<(u64, QueueRequest)>,
+    pub(super) sent: Vec<(u64, ForwardedRequest)>,
 }
 
 impl Session {
@@ -473,16 +474,22 @@ impl Session {
         cluster: &TestCluster,
         leader: NodeId,
         queue: QueueId,
-        operation: Operation,
+        operation: QueueRequest,
     ) -> u64 {
-        let (number, request) = (self.next, QueueRequest { queue, operation });
+        let (number, request) = (self.next, ForwardedRequest { queue, operation });
         self.next += 1;
         self.sent.push((number, request.clone()));
         self.send(cluster, leader, number, vec![request]);
         number
     }
 
-    fn send(&self, cluster: &TestCluster, leader: NodeId, first_number: u64, requests: Vec<QueueRequest>) {
+    fn send(
+        &self,
+        cluster: &TestCluster,
+        leader: NodeId,
+        first_number: u64,
+        requests: Vec<ForwardedRequest>,
+    ) {
         let batch = RequestBatch {
             session: self.id,
             from: self.node,
@@ -535,7 +542,7 @@ pub(super) fn declare(name: &str, arguments: &[(&str, &str)]) -> Command {
 }
 
 /// Returns a publish request with these bodies.
-pub(super) fn publish(bodies: &[&str]) -> Operation {
+pub(super) fn publish(bodies: &[&str]) -> QueueRequest {
     let mut records = Vec::new();
     for body in bodies {
         let message = Message {
@@ -547,15 +554,15 @@ pub(super) fn publish(bodies: &[&str]) -> Operation {
         };
         message.encode(&mut records);
     }
-    Operation::Publish {
+    QueueRequest::Publish {
         batch: Batch::parse(Bytes::from(records)).unwrap(),
         source: PublishSource::Publisher,
     }
 }
 
-pub(super) fn consume(id: u64, is_recovered: bool) -> Operation {
+pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {
     let (no_ack, exclusive, prefetch, priority, window_bytes) = (false, false, 0, 0, 1 << 40);
-    Operation::Consume(RemoteConsumer {
+    QueueRequest::Consume(Box::new(ConsumerSpec {
         id,
         no_ack,
         exclusive,
@@ -564,11 +571,12 @@ pub(super) fn consume(id: u64, is_recovered: bool) -> Operation {
         window_bytes,
         is_recovered,
         was_active: false,
-    })
+        ..ConsumerSpec::default()
+    }))
 }
 
-pub(super) fn settle(consumer: u64, kind: SettleKind, ranges: &[(u64, u64)]) -> Operation {
-    Operation::Settle { consumer, kind, ranges: ranges.to_vec() }
+pub(super) fn settle(consumer: u64, kind: Settlement, ranges: &[(u64, u64)]) -> QueueRequest {
+    QueueRequest::Settle { consumer, kind, ranges: ranges.to_vec() }
 }
 
 /// Returns sequence number, body and redelivered flag of all deliveries.

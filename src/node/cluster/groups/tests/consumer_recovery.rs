@@ -2,20 +2,21 @@
 
 use super::cluster::{self, Session, TestCluster, consume, publish};
 use crate::broker::ids::{NodeId, QueueId};
+use crate::broker::queue::ConsumerSpec;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::LinkState;
-use crate::node::cluster::queue_requests::{Operation, OperationReply, RemoteConsumer, Response};
-use crate::node::inputs::ConsumeError;
+use crate::node::cluster::queue_requests::Response;
+use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
 
-fn exclusive_consume(id: u64, is_recovered: bool) -> Operation {
-    let Operation::Consume(consumer) = consume(id, is_recovered) else { unreachable!() };
-    Operation::Consume(RemoteConsumer { exclusive: true, ..consumer })
+fn exclusive_consume(id: u64, is_recovered: bool) -> QueueRequest {
+    let QueueRequest::Consume(consumer) = consume(id, is_recovered) else { unreachable!() };
+    QueueRequest::Consume(Box::new(ConsumerSpec { exclusive: true, ..*consumer }))
 }
 
 /// Returns the results of a node's consume requests.
 fn consume_results(cluster: &TestCluster, node: NodeId) -> Vec<Result<(), ConsumeError>> {
     let replies = cluster.answers.get(&node).into_iter().flatten().filter_map(|answer| match answer {
-        Response::Reply(_, OperationReply::Consume(result)) => Some(*result),
+        Response::Reply(_, QueueResponse::Consume(result)) => Some(*result),
         _ => None,
     });
     replies.collect()

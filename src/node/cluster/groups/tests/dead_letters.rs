@@ -5,9 +5,10 @@ use std::sync::Arc;
 use super::cluster::{Session, TestCluster, consume, declare, publish, settle};
 use super::message_count;
 use crate::broker::batch::read;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::topology::Command;
-use crate::node::cluster::queue_requests::SettleKind;
-use crate::node::inputs::{ReplyTo, ShardInput};
+use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
 
 #[test]
 fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
@@ -28,19 +29,26 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     session.request(&cluster, leader, queue, publish(&["a", "b", "c", "d"]));
     cluster.advance(500);
     let deliveries = super::cluster::delivered(&cluster.answers[&leader]);
-    session.request(&cluster, leader, queue, settle(5, SettleKind::Reject, &[(deliveries[0].0, 3)]));
+    session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(deliveries[0].0, 3)]));
     cluster.advance(500);
     assert!(shared.shard(target).is_empty(), "the target is full");
     assert_eq!(message_count(&mut cluster, queue), 4);
     handle.set_dead_letter_backlog(target.shard, false);
     // Dead-lettered when there is capacity again, but before the earlier ones were sent.
-    session.request(&cluster, leader, queue, settle(5, SettleKind::Reject, &[(deliveries[3].0, 1)]));
+    session.request(&cluster, leader, queue, settle(5, Settlement::Reject, &[(deliveries[3].0, 1)]));
     cluster.advance(100);
     let mut sent = Vec::new();
     shared.shard(target).take(&mut sent);
     let mut bodies = Vec::new();
     for input in sent {
-        let ShardInput::Publish(_, batch, ReplyTo::DeadLetters(tickets)) = input else { panic!("{input:?}") };
+        let ShardInput::Request(
+            _,
+            QueueRequest::Publish { batch, source: PublishSource::DeadLetters },
+            ReplyTo::Tickets(tickets),
+        ) = input
+        else {
+            panic!("{input:?}")
+        };
         let mut records = &batch.records[..];
         while let Some((message, length)) = read(records) {
             bodies.extend_from_slice(message.body);

@@ -1,14 +1,16 @@
 //! Deliveries of a leader that another one replaces.
 
 use super::cluster::{self, Session, TestCluster, consume, delivered, publish, settle};
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{NodeId, QueueId};
+use crate::broker::queue::ConsumerSpec;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
-use crate::node::cluster::queue_requests::{Operation, RemoteConsumer, SettleKind};
+use crate::node::queues::requests::QueueRequest;
 
 /// Returns a request for a consumer that receives at most this many messages.
-fn limited(id: u64, prefetch: u16, is_recovered: bool) -> Operation {
-    let Operation::Consume(consumer) = consume(id, is_recovered) else { unreachable!() };
-    Operation::Consume(RemoteConsumer { prefetch, ..consumer })
+fn limited(id: u64, prefetch: u16, is_recovered: bool) -> QueueRequest {
+    let QueueRequest::Consume(consumer) = consume(id, is_recovered) else { unreachable!() };
+    QueueRequest::Consume(Box::new(ConsumerSpec { prefetch, ..*consumer }))
 }
 
 /// Returns body and redelivered flag of the deliveries to a node since the last call.
@@ -43,7 +45,7 @@ fn recover(cluster: &TestCluster, leader: NodeId, queue: QueueId, session: &mut 
     session.sent.clear();
     session.request(cluster, leader, queue, limited(5, 2, true));
     let ranges = unacked.map(|seq| (seq, 1)).to_vec();
-    session.request(cluster, leader, queue, Operation::RecoverDeliveries { consumer: 5, ranges });
+    session.request(cluster, leader, queue, QueueRequest::RecoverDeliveries { consumer: 5, ranges });
 }
 
 #[test]
@@ -62,8 +64,8 @@ fn a_transferred_leadership_repeats_no_delivery_and_marks_only_delivered_message
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, next), of(&[("c", false)]));
     assert_eq!(take_delivered(&mut cluster, session.node), []);
-    session.request(&cluster, next, queue, settle(5, SettleKind::Ack, &[(0, 1)]));
-    session.request(&cluster, next, queue, settle(5, SettleKind::Requeue, &[(1, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(0, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Requeue, &[(1, 1)]));
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, session.node), of(&[("d", false), ("b", true)]));
 
@@ -73,7 +75,7 @@ fn a_transferred_leadership_repeats_no_delivery_and_marks_only_delivered_message
     recover(&cluster, last, queue, &mut session, [1, 3]);
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, session.node), []);
-    session.request(&cluster, last, queue, settle(5, SettleKind::Ack, &[(1, 1), (3, 1)]));
+    session.request(&cluster, last, queue, settle(5, Settlement::Ack, &[(1, 1), (3, 1)]));
     // Nothing is delivered before the lease of the killed leader has expired.
     cluster.advance(1000);
     assert_eq!(take_delivered(&mut cluster, session.node), of(&[("c", true), ("e", true)]));
@@ -85,7 +87,7 @@ fn deliveries_after_a_failed_transfer_are_marked_by_the_next_leader() {
     let target = *cluster::NODES.iter().find(|node| ![leader, session.node].contains(node)).unwrap();
     cluster.cut_links.insert((leader, target));
     cluster.send_input(leader, GroupInput::Control(GroupControl::TransferLeadership(target)));
-    session.request(&cluster, leader, queue, settle(5, SettleKind::Ack, &[(0, 2)]));
+    session.request(&cluster, leader, queue, settle(5, Settlement::Ack, &[(0, 2)]));
     cluster.advance(50);
     assert_eq!(take_delivered(&mut cluster, session.node), [], "the other member may already lead");
     cluster.advance(3000);

@@ -4,20 +4,20 @@ use super::cluster::{self, Session, TestCluster, consume};
 use crate::broker::ids::{NodeId, QueueId};
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::LinkState;
-use crate::node::cluster::queue_requests::{Operation, OperationReply, Response};
-use crate::node::inputs::DeleteCondition;
+use crate::node::cluster::queue_requests::Response;
+use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse};
 
 /// Returns the results of a node's delete checks.
 fn delete_checks(cluster: &TestCluster, node: NodeId) -> Vec<bool> {
     let replies = cluster.answers.get(&node).into_iter().flatten().filter_map(|answer| match answer {
-        Response::Reply(_, OperationReply::Delete(answer)) => Some(answer.is_ok()),
+        Response::Reply(_, QueueResponse::Delete(answer)) => Some(answer.is_ok()),
         _ => None,
     });
     replies.collect()
 }
 
-fn if_unused() -> Operation {
-    Operation::Delete(DeleteCondition { if_unused: true, check_only: true, ..DeleteCondition::default() })
+fn if_unused() -> QueueRequest {
+    QueueRequest::Delete(DeleteCondition { if_unused: true, check_only: true, ..DeleteCondition::default() })
 }
 
 /// Returns a queue, its leader, and sessions of the other two nodes. The first one has a consumer, which does

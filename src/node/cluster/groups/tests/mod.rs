@@ -10,11 +10,13 @@ mod snapshot_transfer;
 
 use cluster::{GROUP, Session, TestCluster, consume, delivered, publish, settle};
 
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::BASIC_GET_CONSUMER;
 use crate::node::cluster::groups::row::{GroupRow, STATE_ROW};
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
-use crate::node::cluster::queue_requests::{Operation, OperationReply, Response, SettleKind};
+use crate::node::cluster::queue_requests::Response;
+use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse};
 use crate::replication::MembersChange;
 use crate::storage::ColdBatch;
 
@@ -55,7 +57,7 @@ fn published_messages_are_replicated_and_delivered_through_other_nodes() {
     assert_eq!(deliveries.iter().map(|(_, body, _)| body.as_str()).collect::<Vec<_>>(), ["a", "b", "c"]);
     assert!(deliveries.iter().all(|(.., redelivered)| !redelivered));
     assert_eq!(message_count(&mut cluster, queue), 3);
-    consumer.request(&cluster, leader, queue, settle(3, SettleKind::Ack, &[(deliveries[0].0, 2)]));
+    consumer.request(&cluster, leader, queue, settle(3, Settlement::Ack, &[(deliveries[0].0, 2)]));
     cluster.advance(50);
     assert_eq!((completed_requests(&cluster, 3), message_count(&mut cluster, queue)), (vec![1, 2], 1));
     for node in cluster::NODES {
@@ -156,7 +158,7 @@ fn acknowledgements_survive_a_change_of_leader_and_other_messages_are_redelivere
     cluster.kill(leader);
     let next = cluster.leader_except(&[leader]);
     session.attempt += 1;
-    session.request(&cluster, next, queue, settle(5, SettleKind::Ack, &[(deliveries[0].0, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(deliveries[0].0, 1)]));
     cluster.answers.clear();
     session.request(&cluster, next, queue, consume(5, true));
     cluster.advance(300);
@@ -180,15 +182,15 @@ fn unacknowledged_messages_of_a_dead_node_are_requeued() {
     cluster.kill(others[0]);
     cluster.advance(50);
     let mut other = Session::new(others[1]);
-    other.request(&cluster, leader, queue, Operation::Get { no_ack: false });
+    other.request(&cluster, leader, queue, QueueRequest::Get { no_ack: false });
     cluster.advance(300);
     let reply = cluster.answers[&others[1]].iter().find_map(|answer| match answer {
-        Response::Reply(1, OperationReply::Get(Some(reply))) => Some(format!("{reply:?}")),
+        Response::Reply(1, QueueResponse::Get(Some(reply))) => Some(format!("{reply:?}")),
         _ => None,
     });
     let reply = reply.unwrap();
     assert!(reply.contains("redelivered: true") && reply.contains("requeues: 1"), "{reply}");
-    other.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, SettleKind::Ack, &[(0, 1)]));
+    other.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(0, 1)]));
     cluster.advance(100);
     assert_eq!(message_count(&mut cluster, queue), 1);
 }
@@ -217,7 +219,7 @@ fn a_restarted_member_catches_up_from_the_log_or_a_snapshot() {
         session.request(&cluster, leader, queue, publish(&[&large]));
         cluster.advance(20);
     }
-    session.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, SettleKind::Ack, &[(0, 2)]));
+    session.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(0, 2)]));
     cluster.advance(2000);
     cluster.checkpoint(leader);
     cluster.checkpoint(others[1]);
@@ -304,17 +306,12 @@ fn deleting_a_queue_deletes_its_messages_on_all_members() {
     session.request(&cluster, leader, deleted, publish(&["a"]));
     session.request(&cluster, leader, kept, publish(&["b"]));
     cluster.advance(300);
-    session.request(
-        &cluster,
-        leader,
-        deleted,
-        Operation::Delete(crate::node::inputs::DeleteCondition::default()),
-    );
+    session.request(&cluster, leader, deleted, QueueRequest::Delete(DeleteCondition::default()));
     cluster.advance(100);
     assert!(
         cluster.answers[&1]
             .iter()
-            .any(|answer| matches!(answer, Response::Reply(3, OperationReply::Delete(Ok(1)))))
+            .any(|answer| matches!(answer, Response::Reply(3, QueueResponse::Delete(Ok(1)))))
     );
     assert_eq!(message_count(&mut cluster, deleted), 1, "the queue still exists");
     cluster.delete(deleted);

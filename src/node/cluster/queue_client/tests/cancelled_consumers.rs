@@ -4,21 +4,20 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::Receiver;
-use tokio::sync::oneshot::error::TryRecvError;
 
 use super::harness::TestClient;
 use super::test_group::{QUEUE, batch, consumer_spec};
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::queue::{Delivery, DeliveryEntry, GetReply};
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
-use crate::node::cluster::queue_requests::{
-    Operation, OperationReply, QueueHome, RequestBatch, Response, SettleKind,
-};
-use crate::node::inputs::{ClientInput, ConsumeError, ShardInput};
+use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response};
+use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
-fn consume(test: &TestClient) -> Receiver<Result<(), ConsumeError>> {
+fn consume(test: &TestClient) -> Receiver<QueueResponse> {
     let (reply, answer) = oneshot::channel();
     let (spec, client) = (Box::new(consumer_spec(8)), Arc::clone(&test.client));
-    test.request(ShardInput::Consume(QUEUE, spec, client, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Consume(spec), ReplyTo::Consumer(client, reply)));
     answer
 }
 
@@ -37,7 +36,7 @@ fn received(test: &TestClient) -> Vec<u64> {
     deliveries.collect()
 }
 
-fn requests(test: &TestClient) -> Vec<Operation> {
+fn requests(test: &TestClient) -> Vec<QueueRequest> {
     test.sent_batches(2).into_iter().flat_map(|sent| sent.requests).map(|request| request.operation).collect()
 }
 
@@ -47,18 +46,19 @@ fn a_consumer_cancelled_without_a_leader_is_never_started() {
     let mut confirmed = consume(&test);
     test.round(0);
     let (reply, mut suspended) = oneshot::channel();
-    test.request(ShardInput::Suspend(QUEUE, 8, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Suspend(8), ReplyTo::Requester(reply)));
     test.round(0);
-    assert!(suspended.try_recv().is_ok() && confirmed.try_recv().is_err());
+    assert!(suspended.try_recv().is_ok() && matches!(confirmed.try_recv(), Ok(QueueResponse::Unavailable)));
     let (reply, mut ended) = oneshot::channel();
-    test.request(ShardInput::Cancel(QUEUE, 8, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::Requester(reply)));
     test.announce_leader(2, 1);
     test.round(0);
     test.round(0);
     let requested = requests(&test);
-    assert!(!requested.iter().any(|request| matches!(request, Operation::Consume(_))), "{requested:?}");
+    assert!(!requested.iter().any(|request| matches!(request, QueueRequest::Consume(_))), "{requested:?}");
     assert!(
-        ended.try_recv().is_ok() || requested.iter().any(|request| matches!(request, Operation::Cancel(8)))
+        ended.try_recv().is_ok()
+            || requested.iter().any(|request| matches!(request, QueueRequest::Cancel(8)))
     );
 }
 
@@ -71,16 +71,16 @@ fn deliveries_to_a_client_that_is_gone_are_requeued() {
     let sent = test.sent_batches(2).remove(0);
     test.answer(
         &sent,
-        vec![delivery(), Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)],
+        vec![delivery(), Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)],
     );
     test.round(0);
     assert!(received(&test).is_empty());
     let requested = requests(&test);
-    let Operation::Settle { consumer: 8, kind: SettleKind::Requeue, ranges } = &requested[0] else {
+    let QueueRequest::Settle { consumer: 8, kind: Settlement::Requeue, ranges } = &requested[0] else {
         panic!("{requested:?}")
     };
     assert_eq!(*ranges, [(44, 1)]);
-    assert!(matches!(requested[1], Operation::Cancel(8)));
+    assert!(matches!(requested[1], QueueRequest::Cancel(8)));
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn early_deliveries_reach_the_client_after_the_consumer_is_confirmed() {
     test.answer(&sent, vec![delivery()]);
     test.round(0);
     assert!(received(&test).is_empty());
-    test.answer(&sent, vec![Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)]);
+    test.answer(&sent, vec![Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)]);
     test.round(0);
-    assert!(matches!(confirmed.try_recv(), Ok(Ok(()))));
+    assert!(matches!(confirmed.try_recv(), Ok(QueueResponse::Consume(Ok(())))));
     assert_eq!(received(&test), [44]);
 }
 
@@ -112,7 +112,7 @@ fn deliveries_of_an_ended_attempt_are_not_duplicated() {
     let sent = test.sent_batches(2).pop().unwrap();
     test.answer(
         &sent,
-        vec![delivery(), Response::Reply(2, OperationReply::Consume(Ok(()))), Response::Done(1, 2)],
+        vec![delivery(), Response::Reply(2, QueueResponse::Consume(Ok(()))), Response::Done(1, 2)],
     );
     test.round(0);
     assert_eq!(received(&test), [44]);
@@ -139,9 +139,9 @@ fn a_message_received_after_the_request_timed_out_is_requeued() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     find_leader_late(&mut test);
     let (reply, mut got) = oneshot::channel();
-    test.request(ShardInput::Get(QUEUE, false, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: false }, ReplyTo::Requester(reply)));
     let sent = send_without_response(&mut test);
-    assert!(matches!(got.try_recv(), Err(TryRecvError::Closed)));
+    assert!(matches!(got.try_recv(), Ok(QueueResponse::Unavailable)));
     let message = GetReply::Message {
         seq: 44,
         record: batch(0..1, true).records,
@@ -149,10 +149,10 @@ fn a_message_received_after_the_request_timed_out_is_requeued() {
         requeues: 0,
         ready: 0,
     };
-    test.answer(&sent, vec![Response::Reply(1, OperationReply::Get(Some(message))), Response::Done(1, 1)]);
+    test.answer(&sent, vec![Response::Reply(1, QueueResponse::Get(Some(message))), Response::Done(1, 1)]);
     test.round(0);
     let requested = requests(&test);
-    let Operation::Settle { kind: SettleKind::Requeue, ranges, .. } = &requested[0] else {
+    let QueueRequest::Settle { kind: Settlement::Requeue, ranges, .. } = &requested[0] else {
         panic!("{requested:?}")
     };
     assert_eq!(*ranges, [(44, 1)]);
@@ -164,16 +164,19 @@ fn a_consumer_confirmed_after_the_request_timed_out_is_cancelled() {
     find_leader_late(&mut test);
     let mut confirmed = consume(&test);
     let sent = send_without_response(&mut test);
-    assert!(matches!(confirmed.try_recv(), Err(TryRecvError::Closed)));
+    assert!(matches!(confirmed.try_recv(), Ok(QueueResponse::Unavailable)));
     test.answer(
         &sent,
-        vec![delivery(), Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)],
+        vec![delivery(), Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)],
     );
     test.round(0);
     assert!(received(&test).is_empty());
     let requested = requests(&test);
     assert!(
-        matches!(requested[..], [Operation::Settle { kind: SettleKind::Requeue, .. }, Operation::Cancel(8)]),
+        matches!(
+            requested[..],
+            [QueueRequest::Settle { kind: Settlement::Requeue, .. }, QueueRequest::Cancel(8)]
+        ),
         "{requested:?}"
     );
 }
@@ -185,25 +188,28 @@ fn deliveries_to_a_consumer_whose_cancel_timed_out_are_requeued() {
     let _taken = consume(&test);
     test.round(0);
     let started = test.sent_batches(2).remove(0);
-    test.answer(&started, vec![Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)]);
+    test.answer(&started, vec![Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)]);
     test.round(0);
     // The leader stops responding.
     test.announce_leader(0, 2);
     test.round(0);
     find_leader_late(&mut test);
     let (reply, mut suspended) = oneshot::channel();
-    test.request(ShardInput::Suspend(QUEUE, 8, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Suspend(8), ReplyTo::Requester(reply)));
     let sent = send_without_response(&mut test);
     assert!(suspended.try_recv().is_ok());
     let (reply, _ended) = oneshot::channel();
-    test.request(ShardInput::Cancel(QUEUE, 8, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::Requester(reply)));
     test.round(0);
     test.sent_batches(2);
-    test.answer(&sent, vec![delivery(), Response::Reply(3, OperationReply::Done), Response::Done(2, 3)]);
+    test.answer(&sent, vec![delivery(), Response::Reply(3, QueueResponse::Done), Response::Done(2, 3)]);
     test.round(ROUND_MS_MAX);
     assert!(received(&test).is_empty());
     let requested = requests(&test);
-    assert!(matches!(requested[..], [Operation::Settle { kind: SettleKind::Requeue, .. }]), "{requested:?}");
+    assert!(
+        matches!(requested[..], [QueueRequest::Settle { kind: Settlement::Requeue, .. }]),
+        "{requested:?}"
+    );
 }
 
 #[test]
@@ -212,7 +218,7 @@ fn requests_without_a_waiting_client_are_not_repeated() {
     find_leader_late(&mut test);
     let confirmed = consume(&test);
     let (reply, got) = oneshot::channel();
-    test.request(ShardInput::Get(QUEUE, false, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: false }, ReplyTo::Requester(reply)));
     send_without_response(&mut test);
     drop((confirmed, got));
     test.announce_leader(3, 4);

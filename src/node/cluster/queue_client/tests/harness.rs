@@ -7,21 +7,21 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::test_group::{BUSY_BATCHES, FakePeers, QUEUE, batch, client, consumer_spec, shared};
 use crate::broker::channel::outgoing::PendingConfirms;
-use crate::broker::ids::{NodeId, QueueId};
-use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, GetReply, QueueCommand, SeqRange};
+use crate::broker::channel::unacked::Settlement;
+use crate::broker::ids::NodeId;
+use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, GetReply, SeqRange};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_client::{BUSY_RETRY_MS, QueueClient};
-use crate::node::cluster::queue_requests::{
-    Operation, OperationReply, PublishSource, QueueHome, RequestBatch, Response, ResponseBatch, SettleKind,
-};
+use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 use crate::node::inputs::{
-    ClientInput, ClientLink, CommitReceiver, CommitResponder, DeadLetterTicket, ReplyTo, ReservationRequest,
-    ShardInput, TransactionInput,
+    ClientInput, ClientLink, CommitReceiver, CommitResponder, ReservationRequest, ShardInput,
+    TransactionInput,
 };
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::exchange_dedup::{DedupRequest, Publisher};
+use crate::node::queues::requests::{DedupRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::transfer::{Origin, Ticket};
 use crate::node::shared::Shared;
 
 /// A queue client without a server.
@@ -61,7 +61,7 @@ impl TestClient {
         let ranges = vec![(ids.start, ids.end - ids.start)];
         let confirm = PendingConfirms { channel: 1, epoch: 1, ranges };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
-        self.request(ShardInput::Publish(QUEUE, batch(ids, true), reply_to));
+        self.request(ShardInput::publish(QUEUE, batch(ids, true), reply_to));
     }
 
     pub(super) fn notify(&self, input: QueueClientInput) {
@@ -116,9 +116,9 @@ pub(super) fn confirms(client: &ClientLink) -> Vec<(Vec<SeqRange>, bool)> {
 }
 
 /// Creates a ticket and the mailbox that its source queue is notified through.
-pub(super) fn dead_letter_ticket(seq: u64) -> (Arc<DeadLetterTicket>, Arc<Mailbox<ShardInput>>) {
+pub(super) fn dead_letter_ticket(seq: u64) -> (Arc<Ticket>, Arc<Mailbox<ShardInput>>) {
     let shard = Arc::new(Mailbox::new(usize::MAX));
-    (Arc::new(DeadLetterTicket::new(Arc::clone(&shard), QueueId(1), seq)), shard)
+    (Ticket::new(&shard, Origin::Task(seq)), shard)
 }
 
 #[test]
@@ -143,9 +143,10 @@ fn messages_are_persistent_in_groups_and_unchanged_on_home_nodes() {
     for (home, persistent) in [(QueueHome::Group(1), 2), (QueueHome::Node(2), 0)] {
         let mut test = TestClient::new(home, "");
         test.announce_leader(2, 1);
-        test.request(ShardInput::Publish(QUEUE, batch(0..2, false), ReplyTo::None));
+        test.request(ShardInput::publish(QUEUE, batch(0..2, false), ReplyTo::None));
         test.round(0);
-        let Operation::Publish { batch, .. } = test.sent_batches(2)[0].requests[0].operation.clone() else {
+        let QueueRequest::Publish { batch, .. } = test.sent_batches(2)[0].requests[0].operation.clone()
+        else {
             panic!()
         };
         assert_eq!((batch.count, batch.persistent), (2, persistent));
@@ -159,16 +160,24 @@ fn publishes_contain_their_source() {
     let confirm = |number| PendingConfirms { channel: 1, epoch: 1, ranges: vec![(number, 1)] };
     let reply_tos = [
         ReplyTo::Publisher(client(), confirm(1)),
-        ReplyTo::Transfer(client(), confirm(2)),
-        ReplyTo::DeadLetters(vec![Some(dead_letter_ticket(1).0)]),
+        ReplyTo::Publisher(client(), confirm(2)),
+        ReplyTo::Tickets(vec![Some(dead_letter_ticket(1).0)]),
     ];
-    for reply_to in reply_tos {
-        test.request(ShardInput::Publish(QUEUE, batch(0..1, true), reply_to));
+    for (reply_to, source) in reply_tos.into_iter().zip([
+        PublishSource::Publisher,
+        PublishSource::Transfer,
+        PublishSource::DeadLetters,
+    ]) {
+        test.request(ShardInput::Request(
+            QUEUE,
+            QueueRequest::Publish { batch: batch(0..1, true), source },
+            reply_to,
+        ));
     }
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let sources = sent.requests.iter().map(|request| match &request.operation {
-        Operation::Publish { source, .. } => *source,
+        QueueRequest::Publish { source, .. } => *source,
         other => panic!("{other:?}"),
     });
     assert_eq!(
@@ -185,10 +194,10 @@ fn automatically_acknowledged_gets_are_settled_after_arrival() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(2, 1);
     let (reply, mut got) = oneshot::channel();
-    test.request(ShardInput::Get(QUEUE, true, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: true }, ReplyTo::Requester(reply)));
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
-    assert!(matches!(sent.requests[0].operation, Operation::Get { no_ack: false }));
+    assert!(matches!(sent.requests[0].operation, QueueRequest::Get { no_ack: false }));
     let message = GetReply::Message {
         seq: 44,
         record: batch(0..1, true).records,
@@ -196,14 +205,15 @@ fn automatically_acknowledged_gets_are_settled_after_arrival() {
         requeues: 0,
         ready: 0,
     };
-    test.answer(&sent, vec![Response::Reply(1, OperationReply::Get(Some(message))), Response::Done(1, 1)]);
+    test.answer(&sent, vec![Response::Reply(1, QueueResponse::Get(Some(message))), Response::Done(1, 1)]);
     test.round(0);
-    assert!(matches!(got.try_recv(), Ok(Some(GetReply::Message { seq: 44, .. }))));
-    let Operation::Settle { consumer, kind, ranges } = test.sent_batches(2)[0].requests[0].operation.clone()
+    assert!(matches!(got.try_recv(), Ok(QueueResponse::Get(Some(GetReply::Message { seq: 44, .. })))));
+    let QueueRequest::Settle { consumer, kind, ranges } =
+        test.sent_batches(2)[0].requests[0].operation.clone()
     else {
         panic!()
     };
-    assert_eq!((consumer, kind, ranges), (BASIC_GET_CONSUMER, SettleKind::Ack, vec![(44, 1)]));
+    assert_eq!((consumer, kind, ranges), (BASIC_GET_CONSUMER, Settlement::Ack, vec![(44, 1)]));
 }
 
 #[test]
@@ -211,18 +221,18 @@ fn a_message_for_a_cancelled_get_is_requeued() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(2, 1);
     let (reply, got) = oneshot::channel();
-    test.request(ShardInput::Get(QUEUE, false, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: false }, ReplyTo::Requester(reply)));
     drop(got);
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let record = batch(0..1, true).records;
     let message = GetReply::Message { seq: 44, record, redelivered: false, requeues: 0, ready: 0 };
-    test.answer(&sent, vec![Response::Reply(1, OperationReply::Get(Some(message)))]);
+    test.answer(&sent, vec![Response::Reply(1, QueueResponse::Get(Some(message)))]);
     test.round(ROUND_MS_MAX);
-    let Operation::Settle { kind, .. } = test.sent_batches(2)[0].requests[0].operation.clone() else {
+    let QueueRequest::Settle { kind, .. } = test.sent_batches(2)[0].requests[0].operation.clone() else {
         panic!()
     };
-    assert_eq!(kind, SettleKind::Requeue);
+    assert_eq!(kind, Settlement::Requeue);
 }
 
 #[test]
@@ -232,7 +242,11 @@ fn a_restored_consumer_keeps_its_remaining_window() {
     let (reply, _answer) = oneshot::channel();
     let spec = consumer_spec(8);
     let shared = Arc::clone(&spec.shared);
-    test.request(ShardInput::Consume(QUEUE, Box::new(spec), Arc::clone(&test.client), reply));
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Consume(Box::new(spec)),
+        ReplyTo::Consumer(Arc::clone(&test.client), reply),
+    ));
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let data = batch(0..3, true).records;
@@ -247,17 +261,17 @@ fn a_restored_consumer_keeps_its_remaining_window() {
     test.answer(
         &sent,
         vec![
-            Response::Reply(1, OperationReply::Consume(Ok(()))),
+            Response::Reply(1, QueueResponse::Consume(Ok(()))),
             Response::Done(1, 1),
             Response::Deliver(delivery),
         ],
     );
-    test.request(ShardInput::Command(QUEUE, QueueCommand::Credit(8, length as u64)));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Credit(8, length as u64), ReplyTo::None));
     test.round(0);
     test.sent_batches(2);
     test.announce_leader(3, 2);
     test.round(0);
-    let Operation::Consume(consumer) = test.sent_batches(3)[0].requests[0].operation.clone() else {
+    let QueueRequest::Consume(consumer) = test.sent_batches(3)[0].requests[0].operation.clone() else {
         panic!()
     };
     assert!(consumer.is_recovered && consumer.was_active);
@@ -290,11 +304,6 @@ fn publishers_wait_while_requests_pile_up_or_the_server_is_overloaded() {
 #[test]
 fn unsupported_requests_are_answered() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
-    let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(7, 1)] };
-    let publisher = Some(Publisher { client: Arc::clone(&test.client), confirm });
-    let check =
-        DedupRequest { id: None, id_expires_at_ms: 0, routed: Vec::new(), publisher, mandatory_return: None };
-    test.request(ShardInput::Deduplicate(QUEUE, Box::new(check)));
     let reserve =
         ReservationRequest { transaction: 3, part: 1, publishes: Vec::new(), settlements: Vec::new() };
     test.request(ShardInput::Reserve(Box::new(reserve)));
@@ -303,7 +312,6 @@ fn unsupported_requests_are_answered() {
     let (reply, mut checkpoint) = oneshot::channel();
     test.request(ShardInput::Checkpoint(reply));
     test.round(0);
-    assert_eq!(confirms(&test.client), [(vec![(7, 1)], false)]);
     assert!(matches!(reconfigured.try_recv(), Ok(())));
     assert!(matches!(checkpoint.try_recv(), Err(TryRecvError::Closed)));
     let mut received = Vec::new();
@@ -313,8 +321,14 @@ fn unsupported_requests_are_answered() {
 
 fn commit(test: &TestClient) -> oneshot::Receiver<Result<(), crate::protocol::error::AmqpError>> {
     let (reply, answer) = oneshot::channel();
-    let commands =
-        vec![(QUEUE, QueueCommand::Enqueue(batch(0..2, true))), (QUEUE, QueueCommand::Ack(8, vec![(5, 1)]))];
+    let commands = vec![
+        ShardInput::publish(QUEUE, batch(0..2, true), ReplyTo::None),
+        ShardInput::Request(
+            QUEUE,
+            QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(5, 1)] },
+            ReplyTo::None,
+        ),
+    ];
     test.request(ShardInput::Apply(
         commands,
         Some(Arc::new(CommitResponder::new(CommitReceiver::Client(reply)))),
@@ -360,11 +374,11 @@ fn a_commit_fails_without_a_majority_and_its_deliveries_are_requeued() {
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let settled = sent.requests.iter().filter_map(|request| match &request.operation {
-        Operation::Settle { kind, ranges, .. } => Some((*kind, ranges.clone())),
-        Operation::Publish { .. } => panic!("unexpected publish"),
+        QueueRequest::Settle { kind, ranges, .. } => Some((*kind, ranges.clone())),
+        QueueRequest::Publish { .. } => panic!("unexpected publish"),
         _ => None,
     });
-    assert_eq!(settled.collect::<Vec<_>>(), [(SettleKind::Fail, vec![(5, 1)])]);
+    assert_eq!(settled.collect::<Vec<_>>(), [(Settlement::Fail, vec![(5, 1)])]);
 }
 
 /// Ends a confirmed consumer while a delivery is in flight.
@@ -372,19 +386,23 @@ fn end_with_delivery_in_flight(test: &mut TestClient, end: ShardInput) {
     test.announce_leader(2, 1);
     let (reply, _answer) = oneshot::channel();
     let spec = Box::new(consumer_spec(8));
-    test.request(ShardInput::Consume(QUEUE, spec, Arc::clone(&test.client), reply));
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Consume(spec),
+        ReplyTo::Consumer(Arc::clone(&test.client), reply),
+    ));
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
-    test.answer(&sent, vec![Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)]);
+    test.answer(&sent, vec![Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)]);
     test.round(0);
     test.request(end);
     test.round(0);
     let entries = vec![DeliveryEntry { seq: 44, offset: 0, redelivered: false, requeues: 0 }];
     let delivery = Delivery { consumer: 8, data: batch(0..1, true).records, entries };
     let sent = test.sent_batches(2).remove(0);
-    assert!(matches!(sent.requests[0].operation, Operation::Cancel(8)));
+    assert!(matches!(sent.requests[0].operation, QueueRequest::Cancel(8)));
     let end =
-        vec![Response::Deliver(delivery), Response::Reply(2, OperationReply::Done), Response::Done(2, 2)];
+        vec![Response::Deliver(delivery), Response::Reply(2, QueueResponse::Done), Response::Done(2, 2)];
     test.answer(&sent, end);
     test.round(0);
 }
@@ -393,7 +411,10 @@ fn end_with_delivery_in_flight(test: &mut TestClient, end: ShardInput) {
 fn deliveries_in_flight_reach_the_client_of_a_cancelled_consumer() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     let (reply, mut ended) = oneshot::channel();
-    end_with_delivery_in_flight(&mut test, ShardInput::Cancel(QUEUE, 8, reply));
+    end_with_delivery_in_flight(
+        &mut test,
+        ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::Requester(reply)),
+    );
     assert!(ended.try_recv().is_ok());
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
@@ -403,12 +424,16 @@ fn deliveries_in_flight_reach_the_client_of_a_cancelled_consumer() {
 #[test]
 fn deliveries_in_flight_to_a_closed_client_are_requeued() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
-    end_with_delivery_in_flight(&mut test, ShardInput::Command(QUEUE, QueueCommand::Cancel(8)));
-    let Operation::Settle { consumer, kind, ranges } = test.sent_batches(2)[0].requests[0].operation.clone()
+    end_with_delivery_in_flight(
+        &mut test,
+        ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::None),
+    );
+    let QueueRequest::Settle { consumer, kind, ranges } =
+        test.sent_batches(2)[0].requests[0].operation.clone()
     else {
         panic!()
     };
-    assert_eq!((consumer, kind, ranges), (8, SettleKind::Requeue, vec![(44, 1)]));
+    assert_eq!((consumer, kind, ranges), (8, Settlement::Requeue, vec![(44, 1)]));
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(received.is_empty());
@@ -420,8 +445,14 @@ fn a_commit_is_sent_in_one_batch() {
     test.announce_leader(2, 1);
     test.publish(0..1);
     // More than the limit for one batch.
-    let acks = (0..3000).map(|seq| (QUEUE, QueueCommand::Ack(8, vec![(seq, 1)])));
-    let publishes = [(QUEUE, QueueCommand::Enqueue(batch(1..2, true)))];
+    let acks = (0..3000).map(|seq| {
+        ShardInput::Request(
+            QUEUE,
+            QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(seq, 1)] },
+            ReplyTo::None,
+        )
+    });
+    let publishes = [ShardInput::publish(QUEUE, batch(1..2, true), ReplyTo::None)];
     let (reply, _answer) = oneshot::channel();
     let responder = Some(Arc::new(CommitResponder::new(CommitReceiver::Client(reply))));
     test.request(ShardInput::Apply(publishes.into_iter().chain(acks).collect(), responder));
@@ -429,4 +460,25 @@ fn a_commit_is_sent_in_one_batch() {
     test.round(0);
     let requests: Vec<_> = test.sent_batches(2).iter().map(|batch| batch.requests.len()).collect();
     assert_eq!(requests, [3002, 1]);
+}
+
+#[test]
+fn a_message_for_deduplication_is_repeated_under_a_new_number_and_marked() {
+    let mut test = TestClient::new(QueueHome::Group(1), "");
+    test.announce_leader(2, 1);
+    let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(7, 1)] };
+    let check =
+        Box::new(DedupRequest { id: None, id_expires_at_ms: 0, targets: Vec::new(), is_returned: false });
+    let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check };
+    test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
+    for (number, response) in [(1, Response::ResendFrom(1)), (2, Response::Done(2, 2))] {
+        test.round(0);
+        let sent = test.sent_batches(2).pop().unwrap();
+        let (message, _) =
+            crate::broker::batch::read(&sent.requests[0].operation.batch().unwrap().records).unwrap();
+        assert_eq!((sent.first_number, message.may_be_duplicate), (number, number == 2));
+        test.answer(&sent, vec![response]);
+    }
+    test.round(0);
+    assert_eq!(confirms(&test.client), [(vec![(7, 1)], true)]);
 }

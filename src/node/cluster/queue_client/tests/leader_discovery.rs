@@ -4,8 +4,9 @@ use tokio::sync::oneshot;
 
 use super::harness::{TestClient, confirms};
 use super::test_group::QUEUE;
-use crate::node::cluster::queue_requests::{Operation, QueueHome, Response};
+use crate::node::cluster::queue_requests::{QueueHome, Response};
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{QueueRequest, ReplyTo};
 
 #[test]
 fn without_an_announcement_all_nodes_are_queried_in_turn() {
@@ -58,7 +59,7 @@ fn an_unresponsive_leader_is_replaced_by_a_search() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(3, 4);
     let (reply, _answer) = oneshot::channel();
-    test.request(ShardInput::Counts(QUEUE, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     test.publish(0..1);
     test.round(0);
     assert_eq!(test.sent_batches(3).remove(0).requests.len(), 2);
@@ -69,9 +70,9 @@ fn an_unresponsive_leader_is_replaced_by_a_search() {
     test.answer(&hello, vec![Response::AcceptsMessages(true)]);
     test.round(0);
     let again = test.local_batches().remove(0);
-    assert!(again.requests.iter().any(|request| matches!(request.operation, Operation::Counts)));
-    assert!(matches!(again.requests[0].operation, Operation::Noop | Operation::Publish { .. }));
-    assert!(again.requests.iter().any(|request| matches!(request.operation, Operation::Publish { .. })));
+    assert!(again.requests.iter().any(|request| matches!(request.operation, QueueRequest::Counts)));
+    assert!(matches!(again.requests[0].operation, QueueRequest::Noop | QueueRequest::Publish { .. }));
+    assert!(again.requests.iter().any(|request| matches!(request.operation, QueueRequest::Publish { .. })));
 }
 
 #[test]

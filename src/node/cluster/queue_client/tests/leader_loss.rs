@@ -8,28 +8,31 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::harness::{TestClient, confirms, dead_letter_ticket};
 use super::test_group::{QUEUE, batch, client, consumer_spec};
 use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
-use crate::broker::queue::{self, DeathReason, Delivery, DeliveryEntry, GetReply};
+use crate::broker::queue::{self, Delivery, DeliveryEntry, GetReply};
 use crate::broker::topology::Command;
 use crate::node::cluster::inputs::QueueClientInput;
 use crate::node::cluster::peer::LinkState;
-use crate::node::cluster::queue_requests::{Operation, OperationReply, PublishSource, QueueHome, Response};
-use crate::node::inputs::{ClientInput, DeadLetterTicket, ReplyTo, ShardInput};
+use crate::node::cluster::queue_requests::{QueueHome, Response};
+use crate::node::inputs::{ClientInput, ShardInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 
 #[test]
 fn a_request_fails_without_a_majority() {
     let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 100");
     let (reply, mut first) = oneshot::channel();
-    test.request(ShardInput::Counts(QUEUE, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     test.round(399);
     assert!(matches!(first.try_recv(), Err(TryRecvError::Empty)), "the timeout has not passed yet");
     test.round(1);
-    assert!(matches!(first.try_recv(), Err(TryRecvError::Closed)));
+    assert!(matches!(first.try_recv(), Ok(QueueResponse::Unavailable)));
     let (reply, mut second) = oneshot::channel();
-    test.request(ShardInput::Counts(QUEUE, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     test.round(0);
-    assert!(matches!(second.try_recv(), Err(TryRecvError::Closed)), "new requests must fail at once");
+    assert!(matches!(second.try_recv(), Ok(QueueResponse::Unavailable)), "new requests must fail at once");
 }
 
 #[test]
@@ -37,14 +40,14 @@ fn repeated_rejections_do_not_extend_the_leader_timeout() {
     let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 1000");
     test.announce_leader(2, 1);
     let (reply, mut answer) = oneshot::channel();
-    test.request(ShardInput::Counts(QUEUE, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     for _ in 0..41 {
         test.round(100);
         for sent in test.sent_batches(2) {
             test.answer(&sent, vec![Response::NotLeader]);
         }
     }
-    assert!(matches!(answer.try_recv(), Err(TryRecvError::Closed)));
+    assert!(matches!(answer.try_recv(), Ok(QueueResponse::Unavailable)));
 }
 
 #[test]
@@ -104,16 +107,20 @@ fn requests_to_an_unreachable_home_node_fail_at_once() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     let (reply, mut consuming) = oneshot::channel();
     let spec = Box::new(consumer_spec(8));
-    test.request(ShardInput::Consume(QUEUE, spec, Arc::clone(&test.client), reply));
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Consume(spec),
+        ReplyTo::Consumer(Arc::clone(&test.client), reply),
+    ));
     test.publish(0..2);
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
-    test.answer(&sent, vec![Response::Reply(1, OperationReply::Consume(Ok(()))), Response::Done(1, 1)]);
+    test.answer(&sent, vec![Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)]);
     test.round(0);
-    assert!(matches!(consuming.try_recv(), Ok(Ok(()))));
+    assert!(matches!(consuming.try_recv(), Ok(QueueResponse::Consume(Ok(())))));
     test.break_link(2);
     let (reply, mut counts) = oneshot::channel();
-    test.request(ShardInput::Counts(QUEUE, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     test.publish(2..3);
     test.round(0);
     let mut received = Vec::new();
@@ -124,7 +131,7 @@ fn requests_to_an_unreachable_home_node_fail_at_once() {
         is_rejected(&received[1], 0) && is_rejected(&received[2], 2) && received.len() == 3,
         "{received:?}"
     );
-    assert!(matches!(counts.try_recv(), Err(TryRecvError::Closed)));
+    assert!(matches!(counts.try_recv(), Ok(QueueResponse::Unavailable)));
     assert!(test.queues.has_capacity());
 }
 
@@ -133,8 +140,12 @@ fn dead_letters_wait_for_an_unreachable_home_node() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     test.break_link(2);
     let (ticket, source) = dead_letter_ticket(33);
-    let reply_to = ReplyTo::DeadLetters(vec![Some(ticket)]);
-    test.request(ShardInput::Publish(QUEUE, batch(0..1, true), reply_to));
+    let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::DeadLetters },
+        reply_to,
+    ));
     test.round(0);
     assert!(source.is_empty(), "the dead letter must stay in its source queue");
     test.restore_link(2);
@@ -142,7 +153,7 @@ fn dead_letters_wait_for_an_unreachable_home_node() {
     let sent = test.sent_batches(2).remove(0);
     assert!(matches!(
         sent.requests[0].operation,
-        Operation::Publish { source: PublishSource::DeadLetters, .. }
+        QueueRequest::Publish { source: PublishSource::DeadLetters, .. }
     ));
     assert_eq!(sent.first_number, 1, "a restarted node does not know the previous session");
     test.answer(&sent, vec![Response::Done(1, 1)]);
@@ -174,29 +185,29 @@ fn dead_letters_for_a_removed_node_are_routed_again() {
     let queue = declared(&test);
     test.break_link(2);
     let source = Arc::new(Mailbox::new(usize::MAX));
-    let dead_letter = |seq| {
-        let ticket = DeadLetterTicket::new(Arc::clone(&source), QueueId(1), seq);
-        Arc::new(DeadLetterTicket { reason: Some(DeathReason::Expired), ..ticket })
-    };
+    let dead_letter = |seq| Ticket::new(&source, Origin::Task(seq));
     let (alone, one_of_two) = (dead_letter(33), dead_letter(34));
     one_of_two.split_target(2);
     one_of_two.target_done();
-    let reply_to = ReplyTo::DeadLetters(vec![Some(alone), Some(one_of_two)]);
-    test.request(ShardInput::Publish(queue, batch(0..2, true), reply_to));
+    let reply_to = ReplyTo::Tickets(vec![Some(alone), Some(one_of_two)]);
+    test.request(ShardInput::Request(
+        queue,
+        QueueRequest::Publish { batch: batch(0..2, true), source: PublishSource::DeadLetters },
+        reply_to,
+    ));
     test.round(5_000);
     assert!(source.is_empty(), "the node may return with its queue");
     test.shared.topology_mut().apply(Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
     test.round(5_000);
     let mut received = Vec::new();
     source.take(&mut received);
-    let [ShardInput::Command(_, first), ShardInput::Command(_, second)] = &received[..] else {
+    let [ShardInput::Transferred(Origin::Task(33), first), ShardInput::Transferred(Origin::Task(34), second)] =
+        &received[..]
+    else {
         panic!("{received:?}")
     };
-    assert!(
-        matches!(first, queue::QueueCommand::ResendDeadLetter(33, DeathReason::Expired)),
-        "no queue has stored it"
-    );
-    assert!(matches!(second, queue::QueueCommand::DeadLettered(34)), "another queue has stored it");
+    assert!(matches!(first, TransferOutcome::TargetGone), "no queue has stored it");
+    assert!(matches!(second, TransferOutcome::Refused), "another queue has stored it");
 }
 
 #[test]
@@ -222,16 +233,16 @@ fn closing_connections_do_not_wait_for_a_new_leader() {
     let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 100000");
     test.announce_leader(2, 1);
     let (reply, mut suspended) = oneshot::channel();
-    test.request(ShardInput::Suspend(QUEUE, 8, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Suspend(8), ReplyTo::Requester(reply)));
     test.round(0);
     assert!(matches!(suspended.try_recv(), Err(TryRecvError::Empty)));
     test.break_link(2);
     test.round(0);
-    assert!(matches!(suspended.try_recv(), Ok(())));
+    assert!(matches!(suspended.try_recv(), Ok(QueueResponse::Done)));
     let (reply, mut cancelled) = oneshot::channel();
-    test.request(ShardInput::Cancel(QUEUE, 8, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::Requester(reply)));
     test.round(0);
-    assert!(matches!(cancelled.try_recv(), Ok(())));
+    assert!(matches!(cancelled.try_recv(), Ok(QueueResponse::Done)));
 }
 
 #[test]
@@ -239,7 +250,7 @@ fn a_dead_node_is_treated_like_a_broken_link() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(0, 1)] };
     let reply_to = ReplyTo::Publisher(Arc::clone(&test.client), confirm);
-    test.request(ShardInput::Publish(QUEUE, batch(0..1, true), reply_to));
+    test.request(ShardInput::publish(QUEUE, batch(0..1, true), reply_to));
     test.round(0);
     test.peers.down.lock().unwrap().insert(2);
     test.notify(QueueClientInput::Link(2, LinkState::Dead));
@@ -259,8 +270,12 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
     while test.shared.accepts_dead_letters(target) {
         let (ticket, source) = dead_letter_ticket(33);
         sources.push(source);
-        let reply_to = ReplyTo::DeadLetters(vec![Some(ticket)]);
-        test.request(ShardInput::Publish(QUEUE, batch(0..1, true), reply_to));
+        let reply_to = ReplyTo::Tickets(vec![Some(ticket)]);
+        test.request(ShardInput::Request(
+            QUEUE,
+            QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::DeadLetters },
+            reply_to,
+        ));
         test.round(0);
         assert!(sources.len() < 100, "the number of waiting dead letters must be limited");
     }
@@ -281,8 +296,12 @@ fn dead_letters_keep_their_number_after_a_leader_change() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(2, 1);
     let (ticket, source) = dead_letter_ticket(33);
-    test.request(ShardInput::Counts(QUEUE, oneshot::channel().0));
-    test.request(ShardInput::Publish(QUEUE, batch(0..1, true), ReplyTo::DeadLetters(vec![Some(ticket)])));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(oneshot::channel().0)));
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Publish { batch: batch(0..1, true), source: PublishSource::DeadLetters },
+        ReplyTo::Tickets(vec![Some(ticket)]),
+    ));
     test.round(0);
     test.sent_batches(2);
     test.announce_leader(3, 2);
@@ -291,7 +310,7 @@ fn dead_letters_keep_their_number_after_a_leader_change() {
     let at = sent
         .requests
         .iter()
-        .position(|request| matches!(request.operation, Operation::Publish { .. }))
+        .position(|request| matches!(request.operation, QueueRequest::Publish { .. }))
         .unwrap();
     assert_eq!(sent.first_number + at as u64, 2);
     test.answer(&sent, vec![Response::Done(2, 2)]);
@@ -306,11 +325,15 @@ fn the_next_leader_learns_which_deliveries_the_clients_still_have() {
     let _answers = [8, 9].map(|id| {
         let (reply, answer) = oneshot::channel();
         let spec = Box::new(consumer_spec(id));
-        test.request(ShardInput::Consume(QUEUE, spec, Arc::clone(&test.client), reply));
+        test.request(ShardInput::Request(
+            QUEUE,
+            QueueRequest::Consume(spec),
+            ReplyTo::Consumer(Arc::clone(&test.client), reply),
+        ));
         answer
     });
     let (reply, _got) = oneshot::channel();
-    test.request(ShardInput::Get(QUEUE, false, reply));
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: false }, ReplyTo::Requester(reply)));
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let (data, entry) =
@@ -321,25 +344,33 @@ fn the_next_leader_learns_which_deliveries_the_clients_still_have() {
     let record = data.clone();
     let message = GetReply::Message { seq: 30, record, redelivered: false, requeues: 0, ready: 0 };
     let answers = vec![
-        Response::Reply(1, OperationReply::Consume(Ok(()))),
+        Response::Reply(1, QueueResponse::Consume(Ok(()))),
         deliver(8, 0..6),
         // Not received by the client, because the consumer is not confirmed.
         deliver(9, 6..8),
-        Response::Reply(3, OperationReply::Get(Some(message))),
+        Response::Reply(3, QueueResponse::Get(Some(message))),
         Response::Done(1, 1),
         Response::Done(3, 3),
     ];
     test.answer(&sent, answers);
     test.round(0);
-    test.request(ShardInput::Command(QUEUE, queue::QueueCommand::Ack(8, vec![(0, 1)])));
-    test.request(ShardInput::Command(QUEUE, queue::QueueCommand::Requeue(8, vec![(3, 2)])));
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(0, 1)] },
+        ReplyTo::None,
+    ));
+    test.request(ShardInput::Request(
+        QUEUE,
+        QueueRequest::Settle { consumer: 8, kind: Settlement::Requeue, ranges: vec![(3, 2)] },
+        ReplyTo::None,
+    ));
     test.round(0);
     for (leader, term) in [(3, 2), (2, 3)] {
         test.announce_leader(leader, term);
         test.round(0);
         let sent = test.sent_batches(leader).remove(0);
         let reported = sent.requests.iter().filter_map(|request| match &request.operation {
-            Operation::RecoverDeliveries { consumer, ranges } => Some((*consumer, ranges.clone())),
+            QueueRequest::RecoverDeliveries { consumer, ranges } => Some((*consumer, ranges.clone())),
             _ => None,
         });
         let expected = [(queue::BASIC_GET_CONSUMER, vec![(30, 1)]), (8, vec![(1, 2), (5, 1)])];

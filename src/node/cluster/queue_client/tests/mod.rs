@@ -7,6 +7,7 @@ mod leader_loss;
 mod shared_prefetch;
 pub(in crate::node::cluster) mod test_group;
 
+use crate::node::queues::requests::QueueResponse;
 use proptest::prelude::*;
 
 use test_group::{TestGroup, is_rejected};
@@ -105,7 +106,7 @@ proptest! {
         delivered.dedup();
         prop_assert_eq!(delivered.len(), group.delivered.len(), "no delivery may be duplicated");
         for counts in &mut group.stats {
-            prop_assert!(matches!(counts.try_recv(), Ok(Some(_))), "a request got no reply");
+            prop_assert!(matches!(counts.try_recv(), Ok(QueueResponse::Counts(Some(_)))), "a request got no reply");
         }
     }
 }

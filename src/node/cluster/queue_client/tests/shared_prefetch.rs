@@ -7,12 +7,12 @@ use tokio::sync::oneshot;
 
 use super::harness::TestClient;
 use super::test_group::{QUEUE, batch, consumer_spec};
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCommand, SharedPrefetch};
+use crate::broker::channel::unacked::Settlement;
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, SharedPrefetch};
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
-use crate::node::cluster::queue_requests::{
-    Operation, OperationReply, QueueHome, RequestBatch, Response, SettleKind,
-};
+use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response};
 use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 /// Creates the confirmed consumers 7 and 8 on a channel with this limit. Also returns the batch that
 /// requested them.
@@ -24,12 +24,16 @@ fn two_consumers(limit: u16) -> (TestClient, Arc<SharedPrefetch>, RequestBatch) 
     let confirmed = [7, 8].map(|id| {
         let spec = ConsumerSpec { shared: Arc::clone(&shared), ..consumer_spec(id) };
         let (reply, confirmed) = oneshot::channel();
-        test.request(ShardInput::Consume(QUEUE, Box::new(spec), Arc::clone(&test.client), reply));
+        test.request(ShardInput::Request(
+            QUEUE,
+            QueueRequest::Consume(Box::new(spec)),
+            ReplyTo::Consumer(Arc::clone(&test.client), reply),
+        ));
         confirmed
     });
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
-    let is_taken = |number| Response::Reply(number, OperationReply::Consume(Ok(())));
+    let is_taken = |number| Response::Reply(number, QueueResponse::Consume(Ok(())));
     test.answer(&sent, vec![is_taken(1), is_taken(2), Response::Done(1, 2)]);
     test.round(0);
     drop(confirmed);
@@ -46,7 +50,7 @@ fn deliver(test: &mut TestClient, sent: &RequestBatch, consumer: ConsumerId, seq
 /// The channel has prefetch capacity again, or its limit has changed.
 fn resume(test: &mut TestClient) {
     for id in [7, 8] {
-        test.request(ShardInput::Command(QUEUE, QueueCommand::Resume(id)));
+        test.request(ShardInput::Request(QUEUE, QueueRequest::Resume(id), ReplyTo::None));
     }
     test.round(0);
 }
@@ -63,14 +67,14 @@ fn received(test: &TestClient) -> Vec<(ConsumerId, u64)> {
     given
 }
 
-fn requested(test: &mut TestClient) -> Vec<Operation> {
+fn requested(test: &mut TestClient) -> Vec<QueueRequest> {
     test.round(ROUND_MS_MAX);
     test.sent_batches(2).into_iter().flat_map(|sent| sent.requests).map(|request| request.operation).collect()
 }
 
 fn limits(test: &mut TestClient) -> Vec<(ConsumerId, u16)> {
     let limit = |request| match request {
-        Operation::SetPrefetch(consumer, prefetch) => (consumer, prefetch),
+        QueueRequest::SetPrefetch(consumer, prefetch) => (consumer, prefetch),
         other => panic!("{other:?}"),
     };
     requested(test).into_iter().map(limit).collect()
@@ -79,7 +83,8 @@ fn limits(test: &mut TestClient) -> Vec<(ConsumerId, u16)> {
 #[test]
 fn deliveries_wait_for_prefetch_capacity_of_their_channel() {
     let (mut test, shared, sent) = two_consumers(5);
-    let is_bounded = |request: &Operation| matches!(request, Operation::Consume(spec) if spec.prefetch == 5);
+    let is_bounded =
+        |request: &QueueRequest| matches!(request, QueueRequest::Consume(spec) if spec.prefetch == 5);
     assert!(sent.requests.iter().all(|request| is_bounded(&request.operation)), "{sent:?}");
     deliver(&mut test, &sent, 7, 0..3);
     deliver(&mut test, &sent, 8, 3..8);
@@ -119,8 +124,8 @@ fn a_changed_prefetch_limit_applies() {
 
 /// Ends a consumer from which messages 1 and 2 are withheld, and returns the resulting requests.
 fn requests_at_the_end(
-    end: impl FnOnce(oneshot::Sender<()>) -> ShardInput,
-) -> (TestClient, RequestBatch, Vec<Operation>) {
+    end: impl FnOnce(oneshot::Sender<QueueResponse>) -> ShardInput,
+) -> (TestClient, RequestBatch, Vec<QueueRequest>) {
     let (mut test, _, sent) = two_consumers(1);
     deliver(&mut test, &sent, 7, 0..1);
     deliver(&mut test, &sent, 8, 1..3);
@@ -134,11 +139,13 @@ fn requests_at_the_end(
 
 #[test]
 fn withheld_messages_are_requeued_before_their_consumer_is_cancelled() {
-    let (mut test, sent, cancelled) = requests_at_the_end(|reply| ShardInput::Cancel(QUEUE, 8, reply));
+    let (mut test, sent, cancelled) = requests_at_the_end(|reply| {
+        ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::Requester(reply))
+    });
     let [
-        Operation::Suspend(8),
-        Operation::Settle { consumer: 8, kind: SettleKind::Requeue, ranges },
-        Operation::Cancel(8),
+        QueueRequest::Suspend(8),
+        QueueRequest::Settle { consumer: 8, kind: Settlement::Requeue, ranges },
+        QueueRequest::Cancel(8),
     ] = &cancelled[..]
     else {
         panic!("{cancelled:?}")
@@ -147,14 +154,17 @@ fn withheld_messages_are_requeued_before_their_consumer_is_cancelled() {
     // Sent before the server received the cancel.
     deliver(&mut test, &sent, 8, 3..4);
     let late = requested(&mut test);
-    assert!(matches!(&late[..], [Operation::Settle { ranges, .. }] if *ranges == [(3, 1)]), "{late:?}");
+    assert!(matches!(&late[..], [QueueRequest::Settle { ranges, .. }] if *ranges == [(3, 1)]), "{late:?}");
     assert_eq!(received(&test), []);
 }
 
 #[test]
 fn withheld_messages_are_requeued_when_the_channel_closes() {
-    let (.., suspended) = requests_at_the_end(|reply| ShardInput::Suspend(QUEUE, 8, reply));
-    let [Operation::Suspend(8), Operation::Settle { kind: SettleKind::Requeue, ranges, .. }] = &suspended[..]
+    let (.., suspended) = requests_at_the_end(|reply| {
+        ShardInput::Request(QUEUE, QueueRequest::Suspend(8), ReplyTo::Requester(reply))
+    });
+    let [QueueRequest::Suspend(8), QueueRequest::Settle { kind: Settlement::Requeue, ranges, .. }] =
+        &suspended[..]
     else {
         panic!("{suspended:?}")
     };

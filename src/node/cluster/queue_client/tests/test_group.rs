@@ -9,8 +9,9 @@ use tokio::sync::oneshot;
 
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{MailboxLayout, NodeId, QueueId};
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCommand, QueueCounts};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
 use crate::broker::topology::Topology;
 use crate::config::Config;
 use crate::node::clock::Clock;
@@ -20,8 +21,9 @@ use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 use crate::node::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable, not_leader};
-use crate::node::inputs::{ClientInput, ClientLink, ConsumeError, ReplyTo, ShardInput};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
 
 pub(in crate::node::cluster) const QUEUE: QueueId = QueueId(5);
@@ -95,13 +97,13 @@ pub(in crate::node::cluster) struct TestGroup {
     messages: u64,
     next_consumer: ConsumerId,
     next_delivery: u64,
-    consumes: Vec<oneshot::Receiver<Result<(), ConsumeError>>>,
+    consumes: Vec<oneshot::Receiver<QueueResponse>>,
     /// Events that the client has received.
     pub(in crate::node::cluster) confirmed: Vec<(u64, bool)>,
     pub(in crate::node::cluster) delivered: Vec<u64>,
     pub(in crate::node::cluster) cancelled: Vec<ConsumerId>,
     pub(in crate::node::cluster) alive: Vec<ConsumerId>,
-    pub(in crate::node::cluster) stats: Vec<oneshot::Receiver<Option<QueueCounts>>>,
+    pub(in crate::node::cluster) stats: Vec<oneshot::Receiver<QueueResponse>>,
 }
 
 pub(in crate::node::cluster) fn shared(groups: u16, settings: &str) -> (Arc<Shared>, Arc<FakePeers>) {
@@ -203,7 +205,7 @@ impl TestGroup {
         let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(first, count)] };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
         let batch = batch(first..first + count, first.is_multiple_of(2));
-        self.queues().push(ShardInput::Publish(QUEUE, batch, reply_to));
+        self.queues().push(ShardInput::publish(QUEUE, batch, reply_to));
     }
 
     pub(in crate::node::cluster) fn consume(&mut self) {
@@ -211,24 +213,36 @@ impl TestGroup {
         self.alive.push(self.next_consumer);
         let spec = Box::new(consumer_spec(self.next_consumer));
         let (reply, answer) = oneshot::channel();
-        self.queues().push(ShardInput::Consume(QUEUE, spec, Arc::clone(&self.client), reply));
+        self.queues().push(ShardInput::Request(
+            QUEUE,
+            QueueRequest::Consume(spec),
+            ReplyTo::Consumer(Arc::clone(&self.client), reply),
+        ));
         self.consumes.push(answer);
     }
 
     pub(in crate::node::cluster) fn cancel_oldest(&mut self) {
         if !self.alive.is_empty() {
             let ((reply, _), oldest) = (oneshot::channel(), self.alive.remove(0));
-            self.queues().push(ShardInput::Cancel(QUEUE, oldest, reply));
+            self.queues().push(ShardInput::Request(
+                QUEUE,
+                QueueRequest::Cancel(oldest),
+                ReplyTo::Requester(reply),
+            ));
         }
     }
 
     pub(in crate::node::cluster) fn ack(&self, seq: u64) {
-        self.queues().push(ShardInput::Command(QUEUE, QueueCommand::Ack(1, vec![(seq, 1)])));
+        self.queues().push(ShardInput::Request(
+            QUEUE,
+            QueueRequest::Settle { consumer: 1, kind: Settlement::Ack, ranges: vec![(seq, 1)] },
+            ReplyTo::None,
+        ));
     }
 
     pub(in crate::node::cluster) fn request_counts(&mut self) {
         let (reply, answer) = oneshot::channel();
-        self.queues().push(ShardInput::Counts(QUEUE, reply));
+        self.queues().push(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
         self.stats.push(answer);
     }
 
@@ -417,7 +431,11 @@ impl TestGroup {
 impl TestLeader {
     fn handle(&mut self, input: ShardInput, entry: &mut LogEntry) {
         match input {
-            ShardInput::Publish(_, batch, ReplyTo::Publisher(client, confirm)) => {
+            ShardInput::Request(
+                _,
+                QueueRequest::Publish { batch, .. },
+                ReplyTo::Publisher(client, confirm),
+            ) => {
                 assert_eq!(batch.persistent, batch.count, "all messages in a group must be persistent");
                 let rejected: Vec<_> = (0u32..)
                     .zip(ids(&batch))
@@ -433,25 +451,33 @@ impl TestLeader {
                     self.pending_confirms.push((self.index, ReplyTo::Publisher(client, accepted)));
                 }
             }
-            ShardInput::Command(_, QueueCommand::Ack(_, ranges)) => {
+            ShardInput::Request(
+                _,
+                QueueRequest::Settle { consumer: _, kind: Settlement::Ack, ranges },
+                ReplyTo::None,
+            ) => {
                 entry.settled.extend(ranges.iter().map(|(seq, _)| *seq));
             }
-            ShardInput::Command(_, QueueCommand::Fail(..)) => {}
-            ShardInput::Consume(_, spec, link, reply) => {
+            ShardInput::Request(_, QueueRequest::Settle { kind: Settlement::Fail, .. }, ReplyTo::None) => {}
+            ShardInput::Request(_, QueueRequest::Consume(spec), ReplyTo::Consumer(link, reply)) => {
                 assert!(
                     self.consumers.iter().all(|(id, _)| *id != spec.id),
                     "consumer {} was started twice",
                     spec.id
                 );
                 self.consumers.push((spec.id, link));
-                let _ = reply.send(Ok(()));
+                let _ = reply.send(QueueResponse::Consume(Ok(())));
             }
-            ShardInput::Suspend(_, _, reply) => drop(reply.send(())),
-            ShardInput::Cancel(_, consumer, reply) => {
+            ShardInput::Request(_, QueueRequest::Suspend(_), reply) => {
+                drop(reply.respond(QueueResponse::Done))
+            }
+            ShardInput::Request(_, QueueRequest::Cancel(consumer), reply) => {
                 self.consumers.retain(|(id, _)| *id != consumer);
-                let _ = reply.send(());
+                reply.respond(QueueResponse::Done);
             }
-            ShardInput::Counts(_, reply) => drop(reply.send(Some(QueueCounts::default()))),
+            ShardInput::Request(_, QueueRequest::Counts, reply) => {
+                reply.respond(QueueResponse::Counts(Some(QueueCounts::default())));
+            }
             other => panic!("{other:?}"),
         }
     }

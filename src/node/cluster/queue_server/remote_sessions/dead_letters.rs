@@ -6,20 +6,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::table::BatchRanges;
 use crate::broker::batch::{self, Batch};
-use crate::broker::ids::QueueId;
-use crate::node::inputs::{DeadLetterTicket, ReplyTo, ShardInput};
+use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::ReplyTo;
+use crate::node::queues::transfer::{Origin, Ticket};
 
 /// Requests with dead letters, by number.
 #[derive(Debug)]
 pub(super) struct SessionDeadLetters {
     /// Receives a notice for each dead letter that has arrived.
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
-    pending: BTreeMap<u64, Vec<(u32, Arc<DeadLetterTicket>)>>,
+    pending: BTreeMap<u64, Vec<(u32, Arc<Ticket>)>>,
 }
 
 impl SessionDeadLetters {
@@ -29,19 +29,10 @@ impl SessionDeadLetters {
 
     /// Starts a request. Its messages have consecutive numbers from `first` and these positions in the batch.
     /// Returns the reply channel for the shard.
-    pub(super) fn begin(
-        &mut self,
-        number: u64,
-        queue: QueueId,
-        first: u64,
-        positions: impl Iterator<Item = u32>,
-    ) -> ReplyTo {
-        let ticket = |(message, position)| {
-            (position, Arc::new(DeadLetterTicket::new(Arc::clone(&self.mailbox), queue, message)))
-        };
+    pub(super) fn begin(&mut self, number: u64, first: u64, positions: impl Iterator<Item = u32>) -> ReplyTo {
+        let ticket = |(message, position)| (position, Ticket::new(&self.mailbox, Origin::Task(message)));
         let tickets: Vec<_> = (first..).zip(positions).map(ticket).collect();
-        let reply_to =
-            ReplyTo::DeadLetters(tickets.iter().map(|(_, ticket)| Some(Arc::clone(ticket))).collect());
+        let reply_to = ReplyTo::Tickets(tickets.iter().map(|(_, ticket)| Some(Arc::clone(ticket))).collect());
         self.pending.insert(number, tickets);
         reply_to
     }
@@ -49,8 +40,7 @@ impl SessionDeadLetters {
     /// Returns the positions of rejected messages for each pending request.
     pub(super) fn rejected(&self) -> impl Iterator<Item = (u64, BatchRanges)> {
         self.pending.iter().map(|(number, tickets)| {
-            let was_rejected =
-                |(_, ticket): &&(u32, Arc<DeadLetterTicket>)| ticket.was_rejected.load(Ordering::Acquire);
+            let was_rejected = |(_, ticket): &&(u32, Arc<Ticket>)| ticket.is_refused();
             (*number, tickets.iter().filter(was_rejected).map(|(position, _)| (*position, 1)).collect())
         })
     }

@@ -7,16 +7,14 @@
 //! unsettled messages requeued; the next attempt restores the consumers. Completed publishes and settlements
 //! remain valid: a repeated request gets a response but is not executed again.
 //!
-//! - `session`: a single session; `attempt_shutdown`: the end of an attempt
-//! - `session_publishes`, `dead_letters`, `shard_requests`: requests that wait for the shard
+//! - `session`: a single session
+//! - `session_publishes`, `dead_letters`: messages that wait for the shard
 //! - `unacked`: unsettled deliveries
 //! - `table`: replicated progress of the sessions
 
-mod attempt_shutdown;
 mod dead_letters;
 mod session;
 mod session_publishes;
-mod shard_requests;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -3,36 +3,36 @@
 use bytes::Bytes;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::session::ROUND_BYTES_MAX;
 use super::{RemoteSessions, SessionTable};
 use crate::broker::batch::{self, Batch, Message};
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{Delivery, DeliveryEntry};
-use crate::node::cluster::queue_requests::{
-    Operation, PublishSource, QueueHome, QueueRequest, RemoteConsumer, RequestBatch, Response, SettleKind,
-};
-use crate::node::inputs::{ClientInput, DeadLetterTicket, ReplyTo, ShardInput};
+use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry};
+use crate::node::cluster::queue_requests::{ForwardedRequest, QueueHome, RequestBatch, Response};
+use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::transfer::Ticket;
 
-fn publish() -> Operation {
+fn publish() -> QueueRequest {
     let mut records = Vec::new();
     Message { body: b"one", persistent: true, ..Message::default() }.encode(&mut records);
-    Operation::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
+    QueueRequest::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
 }
 
-fn settle() -> Operation {
-    Operation::Settle { consumer: 1, kind: SettleKind::Ack, ranges: vec![(1, 1)] }
+fn settle() -> QueueRequest {
+    QueueRequest::Settle { consumer: 1, kind: Settlement::Ack, ranges: vec![(1, 1)] }
 }
 
 fn request_batch(
     attempt: u64,
     completed_below: u64,
     first_number: u64,
-    requests: Vec<Operation>,
+    requests: Vec<QueueRequest>,
 ) -> RequestBatch {
     let queue_requests =
-        requests.into_iter().map(|operation| QueueRequest { queue: QueueId(5), operation }).collect();
+        requests.into_iter().map(|operation| ForwardedRequest { queue: QueueId(5), operation }).collect();
     let (session, from, home, metadata_index, recovered_below) = (70, 2, QueueHome::Group(1), 0, 0);
     RequestBatch {
         session,
@@ -75,7 +75,10 @@ fn the_next_leader_repeats_a_rejection() {
     let mut first = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
     first.receive(request_batch(1, 1, 1, vec![publish(), publish()]));
     for input in take(&mut first) {
-        let ShardInput::Publish(_, _, ReplyTo::Publisher(client, confirm)) = input else { panic!() };
+        let ShardInput::Request(_, QueueRequest::Publish { .. }, ReplyTo::Publisher(client, confirm)) = input
+        else {
+            panic!()
+        };
         let is_rejected = confirm.ranges[0].0 == 0;
         client.mailbox.push(ClientInput::Confirmed(confirm, !is_rejected));
     }
@@ -96,7 +99,7 @@ fn the_next_leader_repeats_a_rejection() {
 #[test]
 fn read_requests_are_not_logged_and_leave_no_gap_for_the_next_leader() {
     let mut first = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
-    first.receive(request_batch(1, 1, 1, vec![Operation::Counts, Operation::Credit(1, 1)]));
+    first.receive(request_batch(1, 1, 1, vec![QueueRequest::Counts, QueueRequest::Credit(1, 1)]));
     assert_eq!((take(&mut first).len(), first.marks()), (2, None));
     let mut next = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
     next.receive(request_batch(2, 3, 3, vec![publish()]));
@@ -136,7 +139,7 @@ fn many_requests_are_passed_on_in_several_rounds() {
         let mut records = Vec::new();
         Message { body: &vec![0; ROUND_BYTES_MAX / 2], persistent: true, ..Message::default() }
             .encode(&mut records);
-        Operation::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
+        QueueRequest::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
     };
     (1..=5).for_each(|first| sessions.receive(request_batch(1, 1, first, vec![large()])));
     let taken = [0; 3].map(|_| (take(&mut sessions).len(), sessions.by_node[&2].has_more));
@@ -158,7 +161,7 @@ fn all_sessions_are_notified_when_leadership_ends() {
 /// Creates sessions in which consumer 1 holds messages 1 to 3.
 fn with_a_consumer(home: QueueHome) -> RemoteSessions {
     let mut sessions = RemoteSessions::new(home, SessionTable::default());
-    let consumer = RemoteConsumer {
+    let consumer = Box::new(ConsumerSpec {
         id: 1,
         no_ack: false,
         exclusive: false,
@@ -167,10 +170,15 @@ fn with_a_consumer(home: QueueHome) -> RemoteSessions {
         window_bytes: 9,
         is_recovered: false,
         was_active: false,
+        ..ConsumerSpec::default()
+    });
+    sessions.receive(RequestBatch { home, ..request_batch(1, 1, 1, vec![QueueRequest::Consume(consumer)]) });
+    let Some(ShardInput::Request(_, QueueRequest::Consume(_), ReplyTo::Consumer(client, reply))) =
+        take(&mut sessions).pop()
+    else {
+        panic!()
     };
-    sessions.receive(RequestBatch { home, ..request_batch(1, 1, 1, vec![Operation::Consume(consumer)]) });
-    let Some(ShardInput::Consume(_, _, client, reply)) = take(&mut sessions).pop() else { panic!() };
-    reply.send(Ok(())).unwrap();
+    reply.send(QueueResponse::Consume(Ok(()))).unwrap();
     let entry = |seq| DeliveryEntry { seq, offset: 0, redelivered: false, requeues: 0 };
     let entries = (1..4).map(entry).collect();
     client.mailbox.push(ClientInput::Deliver(Delivery { consumer: 1, data: Bytes::new(), entries }));
@@ -178,12 +186,12 @@ fn with_a_consumer(home: QueueHome) -> RemoteSessions {
     sessions
 }
 
-fn settled(home: QueueHome, kind: SettleKind, first: u64, count: u64) -> Vec<String> {
+fn settled(home: QueueHome, kind: Settlement, first: u64, count: u64) -> Vec<String> {
     let mut sessions = with_a_consumer(home);
-    let settle = Operation::Settle { consumer: 1, kind, ranges: vec![(first, count)] };
+    let settle = QueueRequest::Settle { consumer: 1, kind, ranges: vec![(first, count)] };
     sessions.receive(RequestBatch { home, ..request_batch(1, 2, 2, vec![settle]) });
     let command = |input| match input {
-        ShardInput::Command(_, command) => format!("{command:?}"),
+        ShardInput::Request(_, command, ReplyTo::None) => format!("{command:?}"),
         _ => panic!(),
     };
     take(&mut sessions).into_iter().map(command).collect()
@@ -192,31 +200,31 @@ fn settled(home: QueueHome, kind: SettleKind, first: u64, count: u64) -> Vec<Str
 #[test]
 fn a_group_accepts_acks_for_messages_that_a_consumer_no_longer_holds() {
     let group = QueueHome::Group(1);
-    assert_eq!(settled(group, SettleKind::Ack, 2, 2), ["Ack(1, [(2, 2)])"]);
-    assert_eq!(settled(group, SettleKind::Ack, 2, 4), ["Ack(1, [(2, 2)])", "Ack(0, [(4, 2)])"]);
-    assert_eq!(settled(group, SettleKind::Reject, 7, 1), ["Reject(0, [(7, 1)])"]);
+    assert_eq!(settled(group, Settlement::Ack, 2, 2), ["Ack(1, [(2, 2)])"]);
+    assert_eq!(settled(group, Settlement::Ack, 2, 4), ["Ack(1, [(2, 2)])", "Ack(0, [(4, 2)])"]);
+    assert_eq!(settled(group, Settlement::Reject, 7, 1), ["Reject(0, [(7, 1)])"]);
 }
 
 #[test]
 fn requeues_of_messages_that_a_consumer_no_longer_holds_are_ignored() {
     let group = QueueHome::Group(1);
-    assert_eq!(settled(group, SettleKind::Requeue, 2, 4), ["Requeue(1, [(2, 2)])"]);
-    assert_eq!(settled(group, SettleKind::Fail, 7, 1), [""; 0]);
+    assert_eq!(settled(group, Settlement::Requeue, 2, 4), ["Requeue(1, [(2, 2)])"]);
+    assert_eq!(settled(group, Settlement::Fail, 7, 1), [""; 0]);
 }
 
 #[test]
 fn a_home_node_ignores_acks_for_messages_that_a_consumer_no_longer_holds() {
-    assert_eq!(settled(QueueHome::Node(1), SettleKind::Ack, 2, 4), ["Ack(1, [(2, 2)])"]);
-    assert_eq!(settled(QueueHome::Node(1), SettleKind::Ack, 7, 1), [""; 0]);
+    assert_eq!(settled(QueueHome::Node(1), Settlement::Ack, 2, 4), ["Ack(1, [(2, 2)])"]);
+    assert_eq!(settled(QueueHome::Node(1), Settlement::Ack, 7, 1), [""; 0]);
 }
 
-fn dead_letters(bodies: &[&[u8]]) -> Operation {
+fn dead_letters(bodies: &[&[u8]]) -> QueueRequest {
     let mut records = Vec::new();
     for body in bodies {
         Message { body, persistent: true, ..Message::default() }.encode(&mut records);
     }
     let count = u32::try_from(bodies.len()).unwrap();
-    Operation::Publish { batch: Batch::new(records, count, count), source: PublishSource::DeadLetters }
+    QueueRequest::Publish { batch: Batch::new(records, count, count), source: PublishSource::DeadLetters }
 }
 
 fn bodies(batch: &Batch) -> Vec<Vec<u8>> {
@@ -229,10 +237,17 @@ fn bodies(batch: &Batch) -> Vec<Vec<u8>> {
 }
 
 /// Takes the only request, a publish of dead letters.
-fn take_dead_letters(sessions: &mut RemoteSessions) -> (Batch, Vec<Arc<DeadLetterTicket>>) {
+fn take_dead_letters(sessions: &mut RemoteSessions) -> (Batch, Vec<Arc<Ticket>>) {
     let mut inputs = take(sessions);
     assert_eq!(inputs.len(), 1);
-    let Some(ShardInput::Publish(_, batch, ReplyTo::DeadLetters(tickets))) = inputs.pop() else { panic!() };
+    let Some(ShardInput::Request(
+        _,
+        QueueRequest::Publish { batch, source: PublishSource::DeadLetters },
+        ReplyTo::Tickets(tickets),
+    )) = inputs.pop()
+    else {
+        panic!()
+    };
     (batch, tickets.into_iter().flatten().collect())
 }
 
@@ -265,7 +280,7 @@ fn the_next_leader_sends_only_rejected_dead_letters_again() {
     first.receive(request_batch(1, 1, 1, operations()));
     let (_, tickets) = take_dead_letters(&mut first);
     for ticket in [&tickets[1], &tickets[3]] {
-        ticket.was_rejected.store(true, Ordering::Release);
+        ticket.mark_refused();
     }
     let first_marks = first.marks().unwrap();
     let mut second = next(std::slice::from_ref(&first_marks));
@@ -274,7 +289,7 @@ fn the_next_leader_sends_only_rejected_dead_letters_again() {
     assert_eq!(bodies(&batch), [b"b", b"d"]);
     assert_eq!((batch.count, batch.persistent), (2, 2));
     // The queue has accepted one of them in the meantime.
-    tickets[1].was_rejected.store(true, Ordering::Release);
+    tickets[1].mark_refused();
     let second_marks = second.marks().unwrap();
     let mut third = next(&[first_marks.clone(), second_marks.clone()]);
     third.receive(request_batch(3, 1, 1, operations()));

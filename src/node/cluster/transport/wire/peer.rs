@@ -10,7 +10,8 @@ use crate::broker::codec::DecodeError;
 use crate::broker::queue::GetReply;
 use crate::node::clients::replies::RemoteReply;
 use crate::node::cluster::peer::{PeerMessage, SnapshotPiece};
-use crate::node::cluster::queue_requests::{Operation, OperationReply, QueueRequest, Response};
+use crate::node::cluster::queue_requests::{ForwardedRequest, Response};
+use crate::node::queues::requests::{QueueRequest, QueueResponse};
 
 /// Approximate size of a group and its term.
 const LEADERSHIP_BYTES: usize = 10;
@@ -94,10 +95,10 @@ pub(crate) fn estimated_bytes(message: &PeerMessage) -> usize {
     bytes + OVERHEAD_BYTES
 }
 
-fn request_bytes(request: &QueueRequest) -> usize {
+fn request_bytes(request: &ForwardedRequest) -> usize {
     let bytes = match &request.operation {
-        Operation::Publish { batch, .. } => batch.records.len(),
-        Operation::Settle { ranges, .. } => ranges.len() * 16,
+        QueueRequest::Publish { batch, .. } | QueueRequest::Deduplicate { batch, .. } => batch.records.len(),
+        QueueRequest::Settle { ranges, .. } => ranges.len() * 16,
         _ => 0,
     };
     bytes + OVERHEAD_BYTES
@@ -106,7 +107,7 @@ fn request_bytes(request: &QueueRequest) -> usize {
 fn response_bytes(response: &Response) -> usize {
     let bytes = match response {
         Response::Deliver(delivery) => delivery_bytes(delivery),
-        Response::Reply(_, OperationReply::Get(Some(GetReply::Message { record, .. }))) => record.len(),
+        Response::Reply(_, QueueResponse::Get(Some(GetReply::Message { record, .. }))) => record.len(),
         Response::Rejected(_, positions) => positions.len() * 8,
         _ => 0,
     };

@@ -4,29 +4,42 @@ use super::reader::FrameReader;
 use super::writer::FrameBuffer;
 use crate::broker::batch::Batch;
 use crate::broker::codec::DecodeError;
-use crate::node::cluster::queue_requests::{Operation, PublishSource, QueueRequest};
+use crate::node::cluster::queue_requests::ForwardedRequest;
+use crate::node::queues::requests::{PublishSource, QueueRequest};
 
-pub(super) fn encode_requests(out: &mut FrameBuffer, requests: &[QueueRequest]) {
+pub(super) fn encode_requests(out: &mut FrameBuffer, requests: &[ForwardedRequest]) {
     out.count(requests.len());
     for request in requests {
-        out.value(request);
-        if let Operation::Publish { batch, .. } = &request.operation {
+        if let QueueRequest::Consume(spec) = &request.operation
+            && let Some(stream) = spec.stream.clone()
+        {
+            out.value(&(request.queue, QueueRequest::ConsumeStream(spec.clone(), stream)));
+        } else {
+            out.value(request);
+        }
+        if let Some(batch) = request.operation.batch() {
             out.bytes(&batch.records);
         }
     }
 }
 
-pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<QueueRequest>, DecodeError> {
+pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<ForwardedRequest>, DecodeError> {
     from.list(|from| {
-        let mut request: QueueRequest = from.value()?;
+        let mut request: ForwardedRequest = from.value()?;
         match &mut request.operation {
-            Operation::Publish { batch, source: PublishSource::Connection(publisher) } => {
+            QueueRequest::Publish { batch, source: PublishSource::Connection(publisher) } => {
                 *batch = Batch { publisher: *publisher, ..decode_batch(from)? }
             }
-            Operation::Publish { batch, .. } => *batch = decode_batch(from)?,
-            Operation::Settle { ranges, .. } | Operation::RecoverDeliveries { ranges, .. } => {
+            QueueRequest::Publish { batch, .. } | QueueRequest::Deduplicate { batch, .. } => {
+                *batch = decode_batch(from)?
+            }
+            QueueRequest::Settle { ranges, .. } | QueueRequest::RecoverDeliveries { ranges, .. } => {
                 let is_valid = ranges.iter().all(|(first, count)| first.checked_add(*count).is_some());
                 is_valid.then_some(()).ok_or(DecodeError::Malformed)?;
+            }
+            QueueRequest::ConsumeStream(spec, stream) => {
+                spec.stream = Some(stream.clone());
+                request.operation = QueueRequest::Consume(spec.clone());
             }
             _ => {}
         }

@@ -5,7 +5,8 @@ use super::writer::FrameBuffer;
 use crate::broker::batch;
 use crate::broker::codec::DecodeError;
 use crate::broker::queue::{Delivery, DeliveryEntry, GetReply};
-use crate::node::cluster::queue_requests::{OperationReply, Response};
+use crate::node::cluster::queue_requests::Response;
+use crate::node::queues::requests::QueueResponse;
 
 pub(super) fn encode_responses(out: &mut FrameBuffer, responses: &[Response]) {
     out.count(responses.len());
@@ -13,7 +14,7 @@ pub(super) fn encode_responses(out: &mut FrameBuffer, responses: &[Response]) {
         out.value(response);
         match response {
             Response::Deliver(delivery) => encode_delivery(out, delivery),
-            Response::Reply(_, OperationReply::Get(Some(GetReply::Message { record, .. }))) => {
+            Response::Reply(_, QueueResponse::Get(Some(GetReply::Message { record, .. }))) => {
                 out.bytes(record);
             }
             _ => {}
@@ -26,7 +27,7 @@ pub(super) fn decode_responses(from: &mut FrameReader<'_>) -> Result<Vec<Respons
         let mut response = from.value()?;
         match &mut response {
             Response::Deliver(delivery) => *delivery = decode_delivery(from)?,
-            Response::Reply(_, OperationReply::Get(Some(GetReply::Message { record, .. }))) => {
+            Response::Reply(_, QueueResponse::Get(Some(GetReply::Message { record, .. }))) => {
                 *record = from.bytes()?;
             }
             _ => {}

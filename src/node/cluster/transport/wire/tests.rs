@@ -8,16 +8,19 @@ use proptest::strategy::Union;
 use super::*;
 use crate::broker::arguments::{StreamConsumer, StreamStart};
 use crate::broker::batch::{Batch, Message};
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::codec::DecodeError;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{Delivery, DeliveryEntry, GetReply, QueueCounts};
+use crate::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, GetReply, QueueCounts};
+use crate::broker::topology::ReplayTarget;
 use crate::node::clients::replies::RemoteReply;
 use crate::node::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{
-    Operation, OperationReply, PublishSource, QueueHome, QueueRequest, RemoteConsumer, RequestBatch,
-    Response, ResponseBatch, SettleKind,
+    ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
-use crate::node::inputs::{ConsumeError, DeleteCondition, DeleteError};
+use crate::node::queues::requests::{
+    ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
+};
 use std::io::IoSlice;
 
 /// Returns the encoded frames after simulated writes of at most `step` bytes.
@@ -75,7 +78,7 @@ fn some_bytes() -> impl Strategy<Value = Bytes> {
     prop_oneof![vec(any::<u8>(), 0..40), vec(any::<u8>(), 3000..6000)].prop_map(Bytes::from)
 }
 
-fn consumers() -> impl Strategy<Value = Operation> {
+fn consumers() -> impl Strategy<Value = QueueRequest> {
     let start =
         prop::sample::select(vec![StreamStart::Offset(1), StreamStart::BeforeEnd(2), StreamStart::TimeMs(3)]);
     let stream =
@@ -84,7 +87,7 @@ fn consumers() -> impl Strategy<Value = Operation> {
         });
     (any::<(u64, bool, bool, u16, i32, u64, bool, bool)>(), prop::option::of(stream)).prop_map(
         |((id, no_ack, exclusive, prefetch, priority, window_bytes, is_recovered, was_active), stream)| {
-            let consumer = RemoteConsumer {
+            let consumer = Box::new(ConsumerSpec {
                 id,
                 no_ack,
                 exclusive,
@@ -93,30 +96,29 @@ fn consumers() -> impl Strategy<Value = Operation> {
                 window_bytes,
                 is_recovered,
                 was_active,
-            };
-            match stream {
-                Some(stream) => Operation::ConsumeStream(consumer, stream),
-                None => Operation::Consume(consumer),
-            }
+                stream,
+                ..ConsumerSpec::default()
+            });
+            QueueRequest::Consume(consumer)
         },
     )
 }
 
-fn requests() -> impl Strategy<Value = Operation> {
+fn requests() -> impl Strategy<Value = QueueRequest> {
     let how = prop::sample::select(vec![
-        SettleKind::Ack,
-        SettleKind::Requeue,
-        SettleKind::Fail,
-        SettleKind::Reject,
+        Settlement::Ack,
+        Settlement::Requeue,
+        Settlement::Fail,
+        Settlement::Reject,
     ]);
     let settle =
         (any::<u64>(), how, vec((any::<u32>(), any::<u32>()), 0..5)).prop_map(|(consumer, kind, ranges)| {
             let ranges = ranges.into_iter().map(|(first, count)| (first.into(), count.into())).collect();
-            Operation::Settle { consumer, kind, ranges }
+            QueueRequest::Settle { consumer, kind, ranges }
         });
     let recover = (any::<u64>(), vec((any::<u32>(), any::<u32>()), 0..5)).prop_map(|(consumer, ranges)| {
         let ranges = ranges.into_iter().map(|(first, count)| (first.into(), count.into())).collect();
-        Operation::RecoverDeliveries { consumer, ranges }
+        QueueRequest::RecoverDeliveries { consumer, ranges }
     });
     let source = prop::sample::select(vec![
         PublishSource::Publisher,
@@ -125,54 +127,67 @@ fn requests() -> impl Strategy<Value = Operation> {
         PublishSource::Connection(0),
     ]);
     let publish = (vec(0..6000usize, 0..5), source)
-        .prop_map(|(bodies, source)| Operation::Publish { batch: batch(&bodies), source });
+        .prop_map(|(bodies, source)| QueueRequest::Publish { batch: batch(&bodies), source });
     let delete = any::<(bool, bool, Option<u64>)>().prop_map(|(if_unused, if_empty, idle_since_ms)| {
-        Operation::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
+        QueueRequest::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
     });
+    let deduplicate =
+        any::<(Option<[u8; 2]>, u64, bool)>().prop_map(|(id, id_expires_at_ms, is_returned)| {
+            let check = DedupRequest {
+                id: id.map(Vec::from),
+                id_expires_at_ms,
+                targets: vec![vec![QueueId(3)]],
+                is_returned,
+            };
+            QueueRequest::Deduplicate { batch: batch(&[1]), check: Box::new(check) }
+        });
+    let history = vec![ReplayTarget::Queue(QueueId(3)), ReplayTarget::Exchange("x".to_owned())];
     prop_oneof![
         consumers(),
+        deduplicate,
+        prop::sample::select(history).prop_map(QueueRequest::ReplayHistory),
         settle,
         recover,
         publish,
         delete,
-        any::<u64>().prop_map(Operation::Suspend),
-        any::<u64>().prop_map(Operation::Cancel),
-        any::<(u64, u16)>().prop_map(|(consumer, prefetch)| Operation::SetPrefetch(consumer, prefetch)),
-        any::<(u64, u64)>().prop_map(|(consumer, credit)| Operation::Credit(consumer, credit)),
-        any::<bool>().prop_map(|no_ack| Operation::Get { no_ack }),
-        Just(Operation::Purge),
-        Just(Operation::Counts),
-        Just(Operation::Noop),
+        any::<u64>().prop_map(QueueRequest::Suspend),
+        any::<u64>().prop_map(QueueRequest::Cancel),
+        any::<(u64, u16)>().prop_map(|(consumer, prefetch)| QueueRequest::SetPrefetch(consumer, prefetch)),
+        any::<(u64, u64)>().prop_map(|(consumer, credit)| QueueRequest::Credit(consumer, credit)),
+        any::<bool>().prop_map(|no_ack| QueueRequest::Get { no_ack }),
+        Just(QueueRequest::Purge),
+        Just(QueueRequest::Counts),
+        Just(QueueRequest::Noop),
     ]
 }
 
-fn replies() -> impl Strategy<Value = OperationReply> {
+fn replies() -> impl Strategy<Value = QueueResponse> {
     let counts = any::<Option<(u64, u64, u64, u64, u32)>>().prop_map(|counts| {
-        OperationReply::Counts(counts.map(|(ready, delayed, unacked, dead_lettering, consumers)| {
+        QueueResponse::Counts(counts.map(|(ready, delayed, unacked, dead_lettering, consumers)| {
             QueueCounts { ready, delayed, unacked, dead_lettering, consumers }
         }))
     });
     let message = (any::<(u64, bool, u32, u64)>(), some_bytes()).prop_map(|(rest, record)| {
         let (seq, redelivered, requeues, ready) = rest;
-        OperationReply::Get(Some(GetReply::Message { seq, record, redelivered, requeues, ready }))
+        QueueResponse::Get(Some(GetReply::Message { seq, record, redelivered, requeues, ready }))
     });
     let fixed = vec![
-        OperationReply::Consume(Ok(())),
-        OperationReply::Consume(Err(ConsumeError::QueueGone)),
-        OperationReply::Consume(Err(ConsumeError::Exclusive)),
-        OperationReply::Consume(Err(ConsumeError::TooManyNames)),
-        OperationReply::Done,
-        OperationReply::Get(None),
-        OperationReply::Get(Some(GetReply::Empty)),
-        OperationReply::Delete(Err(DeleteError::InUse)),
-        OperationReply::Delete(Err(DeleteError::NotEmpty)),
+        QueueResponse::Consume(Ok(())),
+        QueueResponse::Consume(Err(ConsumeError::QueueGone)),
+        QueueResponse::Consume(Err(ConsumeError::Exclusive)),
+        QueueResponse::Consume(Err(ConsumeError::TooManyNames)),
+        QueueResponse::Done,
+        QueueResponse::Get(None),
+        QueueResponse::Get(Some(GetReply::Empty)),
+        QueueResponse::Delete(Err(DeleteError::InUse)),
+        QueueResponse::Delete(Err(DeleteError::NotEmpty)),
     ];
     prop_oneof![
         counts,
         message,
         prop::sample::select(fixed),
-        any::<Option<u64>>().prop_map(OperationReply::Purge),
-        any::<u64>().prop_map(|count| OperationReply::Delete(Ok(count))),
+        any::<Option<u64>>().prop_map(QueueResponse::Purge),
+        any::<u64>().prop_map(|count| QueueResponse::Delete(Ok(count))),
     ]
 }
 
@@ -231,7 +246,7 @@ fn messages() -> impl Strategy<Value = PeerMessage> {
                 rest;
             let requests = queue_requests
                 .into_iter()
-                .map(|(queue, operation)| QueueRequest { queue: QueueId(queue), operation })
+                .map(|(queue, operation)| ForwardedRequest { queue: QueueId(queue), operation })
                 .collect();
             PeerMessage::Requests(RequestBatch {
                 session,
@@ -379,9 +394,9 @@ fn a_list_allocates_no_more_than_its_bytes_allow() {
 fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
     let batch = batch(&[100_000]);
     let mut frames = FrameBuffer::default();
-    let request = QueueRequest {
+    let request = ForwardedRequest {
         queue: QueueId(1),
-        operation: Operation::Publish { batch: batch.clone(), source: PublishSource::Publisher },
+        operation: QueueRequest::Publish { batch: batch.clone(), source: PublishSource::Publisher },
     };
     let request_batch = RequestBatch {
         session: 1,
@@ -403,7 +418,7 @@ fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
         let Ok(Some(PeerMessage::Requests(request_batch))) = decode(&frame, backing) else {
             panic!("expected queue requests")
         };
-        let Operation::Publish { batch: read, .. } = &request_batch.requests[0].operation else {
+        let QueueRequest::Publish { batch: read, .. } = &request_batch.requests[0].operation else {
             panic!("{request_batch:?}")
         };
         assert_eq!((read.has_excess_capacity, &read.records), (is_loose, &batch.records));

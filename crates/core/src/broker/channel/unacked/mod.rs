@@ -43,7 +43,7 @@ pub enum AckTimeout {
 }
 
 /// How a delivery is settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Settlement {
     Ack,
     /// Returned to the queue by the client.
@@ -63,18 +63,17 @@ pub struct SettledDeliveries {
     pub ranges: Vec<SeqRange>,
 }
 
-impl SettledDeliveries {
-    /// Returns the queue and the command that settles the messages there.
+impl Settlement {
+    /// Returns the command that settles these deliveries in their queue.
     #[must_use]
-    pub fn into_command(self) -> (QueueId, QueueCommand) {
-        let DeliverySource { target, consumer, .. } = self.source;
-        let command = match self.settlement {
-            Settlement::Ack => QueueCommand::Ack(consumer, self.ranges),
-            Settlement::Requeue => QueueCommand::Requeue(consumer, self.ranges),
-            Settlement::Fail => QueueCommand::Fail(consumer, self.ranges),
-            Settlement::Reject => QueueCommand::Reject(consumer, self.ranges),
-        };
-        (target.id, command)
+    #[inline]
+    pub fn command(self, consumer: ConsumerId, ranges: Vec<SeqRange>) -> QueueCommand {
+        match self {
+            Self::Ack => QueueCommand::Ack(consumer, ranges),
+            Self::Requeue => QueueCommand::Requeue(consumer, ranges),
+            Self::Fail => QueueCommand::Fail(consumer, ranges),
+            Self::Reject => QueueCommand::Reject(consumer, ranges),
+        }
     }
 }
 

@@ -38,13 +38,13 @@ fn internal_queues_are_hidden_and_share_the_lifetime_of_their_exchange() {
     for declare in [history_exchange("h", 3), dedup_exchange("d")] {
         let outcome = fixture.apply(declare.clone());
         assert!(outcome.queue.is_none());
-        let internal_queue = outcome.internal_queue.clone().unwrap();
+        let internal_queue = outcome.new_queues.last().cloned().unwrap();
         assert!(internal_queue.durable && fixture.topology.queue_by_id(internal_queue.id).is_some());
         assert!(fixture.topology.queue("/", &internal_queue.name).is_none());
         assert!(fixture.topology.queues("/").is_empty());
         assert!(fixture.targets("", &internal_queue.name).is_empty());
         changes.extend(outcome.changes);
-        assert!(fixture.apply(declare).internal_queue.is_none(), "redeclaring creates no internal queue");
+        assert!(fixture.apply(declare).new_queues.is_empty(), "redeclaring creates no internal queue");
     }
     let restored_topology = restored(&changes);
     for name in ["h", "d"] {
@@ -86,7 +86,7 @@ fn internal_queues_are_deleted_with_their_vhost_and_with_auto_deleted_exchanges(
 #[test]
 fn a_history_stores_messages_but_does_not_count_as_a_route() {
     let mut fixture = TestTopology::new();
-    let internal_queue = fixture.apply(history_exchange("h", 3)).internal_queue.unwrap().target();
+    let internal_queue = fixture.apply(history_exchange("h", 3)).new_queues[0].target();
     let headers =
         crate::protocol::table::from_field_table(&table(&[("x-recent-history-no-store", Boolean(true))]));
     let not_stored = Properties { headers: Some(&headers), ..Properties::default() };
@@ -108,21 +108,21 @@ fn a_history_stores_messages_but_does_not_count_as_a_route() {
 #[test]
 fn a_new_binding_triggers_a_history_replay() {
     let mut fixture = TestTopology::new();
-    let internal_queue = fixture.apply(history_exchange("h", 3)).internal_queue.unwrap().target();
+    let internal_queue = fixture.apply(history_exchange("h", 3)).new_queues[0].target();
     fixture.apply(queue("q"));
     fixture.apply(exchange("x", "fanout"));
     let target = fixture.topology.queue("/", "q").unwrap().target();
     let first = fixture.apply(bind("h", to_queue("q"), ""));
     assert_eq!(
         first.history_replay,
-        Some(HistoryReplay { internal_queue, target: ReplayTarget::Queue(target) })
+        Some(HistoryReplay { internal_queue, target: ReplayTarget::Queue(target.id) })
     );
     assert_eq!(
         fixture.apply(bind("h", to_queue("q"), "")).history_replay,
         None,
         "an existing binding is not new"
     );
-    let target = ReplayTarget::Exchange { vhost: "/".into(), name: "x".to_owned() };
+    let target = ReplayTarget::Exchange("x".to_owned());
     assert_eq!(
         fixture.apply(bind("h", to_exchange("x"), "")).history_replay,
         Some(HistoryReplay { internal_queue, target })
@@ -134,7 +134,7 @@ fn a_new_binding_triggers_a_history_replay() {
 #[test]
 fn only_the_exchange_that_is_published_to_deduplicates() {
     let mut fixture = TestTopology::new();
-    let internal_queue = fixture.apply(dedup_exchange("d")).internal_queue.unwrap().target();
+    let internal_queue = fixture.apply(dedup_exchange("d")).new_queues[0].target();
     fixture.apply(exchange("x", "fanout"));
     fixture.apply(bind("x", to_exchange("d"), ""));
     fixture.apply(queue("q"));
@@ -154,7 +154,7 @@ fn only_the_exchange_that_is_published_to_deduplicates() {
     assert_eq!(dedup_check("d"), (Some((internal_queue, 5)), false));
     assert_eq!(dedup_check("x"), (None, true));
     let always = fixture.apply(exchange("always", "x-message-deduplication"));
-    assert!(always.internal_queue.is_some_and(|internal_queue| !internal_queue.durable));
+    assert!(!always.new_queues[0].durable);
 }
 
 #[test]

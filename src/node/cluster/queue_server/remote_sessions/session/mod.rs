@@ -6,23 +6,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use tokio::sync::oneshot;
-
-use super::attempt_shutdown::AttemptShutdown;
 use super::dead_letters::{self, SessionDeadLetters};
 use super::session_publishes::{SessionPublishes, report_runs};
-use super::shard_requests::{ReplyReceiver, ShardRequest, ToShard};
 use super::table::{BatchRanges, SessionRecord};
 use super::unacked::UnackedDeliveries;
 use crate::broker::batch::Batch;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{NodeId, QueueId};
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, GetReply, QueueCommand};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, GetReply};
 use crate::node::cluster::queue_requests::{
-    Operation, OperationReply, PublishSource, QueueHome, QueueRequest, RequestBatch, Response, ResponseBatch,
-    SessionId,
+    ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch, SessionId,
 };
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::transfer::Origin;
 
 /// Limit for the messages passed on in one round. Their effects become one log entry, which must fit into one
 /// message to the other members.
@@ -69,7 +67,7 @@ pub(super) struct RemoteSession {
     /// The rejected messages that the group has already logged.
     marked_rejections: BTreeMap<u64, BatchRanges>,
     needs_mark: bool,
-    shutdown: Option<AttemptShutdown>,
+    shutdown: Shutdown,
     /// Gets of an ended attempt. The messages that they receive are requeued.
     orphaned_gets: Vec<ShardRequest>,
     completed: Vec<u64>,
@@ -77,6 +75,48 @@ pub(super) struct RemoteSession {
     responses: Vec<Response>,
     /// Reused buffer.
     client_inputs: Vec<ClientInput>,
+}
+
+/// Sends an input to the shard of its queue.
+type ToShard<'a> = &'a mut dyn FnMut(ShardInput);
+
+/// A request whose response has not been sent yet.
+#[derive(Debug)]
+struct ShardRequest {
+    number: u64,
+    queue: QueueId,
+    request: QueueRequest,
+    response: PendingResponse,
+}
+
+impl ShardRequest {
+    /// Whether the response may contain a message that must be settled.
+    fn receives_message(&self) -> bool {
+        matches!(self.request, QueueRequest::Get { no_ack: false })
+    }
+
+    fn is_answered(&mut self) -> bool {
+        self.response.get().is_some()
+    }
+}
+
+/// Cleanup of an attempt that has ended.
+#[derive(Debug)]
+enum Shutdown {
+    None,
+    Requested,
+    /// After these responses, its consumers receive no more messages.
+    Suspending(Vec<PendingResponse>),
+}
+
+impl Shutdown {
+    fn can_continue(&mut self, has_arrived: impl FnMut(&mut PendingResponse) -> bool) -> bool {
+        match self {
+            Self::None => false,
+            Self::Requested => true,
+            Self::Suspending(responses) => responses.iter_mut().all(has_arrived),
+        }
+    }
 }
 
 /// State of the current attempt.
@@ -117,7 +157,7 @@ impl RemoteSession {
             rejected: BTreeMap::new(),
             marked_rejections: BTreeMap::new(),
             needs_mark: false,
-            shutdown: None,
+            shutdown: Shutdown::None,
             orphaned_gets: Vec::new(),
             completed: Vec::new(),
             completed_publishes: Vec::new(),
@@ -162,8 +202,9 @@ impl RemoteSession {
         self.responses.clear();
         self.orphaned_gets.extend(self.shard_requests.extract_if(.., |request| request.receives_message()));
         self.shard_requests.clear();
-        if !self.consumers.is_empty() || !self.unacked.is_empty() {
-            self.shutdown.get_or_insert_default();
+        if matches!(self.shutdown, Shutdown::None) && !(self.consumers.is_empty() && self.unacked.is_empty())
+        {
+            self.shutdown = Shutdown::Requested;
         }
     }
 
@@ -255,11 +296,11 @@ impl RemoteSession {
     }
 
     /// Handles a request that was executed before: sends the result again if it is known.
-    fn answer_repeated(&mut self, number: u64, request: &QueueRequest, send: ToShard<'_>) {
-        if !matches!(request.operation, Operation::Noop) && self.is_pending(number) {
+    fn answer_repeated(&mut self, number: u64, request: &ForwardedRequest, send: ToShard<'_>) {
+        if !matches!(request.operation, QueueRequest::Noop) && self.is_pending(number) {
             return;
         }
-        if let Operation::Publish { batch, source: PublishSource::DeadLetters } = &request.operation {
+        if let QueueRequest::Publish { batch, source: PublishSource::DeadLetters } = &request.operation {
             let positions: Vec<_> = self.rejected.remove(&number).into_iter().flatten().collect();
             if !positions.is_empty() {
                 return self.resend_dead_letters(number, request.queue, batch, &positions, send);
@@ -267,7 +308,7 @@ impl RemoteSession {
         } else if let Some(positions) = self.rejected.get(&number) {
             self.responses.push(Response::Rejected(number, positions.clone()));
         }
-        let is_publish = matches!(request.operation, Operation::Publish { .. });
+        let is_publish = matches!(request.operation, QueueRequest::Publish { .. });
         let completed = if is_publish { &mut self.completed_publishes } else { &mut self.completed };
         completed.push(number);
     }
@@ -285,9 +326,13 @@ impl RemoteSession {
             positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count)).collect();
         let batch = dead_letters::select(batch, &positions);
         let first = self.publishes.begin(number, batch.count);
-        let reply_to = self.dead_letters.begin(number, queue, first, positions.into_iter());
+        let reply_to = self.dead_letters.begin(number, first, positions.into_iter());
         self.needs_mark = true;
-        send(ShardInput::Publish(queue, batch, reply_to));
+        send(ShardInput::Request(
+            queue,
+            QueueRequest::Publish { batch, source: PublishSource::DeadLetters },
+            reply_to,
+        ));
     }
 
     fn is_pending(&self, number: u64) -> bool {
@@ -299,10 +344,11 @@ impl RemoteSession {
 
     /// Requeues messages received by gets of earlier attempts.
     fn return_orphaned_gets(&mut self, send: ToShard<'_>) {
-        for request in self.orphaned_gets.extract_if(.., |request| request.is_answered()) {
-            let (queue, (_, reply)) = (request.queue, request.take());
-            if let Some(OperationReply::Get(Some(GetReply::Message { seq, .. }))) = reply {
-                send(ShardInput::Command(queue, QueueCommand::Fail(BASIC_GET_CONSUMER, vec![(seq, 1)])));
+        for ShardRequest { queue, mut response, .. } in
+            self.orphaned_gets.extract_if(.., |request| request.is_answered())
+        {
+            if let Some(QueueResponse::Get(Some(GetReply::Message { seq, .. }))) = response.get() {
+                send(execute::settlement(queue, BASIC_GET_CONSUMER, Settlement::Fail, vec![(seq, 1)]));
             }
         }
     }
@@ -311,26 +357,28 @@ impl RemoteSession {
     /// first, then their messages are requeued, and only then are the consumers cancelled. Otherwise other
     /// consumers would receive newer messages before the requeued ones.
     fn finish_shutdown(&mut self, send: ToShard<'_>) -> bool {
-        let Some(shutdown) = &mut self.shutdown else { return true };
-        if !std::mem::replace(&mut shutdown.has_started, true) {
-            for (consumer, (queue, _)) in &self.consumers {
-                let (reply, answer) = oneshot::channel();
-                send(ShardInput::Suspend(*queue, *consumer, reply));
-                shutdown.suspends.push(ShardRequest::new(0, *queue, ReplyReceiver::Suspend(answer)));
-            }
+        if matches!(self.shutdown, Shutdown::Requested) {
+            let suspend = |(consumer, (queue, _)): (&ConsumerId, &(QueueId, bool))| {
+                let (reply_to, response) = ReplyTo::requester();
+                send(ShardInput::Request(*queue, QueueRequest::Suspend(*consumer), reply_to));
+                response
+            };
+            self.shutdown = Shutdown::Suspending(self.consumers.iter().map(suspend).collect());
         }
-        if !shutdown.suspends.iter_mut().all(ShardRequest::is_answered) {
+        if matches!(self.shutdown, Shutdown::None) {
+            return true;
+        }
+        if !self.shutdown.can_continue(|response| response.get().is_some()) {
             return false;
         }
         self.drain_mailbox();
         for ((queue, consumer), ranges) in self.unacked.take() {
-            send(ShardInput::Command(queue, QueueCommand::Fail(consumer, ranges)));
+            send(execute::settlement(queue, consumer, Settlement::Fail, ranges));
         }
         for (consumer, (queue, _)) in std::mem::take(&mut self.consumers) {
-            let (reply, _) = oneshot::channel();
-            send(ShardInput::Cancel(queue, consumer, reply));
+            send(ShardInput::Request(queue, QueueRequest::Cancel(consumer), ReplyTo::None));
         }
-        self.shutdown = None;
+        self.shutdown = Shutdown::None;
         true
     }
 
@@ -414,7 +462,6 @@ impl RemoteSession {
                 }
                 // Only for connections.
                 ClientInput::Reply { .. }
-                | ClientInput::Returned { .. }
                 | ClientInput::MetadataSynced
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::AlarmsCleared
@@ -428,7 +475,7 @@ impl RemoteSession {
         let mut arrived = Vec::new();
         self.dead_letters.mailbox.take(&mut arrived);
         for input in arrived {
-            if let ShardInput::Command(_, QueueCommand::DeadLettered(message)) = input {
+            if let ShardInput::Transferred(Origin::Task(message), _) = input {
                 self.publishes.resolve(message, 1, true);
             }
         }
@@ -456,29 +503,30 @@ impl RemoteSession {
         if *no_ack {
             AUTO_ACKED_DELIVERIES.with_borrow_mut(|deliveries| deliveries.push(delivery.clone()));
         }
-        if self.shutdown.is_none() {
+        if matches!(self.shutdown, Shutdown::None) {
             self.responses.push(Response::Deliver(delivery));
         }
     }
 
     fn reply(&mut self, request: ShardRequest) {
-        let (number, queue) = (request.number, request.queue);
-        let (receiver, reply) = request.take();
-        match (&receiver, &reply) {
-            (ReplyReceiver::Consume(_, consumer), Some(OperationReply::Consume(Err(_))))
-            | (ReplyReceiver::Cancel(_, consumer), _) => {
-                self.consumers.remove(consumer);
+        let ShardRequest { number, queue, request, mut response } = request;
+        self.completed.push(number);
+        let Some(response) = response.get() else { return };
+        match (request, &response) {
+            (_, QueueResponse::Unavailable) => return,
+            (QueueRequest::Consume(spec), QueueResponse::Consume(Err(_))) => {
+                self.consumers.remove(&spec.id);
             }
+            (QueueRequest::Cancel(consumer), _) => drop(self.consumers.remove(&consumer)),
             (
-                ReplyReceiver::Get(_, false),
-                Some(OperationReply::Get(Some(GetReply::Message { seq, .. }))),
+                QueueRequest::Get { no_ack: false },
+                QueueResponse::Get(Some(GetReply::Message { seq, .. })),
             ) => {
                 self.unacked.add(queue, BASIC_GET_CONSUMER, std::iter::once(*seq));
             }
             _ => {}
         }
-        self.responses.extend(reply.map(|reply| Response::Reply(number, reply)));
-        self.completed.push(number);
+        self.responses.push(Response::Reply(number, response));
     }
 
     pub(super) fn wants_round(&mut self) -> bool {
@@ -487,16 +535,16 @@ impl RemoteSession {
             || !self.responses.is_empty()
             || self.has_more
             || self.shard_requests.iter_mut().chain(&mut self.orphaned_gets).any(ShardRequest::is_answered)
-            || self.shutdown.iter_mut().any(AttemptShutdown::is_complete)
+            || self.shutdown.can_continue(|response| response.get().is_some())
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut is_ready = self.link.mailbox.poll_filled(cx).is_ready() | self.has_more;
         is_ready |= self.dead_letters.mailbox.poll_filled(cx).is_ready();
         for request in self.shard_requests.iter_mut().chain(&mut self.orphaned_gets) {
-            is_ready |= request.poll(cx).is_ready();
+            is_ready |= request.response.poll(cx).is_ready();
         }
-        is_ready |= self.shutdown.as_mut().is_some_and(|shutdown| shutdown.poll(cx).is_ready());
+        is_ready |= self.shutdown.can_continue(|response| response.poll(cx).is_ready());
         if is_ready { Poll::Ready(()) } else { Poll::Pending }
     }
 }

@@ -1,0 +1,311 @@
+//! Requests to a queue and their responses. They are the same wherever the queue is: a shard executes them, and a
+//! queue client forwards them to the shard of another node or of a group's leader.
+//!
+//! The order of variants and fields is part of the format between nodes.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use crate::broker::arguments::StreamConsumer;
+use crate::broker::batch::Batch;
+use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::channel::unacked::Settlement;
+use crate::broker::ids::QueueId;
+use crate::broker::named::Failure;
+use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts, SeqRange};
+use crate::broker::topology::ReplayTarget;
+use crate::node::inputs::{ClientInput, ClientLink, CommitPart};
+use crate::node::queues::transfer::Ticket;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum QueueRequest {
+    Publish {
+        #[serde(skip)]
+        batch: Batch,
+        source: PublishSource,
+    },
+    Settle {
+        consumer: ConsumerId,
+        kind: Settlement,
+        ranges: Vec<SeqRange>,
+    },
+    /// Starts a consumer, or restores it after a change of the leader.
+    Consume(Box<ConsumerSpec>),
+    /// Deliveries of the previous leader that a client still has. The consumer may have been cancelled.
+    RecoverDeliveries {
+        consumer: ConsumerId,
+        ranges: Vec<SeqRange>,
+    },
+    /// Stops deliveries to a consumer. None follow the response.
+    Suspend(ConsumerId),
+    /// Removes a consumer. No deliveries follow the response.
+    Cancel(ConsumerId),
+    /// This number of bytes was written to the consumer's socket.
+    Credit(ConsumerId, u64),
+    /// Sets the maximum number of unacknowledged messages; 0 means no limit.
+    SetPrefetch(ConsumerId, u16),
+    Get {
+        no_ack: bool,
+    },
+    Purge,
+    Delete(DeleteCondition),
+    /// Counts as a use of the queue.
+    Counts,
+    /// Fills a gap in the numbering: the request was completed or cancelled earlier.
+    Noop,
+    /// The form of [`Self::Consume`] for a stream on a link between nodes. Since cluster version 2.
+    ConsumeStream(Box<ConsumerSpec>, Box<StreamConsumer>),
+    /// For the internal queue of an exchange: transfers a message unless its ID has been seen. Since cluster version 2.
+    Deduplicate {
+        /// The forms of one message: as published, and as it waits in delay queues.
+        #[serde(skip)]
+        batch: Batch,
+        check: Box<DedupRequest>,
+    },
+    /// For the internal queue of an exchange: copies its messages to a new binding. Since cluster version 2.
+    ReplayHistory(ReplayTarget),
+    /// The prefetch that the consumers of a channel share has capacity again, or has changed.
+    #[serde(skip)]
+    Resume(ConsumerId),
+}
+
+impl QueueRequest {
+    /// Returns the messages in the request.
+    pub(crate) fn batch(&self) -> Option<&Batch> {
+        match self {
+            Self::Publish { batch, .. } | Self::Deduplicate { batch, .. } => Some(batch),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.batch().map_or(0, |batch| batch.records.len())
+    }
+
+    /// Returns the number of positions that the queue accepts or rejects.
+    pub(crate) fn result_count(&self) -> u32 {
+        match self {
+            Self::Publish { batch, .. } => batch.count,
+            Self::Deduplicate { check, .. } if check.is_returned => Failure::RESULTS,
+            Self::Deduplicate { .. } => 1,
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn has_dead_letters(&self) -> bool {
+        matches!(self, Self::Publish { source: PublishSource::DeadLetters, .. })
+    }
+
+    /// Whether the requester gets a [`QueueResponse`].
+    pub(crate) fn has_response(&self) -> bool {
+        self.affects_deliveries()
+            || matches!(self, Self::Purge | Self::Delete(_) | Self::Counts | Self::ReplayHistory(_))
+    }
+
+    /// Whether the request begins or ends deliveries. Its response matters even if the requester has gone.
+    pub(crate) fn affects_deliveries(&self) -> bool {
+        matches!(self, Self::Get { .. } | Self::Consume(_) | Self::Suspend(_) | Self::Cancel(_))
+    }
+
+    /// Returns the consumer that the operation starts.
+    pub(crate) fn started_consumer(&self) -> Option<ConsumerId> {
+        match self {
+            Self::Consume(consumer) => Some(consumer.id),
+            _ => None,
+        }
+    }
+}
+
+/// The ID and the route of a message for an exchange with deduplication.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DedupRequest {
+    /// Messages without one always pass.
+    pub(crate) id: Option<Vec<u8>>,
+    /// Unix milliseconds.
+    pub(crate) id_expires_at_ms: u64,
+    /// The queues for each record of the batch.
+    pub(crate) targets: Vec<Vec<QueueId>>,
+    /// The message is mandatory and unroutable. If it is new, the publisher gets [`Failure::NotFound`].
+    pub(crate) is_returned: bool,
+}
+
+/// Origin of published messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PublishSource {
+    Publisher,
+    /// Dead letters of another queue.
+    DeadLetters,
+    /// An operator's move or copy. Skips deduplication; if the queue is full, the source keeps the message.
+    Transfer,
+    /// Like [`Self::Publisher`], with [`Batch::publisher`]. Since cluster version 2.
+    Connection(u32),
+}
+
+/// `None` means that the queue no longer exists.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum QueueResponse {
+    Counts(Option<QueueCounts>),
+    Consume(Result<(), ConsumeError>),
+    /// The request has no other result.
+    Done,
+    Get(Option<GetReply>),
+    /// The number of deleted messages.
+    Purge(Option<u64>),
+    /// The number of ready messages.
+    Delete(Result<u64, DeleteError>),
+    /// The node stops, or cannot reach the queue. The request may have been executed.
+    #[serde(skip)]
+    Unavailable,
+}
+
+/// Conditions for deleting a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeleteCondition {
+    /// Only without consumers.
+    pub(crate) if_unused: bool,
+    /// Only without ready messages.
+    pub(crate) if_empty: bool,
+    /// Only if the queue was not used after this time, Unix milliseconds.
+    pub(crate) idle_since_ms: Option<u64>,
+    /// Only check the conditions. The queue is deleted later, together with its declaration.
+    pub(crate) check_only: bool,
+}
+
+/// Reason why a queue was not deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DeleteError {
+    InUse,
+    NotEmpty,
+}
+
+/// Reason why a consumer was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ConsumeError {
+    QueueGone,
+    /// Another consumer is exclusive, or exclusive access was requested and the queue has consumers.
+    Exclusive,
+    /// The stream cannot store the offset of another named consumer.
+    TooManyNames,
+}
+
+/// Receives the result of a request.
+#[derive(Debug, Default)]
+pub(crate) enum ReplyTo {
+    #[default]
+    None,
+    Requester(oneshot::Sender<QueueResponse>),
+    /// The same for a new consumer, with the receiver of its deliveries.
+    Consumer(Arc<ClientLink>, oneshot::Sender<QueueResponse>),
+    /// Gets its confirms when the messages are durable.
+    Publisher(Arc<ClientLink>, PendingConfirms),
+    /// One for each transferred message whose source waits for the result.
+    Tickets(Vec<Option<Arc<Ticket>>>),
+    /// A transaction that waits for another node.
+    Commit(CommitPart),
+}
+
+impl ReplyTo {
+    /// Returns both ends for one response.
+    pub(crate) fn requester() -> (Self, PendingResponse) {
+        let (sender, receiver) = oneshot::channel();
+        (Self::Requester(sender), PendingResponse::Waiting(receiver))
+    }
+
+    /// The same for [`QueueRequest::Consume`].
+    pub(crate) fn consumer(client: &Arc<ClientLink>) -> (Self, PendingResponse) {
+        let (sender, receiver) = oneshot::channel();
+        (Self::Consumer(Arc::clone(client), sender), PendingResponse::Waiting(receiver))
+    }
+
+    /// Returns whether a requester has received the response.
+    pub(crate) fn respond(self, response: QueueResponse) -> bool {
+        let (Self::Requester(sender) | Self::Consumer(_, sender)) = self else { return false };
+        sender.send(response).is_ok()
+    }
+
+    /// Reports that a queue has stored `count` messages, except those at the `rejected` positions: (first, count).
+    pub(crate) fn report(mut self, count: u32, rejected: &[(u32, u32)]) {
+        if !rejected.is_empty() {
+            self.split_off(count, rejected).complete(false);
+        }
+        self.complete(true);
+    }
+
+    /// Reports the same result for all messages.
+    pub(crate) fn complete(self, is_stored: bool) {
+        match self {
+            Self::Publisher(client, confirm) if !confirm.ranges.is_empty() => {
+                client.mailbox.push(ClientInput::Confirmed(confirm, is_stored))
+            }
+            Self::Tickets(tickets) => {
+                for ticket in tickets.iter().flatten() {
+                    if !is_stored {
+                        ticket.mark_refused();
+                    }
+                    ticket.target_done();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes and returns the part for some of `count` messages. The positions are ascending: (first, count).
+    pub(crate) fn split_off(&mut self, count: u32, positions: &[(u32, u32)]) -> Self {
+        match self {
+            Self::Publisher(client, confirm) => {
+                let (kept, removed) = confirm.clone().split(count, positions);
+                *confirm = kept;
+                Self::Publisher(Arc::clone(client), removed)
+            }
+            Self::Tickets(tickets) => {
+                let positions =
+                    positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
+                Self::Tickets(positions.map_while(|at| Some(tickets.get_mut(at as usize)?.take())).collect())
+            }
+            _ => Self::None,
+        }
+    }
+
+    /// Whether a requester still waits for a response.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self, Self::Requester(sender) | Self::Consumer(_, sender) if !sender.is_closed())
+    }
+}
+
+/// A response that may not have arrived yet.
+#[derive(Debug)]
+pub(crate) enum PendingResponse {
+    Waiting(oneshot::Receiver<QueueResponse>),
+    Ready(QueueResponse),
+}
+
+impl PendingResponse {
+    /// Returns the response if it has arrived.
+    pub(crate) fn get(&mut self) -> Option<QueueResponse> {
+        match self {
+            Self::Ready(response) => return Some(response.clone()),
+            Self::Waiting(receiver) => match receiver.try_recv() {
+                Err(TryRecvError::Empty) => return None,
+                response => *self = Self::Ready(response.unwrap_or(QueueResponse::Unavailable)),
+            },
+        }
+        self.get()
+    }
+
+    /// Like [`Self::get`], but wakes the task when the response arrives.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<QueueResponse> {
+        if let Self::Waiting(receiver) = self {
+            let response = std::task::ready!(Pin::new(receiver).poll(cx));
+            *self = Self::Ready(response.unwrap_or(QueueResponse::Unavailable));
+        }
+        self.get().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    pub(crate) async fn wait(mut self) -> QueueResponse {
+        std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+}

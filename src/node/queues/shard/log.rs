@@ -1,0 +1,210 @@
+//! The records of a shard, and everything that waits until they are durable.
+//!
+//! They go to the node's log, or to the Raft group whose queues the shard owns. A group's records count as synced when
+//! a majority has stored them. Until then, transfers and writes to the cold store wait in the shard; the group's task
+//! holds back responses to sessions.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::record;
+use crate::node::queues::requests::ReplyTo;
+use crate::storage::{Append, LogHandle};
+
+/// Records that no client waits for may be delayed by this time, in milliseconds, and up to this number of
+/// bytes, so that one sync covers more of them.
+const APPEND_DELAY_MS: u64 = 5;
+const DELAYED_APPEND_BYTES_MAX: usize = 1024 * 1024;
+
+/// Destination of records.
+pub(crate) enum RecordSink {
+    Log(LogHandle),
+    /// The group's task takes the records after each round.
+    Group(Vec<Append>),
+}
+
+pub(crate) struct ShardLog {
+    /// The shard's number in the log.
+    number: u16,
+    sink: RecordSink,
+    /// The last index that was assigned.
+    index: u64,
+    synced: u64,
+    /// Records that were not passed to the sink yet, their size, and when the oldest was added.
+    delayed: Vec<Append>,
+    delayed_bytes: usize,
+    delayed_since_ms: Option<u64>,
+    is_urgent: bool,
+    /// Passed to the sink and not synced: (index, bytes).
+    unsynced: VecDeque<(u64, usize)>,
+    unsynced_bytes: usize,
+    /// Senders of stored messages, ordered by index.
+    unconfirmed: VecDeque<(u64, ReplyTo)>,
+    /// Senders whose results are known: whether their messages were stored.
+    results: Vec<(ReplyTo, bool)>,
+    /// Other work, ordered by index.
+    after_sync: VecDeque<(u64, Box<dyn FnOnce() + Send>)>,
+}
+
+impl ShardLog {
+    /// `index` is that of the shard's last record.
+    pub(super) fn new(number: u16, sink: RecordSink, index: u64) -> Self {
+        Self {
+            number,
+            sink,
+            index,
+            synced: index,
+            delayed: Vec::new(),
+            delayed_bytes: 0,
+            delayed_since_ms: None,
+            is_urgent: false,
+            unsynced: VecDeque::new(),
+            unsynced_bytes: 0,
+            unconfirmed: VecDeque::new(),
+            results: Vec::new(),
+            after_sync: VecDeque::new(),
+        }
+    }
+
+    /// Whether records may still be lost after they were appended, because they are not committed.
+    pub(super) fn is_group(&self) -> bool {
+        matches!(self.sink, RecordSink::Group(_))
+    }
+
+    pub(crate) fn last_index(&self) -> u64 {
+        self.index
+    }
+
+    pub(super) fn synced_index(&self) -> u64 {
+        self.synced
+    }
+
+    pub(super) fn unsynced_bytes(&self) -> usize {
+        self.unsynced_bytes
+    }
+
+    /// Adds a record and returns its index.
+    pub(crate) fn append(&mut self, kind: u8, head: Vec<u8>, body: Bytes) -> u64 {
+        self.index += 1;
+        self.delayed_bytes += body.len();
+        self.delayed.push(Append { shard: self.number, index: self.index, kind, head, body });
+        self.index
+    }
+
+    /// Sends the records at the end of this round, because something waits for them.
+    pub(super) fn hurry(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// The same if this index is not synced yet.
+    pub(super) fn hurry_up_to(&mut self, index: u64) {
+        self.is_urgent |= index > self.synced;
+    }
+
+    /// Returns when delayed records must be sent.
+    pub(super) fn due_at_ms(&self) -> Option<u64> {
+        self.delayed_since_ms.map(|since_ms| since_ms + APPEND_DELAY_MS)
+    }
+
+    /// Sends the records unless they may be delayed, so that one sync covers more.
+    pub(super) fn flush_if_due(&mut self, now_ms: u64) {
+        if self.delayed.is_empty() {
+            self.is_urgent = false;
+            return;
+        }
+        let since_ms = *self.delayed_since_ms.get_or_insert(now_ms);
+        if self.is_urgent
+            || now_ms >= since_ms + APPEND_DELAY_MS
+            || self.delayed_bytes >= DELAYED_APPEND_BYTES_MAX
+        {
+            self.flush();
+        }
+    }
+
+    pub(super) fn flush_if_urgent(&mut self) {
+        if self.is_urgent {
+            self.flush();
+        }
+    }
+
+    /// Sends the records if they contain messages or tables. Settlements alone stay delayed.
+    pub(super) fn flush_enqueues(&mut self) {
+        let kinds = [record::ENQUEUE, record::ENQUEUE_WITH_IDS, record::IDS];
+        if self.delayed.iter().any(|append| kinds.contains(&append.kind)) {
+            self.flush();
+        }
+    }
+
+    pub(crate) fn flush(&mut self) {
+        if self.delayed.is_empty() {
+            return;
+        }
+        self.unsynced_bytes += self.delayed_bytes;
+        self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
+        (self.is_urgent, self.delayed_since_ms) = (false, None);
+        match &mut self.sink {
+            RecordSink::Log(log) => log.append(std::mem::take(&mut self.delayed)),
+            RecordSink::Group(records) => records.append(&mut self.delayed),
+        }
+    }
+
+    /// For groups: takes the records to replicate.
+    pub(crate) fn take_appends(&mut self) -> Vec<Append> {
+        match &mut self.sink {
+            RecordSink::Log(_) => Vec::new(),
+            RecordSink::Group(records) => std::mem::take(records),
+        }
+    }
+
+    /// For groups: whether there are records to replicate.
+    pub(crate) fn has_appends(&self) -> bool {
+        !self.delayed.is_empty() || matches!(&self.sink, RecordSink::Group(records) if !records.is_empty())
+    }
+
+    /// Confirms messages when the log is synced up to `index`. Only publishers make the sync urgent.
+    pub(super) fn confirm_at(&mut self, index: u64, reply_to: ReplyTo) {
+        match reply_to {
+            ReplyTo::None => {}
+            reply_to if index <= self.synced => self.results.push((reply_to, true)),
+            reply_to => {
+                self.is_urgent |= matches!(reply_to, ReplyTo::Publisher(..));
+                self.unconfirmed.push_back((index, reply_to));
+            }
+        }
+    }
+
+    pub(super) fn reject(&mut self, reply_to: ReplyTo) {
+        self.results.push((reply_to, false));
+    }
+
+    /// Calls `then` when all records so far are synced.
+    pub(super) fn when_synced(&mut self, then: impl FnOnce() + Send + 'static) {
+        if self.index > self.synced {
+            self.after_sync.push_back((self.index, Box::new(then)));
+        } else {
+            then();
+        }
+    }
+
+    /// The records up to this index are durable.
+    pub(crate) fn synced(&mut self, index: u64) {
+        self.synced = self.synced.max(index);
+        self.unsynced_bytes -= take_up_to(&mut self.unsynced, self.synced).sum::<usize>();
+        self.results.extend(take_up_to(&mut self.unconfirmed, self.synced).map(|reply_to| (reply_to, true)));
+        take_up_to(&mut self.after_sync, self.synced).for_each(|then| then());
+    }
+
+    /// Confirms or rejects messages whose outcome is known.
+    pub(crate) fn send_results(&mut self) {
+        self.results.drain(..).for_each(|(reply_to, is_stored)| reply_to.complete(is_stored));
+    }
+}
+
+/// Removes the first entries as long as their index is at most `index`.
+pub(super) fn take_up_to<T>(entries: &mut VecDeque<(u64, T)>, index: u64) -> impl Iterator<Item = T> {
+    std::iter::from_fn(move || {
+        entries.front().filter(|(at, _)| *at <= index)?;
+        entries.pop_front().map(|(_, entry)| entry)
+    })
+}

@@ -1,0 +1,271 @@
+//! The one way of a message from a queue to others. Dead letters, delayed and refused messages, exchanges with
+//! deduplication or history, moves, copies and migrations all use it.
+//!
+//! 1. The source finds the target queues.
+//! 2. [`TransferBatches`] collects the messages for each target.
+//! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
+//! 4. Only then the source settles the message. A crash leaves it in the source, in the targets or in both.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use bytes::Bytes;
+
+use crate::broker::batch::{self, Batch, Message};
+use crate::broker::ids::{QueueId, TargetQueue};
+use crate::broker::maps::Map;
+use crate::broker::queue::DeathReason;
+use crate::node::inputs::ShardInput;
+use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::node::shared::Shared;
+use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
+
+/// A batch is closed at this size.
+pub(crate) const BATCH_BYTES: usize = 256 * 1024;
+
+/// Identifies a transfer at its source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The queue keeps the message with this number until the transfer is complete.
+    Queue(QueueId, u64, DeathReason),
+    Deduplication(u64),
+    HistoryReplay(u64),
+    /// A number of a task that is not a shard.
+    Task(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransferOutcome {
+    /// All targets have stored the message.
+    Stored,
+    /// A target was full, or some could not be reached.
+    Refused,
+    /// No target could be reached.
+    TargetGone,
+}
+
+/// Tracks the transfer of a message. After the last target, its source gets [`ShardInput::Transferred`].
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    source: Arc<Mailbox<ShardInput>>,
+    origin: Origin,
+    pending_targets: AtomicU32,
+    is_any_done: AtomicBool,
+    is_refused: AtomicBool,
+}
+
+impl Ticket {
+    /// Creates a ticket for one target.
+    pub(crate) fn new(source: &Arc<Mailbox<ShardInput>>, origin: Origin) -> Arc<Self> {
+        Arc::new(Self {
+            source: Arc::clone(source),
+            origin,
+            pending_targets: 1.into(),
+            is_any_done: false.into(),
+            is_refused: false.into(),
+        })
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    /// Replaces one pending target by this number of targets, at least one.
+    pub(crate) fn split_target(&self, targets: usize) {
+        let more = u32::try_from(targets.saturating_sub(1)).unwrap_or(u32::MAX);
+        self.pending_targets.fetch_add(more, Ordering::AcqRel);
+    }
+
+    /// A target is full. It stays pending, because it may dead-letter the message.
+    pub(crate) fn mark_refused(&self) {
+        self.is_refused.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_refused.load(Ordering::Acquire)
+    }
+
+    /// One target has stored the message, or has refused it for good.
+    pub(crate) fn target_done(&self) {
+        self.is_any_done.store(true, Ordering::Release);
+        self.count_response();
+    }
+
+    /// One target cannot be reached.
+    pub(crate) fn target_gone(&self) {
+        self.mark_refused();
+        self.count_response();
+    }
+
+    fn count_response(&self) {
+        if self.pending_targets.fetch_sub(1, Ordering::AcqRel) == 1 {
+            let outcome = match (self.is_any_done.load(Ordering::Acquire), self.is_refused()) {
+                (false, _) => TransferOutcome::TargetGone,
+                (true, true) => TransferOutcome::Refused,
+                (true, false) => TransferOutcome::Stored,
+            };
+            self.source.push(ShardInput::Transferred(self.origin, outcome));
+        }
+    }
+}
+
+/// Messages that have not been sent yet, in their order for each target.
+#[derive(Default)]
+pub(crate) struct TransferBatches {
+    batches: Vec<TransferBatch>,
+    /// By target: position of the batch that takes the next message.
+    open: Map<QueueId, usize>,
+}
+
+pub(crate) struct TransferBatch {
+    target: TargetQueue,
+    source: PublishSource,
+    records: Vec<u8>,
+    /// Replaces `records` for one large message whose bytes all its targets share.
+    shared_record: Option<Bytes>,
+    persistent: u32,
+    tickets: Vec<Option<Arc<Ticket>>>,
+}
+
+impl TransferBatches {
+    /// Adds a message for each target; the ticket must already count them. For `copies` see [`batch::copies`].
+    pub(crate) fn add(
+        &mut self,
+        source: PublishSource,
+        targets: &[TargetQueue],
+        message: &Message<'_>,
+        copies: u32,
+        ticket: Option<&Arc<Ticket>>,
+    ) {
+        let encode = |records: &mut Vec<u8>| {
+            let start = records.len();
+            message.encode(records);
+            batch::set_copies(&mut records[start..], copies);
+        };
+        let shared_record = (targets.len() > 1 && message.length() >= SHARED_BYTES_MIN).then(|| {
+            let mut record = Vec::new();
+            encode(&mut record);
+            share(record.into(), targets.len())
+        });
+        for target in targets {
+            let fits = |at: &usize| shared_record.is_none() && self.batches[*at].takes_more(source);
+            let at = self.open.get(&target.id).copied().filter(fits).unwrap_or(self.batches.len());
+            if at == self.batches.len() {
+                let (records, tickets, shared_record) = (Vec::new(), Vec::new(), shared_record.clone());
+                self.batches.push(TransferBatch {
+                    target: *target,
+                    source,
+                    records,
+                    shared_record,
+                    persistent: 0,
+                    tickets,
+                });
+                self.open.insert(target.id, at);
+            }
+            let batch = &mut self.batches[at];
+            if shared_record.is_none() {
+                encode(&mut batch.records);
+            }
+            batch.persistent += u32::from(message.persistent);
+            batch.tickets.push(ticket.cloned());
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<TransferBatch> {
+        self.open.clear();
+        std::mem::take(&mut self.batches)
+    }
+}
+
+impl TransferBatch {
+    fn takes_more(&self, source: PublishSource) -> bool {
+        self.source == source && self.shared_record.is_none() && self.records.len() < BATCH_BYTES
+    }
+
+    pub(crate) fn target(&self) -> TargetQueue {
+        self.target
+    }
+
+    /// Returns the source and the size of each message that is still in a queue.
+    pub(crate) fn source_queues(&self) -> impl Iterator<Item = (QueueId, usize)> {
+        let messages = batch::messages(self.shared_record.as_deref().unwrap_or(&self.records));
+        messages.zip(&self.tickets).filter_map(|(message, ticket)| match ticket.as_ref()?.origin {
+            Origin::Queue(queue, ..) => Some((queue, message.length())),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn send(self, shared: &Shared) {
+        let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
+        let mut batch = Batch::new(self.records, count, self.persistent);
+        batch.records = self.shared_record.unwrap_or(batch.records);
+        let bytes = batch.records.len();
+        let request = QueueRequest::Publish { batch, source: self.source };
+        shared.shard(self.target).push_counted(
+            ShardInput::Request(self.target.id, request, ReplyTo::Tickets(self.tickets)),
+            bytes,
+        );
+    }
+}
+
+/// Transfers of a task that waits for them: add messages, send them, then wait.
+pub(crate) struct TaskTransfers {
+    source: PublishSource,
+    batches: TransferBatches,
+    reports: Arc<Mailbox<ShardInput>>,
+    outcomes: Vec<Option<TransferOutcome>>,
+}
+
+impl TaskTransfers {
+    pub(crate) fn new(source: PublishSource) -> Self {
+        Self {
+            source,
+            batches: TransferBatches::default(),
+            reports: Arc::new(Mailbox::new(usize::MAX)),
+            outcomes: Vec::new(),
+        }
+    }
+
+    /// Adds a message with at least one target.
+    pub(crate) fn add(&mut self, targets: &[TargetQueue], message: &Message<'_>, copies: u32) {
+        let ticket = Ticket::new(&self.reports, Origin::Task(self.outcomes.len() as u64));
+        ticket.split_target(targets.len());
+        self.batches.add(self.source, targets, message, copies, Some(&ticket));
+        self.outcomes.push(None);
+    }
+
+    /// Waits until the targets have capacity. Sends all messages then, so that a cancelled call has sent none.
+    pub(crate) async fn send(&mut self, shared: &Shared) {
+        let batches = self.batches.take();
+        for batch in &batches {
+            shared.shard(batch.target).capacity_available().await;
+        }
+        batches.into_iter().for_each(|batch| batch.send(shared));
+    }
+
+    /// Waits for all outcomes. A cancelled call keeps those that have arrived.
+    pub(crate) async fn wait(&mut self) {
+        let mut reports = Vec::new();
+        while self.outcomes.contains(&None) {
+            self.reports.wait_until_filled().await;
+            self.reports.take(&mut reports);
+            for report in reports.drain(..) {
+                if let ShardInput::Transferred(Origin::Task(number), outcome) = report
+                    && let Ok(number) = usize::try_from(number)
+                {
+                    self.outcomes[number] = Some(outcome);
+                }
+            }
+        }
+    }
+
+    /// Returns the outcome of each message, if it is known.
+    pub(crate) fn outcomes(&self) -> &[Option<TransferOutcome>] {
+        &self.outcomes
+    }
+}
