@@ -100,7 +100,7 @@ impl Consumer {
         if let Some(reply) = &mut subscription.reply {
             match reply.try_recv() {
                 Ok(QueueResponse::Consume(result)) => {
-                    (subscription.reply, is_refused) = (None, result.is_err())
+                    (subscription.reply, is_refused) = (None, result.is_err());
                 }
                 Err(oneshot::error::TryRecvError::Empty) => {}
                 Ok(_) | Err(oneshot::error::TryRecvError::Closed) => is_refused = true,

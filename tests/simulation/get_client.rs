@@ -92,7 +92,7 @@ impl GetClient {
             },
             Some(PendingRequest::Purge(queue, mut answer)) => match answer.try_recv() {
                 Ok(QueueResponse::Purge(Some(_))) => {
-                    context.history.record(now_us, Observation::PurgeFinished(queue))
+                    context.history.record(now_us, Observation::PurgeFinished(queue));
                 }
                 Err(Empty) => self.pending = Some(PendingRequest::Purge(queue, answer)),
                 Ok(_) | Err(_) => {}

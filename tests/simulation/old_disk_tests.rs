@@ -10,8 +10,8 @@ use super::raft_node::{InjectedBug, RaftNode, Setup};
 use super::raft_tests::GroupChecker;
 use super::random::Random;
 use crate::broker::ids::NodeId;
-use crate::node::cluster::groups::group_status::status;
 use crate::node::cluster::manager::admin_requests::LogEnd;
+use crate::node::cluster::raft_driver::group_status;
 
 /// Seeds per test run.
 const SEEDS: u64 = 40;
@@ -56,7 +56,7 @@ impl DiskSimulation {
         let own = &self.cluster.process(node).unwrap().members[0].group;
         let end = LogEnd { group: 0, term: own.term(), last_index: own.last_index() };
         let group = &self.cluster.process(leader).unwrap().members[0].group;
-        status(group, 0, leader, leader).has_lost_entries(node, &[end])
+        group_status(group, 0, leader, leader).has_lost_entries(node, &[end])
     }
 }
 

@@ -3,6 +3,7 @@
 //! - `formation`: creates or joins a cluster
 //! - `transport`: connections to other nodes
 //! - `peer`: messages between nodes; `dispatch`: passes them to the tasks
+//! - `raft_driver`, `snapshot_transfer`: the parts that all Raft groups share
 //! - `groups`: one task for each Raft group that owns queues
 //! - `queue_client`, `queue_server`: access to queues on other nodes; `queue_requests`: the requests
 //! - `queue_migration`: moves messages when a queue is migrated to a replicated type
@@ -24,5 +25,7 @@ pub(crate) mod queue_client;
 pub(crate) mod queue_migration;
 pub(crate) mod queue_requests;
 pub(crate) mod queue_server;
+pub(crate) mod raft_driver;
+pub(crate) mod snapshot_transfer;
 pub(crate) mod snapshots;
 pub(crate) mod transport;

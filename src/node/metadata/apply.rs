@@ -38,12 +38,12 @@ impl MetadataGroup {
             Err(malformed) => {
                 drop(topology);
                 let reason = format!("a committed metadata entry is malformed: {malformed}");
-                return self.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
+                return self.raft.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
             }
         };
         if let Err(error) = upgrade::record_version(&shared, topology.cluster_version()) {
             drop(topology);
-            return self.fail(&error);
+            return self.raft.fail(&error);
         }
         self.log_changes(&changes);
         if topology.version() != version || steps.iter().any(|(_, step)| changes_anything(step)) {
@@ -112,7 +112,7 @@ impl MetadataGroup {
                 AffectedConnections::of_command(command).close_connections(&self.shared);
             }
         }
-        if self.group.is_leader() {
+        if self.raft.group.is_leader() {
             // No user requested these deletions. They are consequences of a node's removal.
             step.outcomes.iter().for_each(|outcome| publish_deletions(&self.shared, INTERNAL_USER, outcome));
         }

@@ -20,12 +20,13 @@ use super::propagation::Propagation;
 use super::proposal_sender::RETRY_PAUSE_MS;
 use super::proposals::{ProposalReply, Proposals};
 use super::queue_checks::QueueChecks;
-use super::snapshot_transfer::SnapshotTransfers;
+use super::snapshot_transfer::Snapshots;
 use crate::broker::ids::{METADATA_GROUP, NodeId, RunNumber};
 use crate::broker::topology::{Change, Outcome};
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::peer::PeerMessage;
+use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataState, NodeRun};
 use crate::node::queues::cold::ColdLink;
@@ -33,12 +34,9 @@ use crate::node::queues::requests::PendingResponse;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
 use crate::protocol::error::AmqpError;
-use crate::replication::{Group, GroupOptions, PersistentState, Role, Work};
+use crate::replication::{GroupOptions, PersistentState, Role};
 use crate::storage::StorageError;
 use crate::storage::log::ReadableLog;
-
-/// Stops the node when the group has failed.
-pub(crate) type OnFailure = Box<dyn Fn(&StorageError) + Send>;
 
 /// Parameters of a new [`MetadataGroup`].
 pub(crate) struct MetadataGroupParams {
@@ -63,16 +61,13 @@ pub(crate) struct MetadataGroup {
     pub(super) shared: Arc<Shared>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) own_run: NodeRun,
-    pub(super) group: Group,
+    pub(super) raft: RaftDriver,
     log: Arc<dyn ReadableLog>,
     pub(super) cold: ColdLink,
     pub(super) state: MetadataState,
     /// Index of the last metadata record, and index up to which the log is synced.
     pub(super) index: u64,
     pub(super) synced_index: u64,
-    /// The same for the group's Raft records.
-    group_index: u64,
-    group_synced: u64,
     /// Raft index that the logged rows contain.
     pub(super) rows_applied: u64,
     pub(super) proposals: Proposals,
@@ -87,18 +82,12 @@ pub(crate) struct MetadataGroup {
     pub(super) group_updates: GroupUpdates,
     /// Metadata index last sent to the groups.
     groups_notified_index: u64,
-    pub(super) snapshots: SnapshotTransfers,
+    pub(super) snapshots: Snapshots,
     pub(super) node_monitor: NodeMonitor,
     pub(super) propagation: Propagation,
     checkpoints: Vec<(u64, oneshot::Sender<u64>)>,
     /// Raft index in the last checkpoint.
     checkpointed: u64,
-    pending_releases: Vec<(u64, oneshot::Sender<u64>)>,
-    tick_ms: u64,
-    on_failure: OnFailure,
-    has_failed: bool,
-    timer: Timer,
-    work: Work,
     inputs: Vec<MetadataInput>,
     pub(super) now_ms: u64,
 }
@@ -110,9 +99,15 @@ impl MetadataGroup {
     /// Fails if the state is inconsistent.
     pub(crate) fn new(params: MetadataGroupParams, now_ms: u64) -> Result<Self, StorageError> {
         let own_run = NodeRun { node: params.cluster.own_node(), run: params.run };
-        let group_index = params.stored.next_log_index().saturating_sub(1);
-        let (tick_ms, election_ms) = (params.options.tick_ms, params.options.election_ms());
-        let group = Group::new(params.options, params.stored, Arc::clone(&params.log), now_ms)?;
+        let election_ms = params.options.election_ms();
+        let raft = RaftDriver::new(
+            &params.cluster,
+            params.options,
+            params.stored,
+            Arc::clone(&params.log),
+            params.on_failure,
+            now_ms,
+        )?;
         let applied = params.state.applied_index();
         params.cluster.set_members(params.state.members.clone());
         params.cluster.set_metadata_index(applied);
@@ -120,15 +115,13 @@ impl MetadataGroup {
             shared: params.shared,
             cluster: params.cluster,
             own_run,
-            group,
+            raft,
             log: params.log,
             cold: params.cold,
-            snapshots: SnapshotTransfers::new(params.state.is_restoring()),
+            snapshots: Snapshots::default(),
             state: params.state,
             index: params.index,
             synced_index: params.index,
-            group_index,
-            group_synced: group_index,
             rows_applied: applied,
             proposals: Proposals::new(own_run),
             forwarded: Vec::new(),
@@ -142,12 +135,6 @@ impl MetadataGroup {
             propagation: Propagation::new(election_ms),
             checkpoints: Vec::new(),
             checkpointed: 0,
-            pending_releases: Vec::new(),
-            tick_ms,
-            on_failure: params.on_failure,
-            has_failed: false,
-            timer: Timer::default(),
-            work: Work::default(),
             inputs: Vec::new(),
             now_ms,
         };
@@ -162,15 +149,16 @@ impl MetadataGroup {
 
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
+        let mut timer = Timer::default();
         loop {
-            self.wait().await;
+            self.wait(&mut timer).await;
             let now_ms = self.shared.clock.now_ms();
             self.round(now_ms);
             tokio::task::consume_budget().await;
         }
     }
 
-    async fn wait(&mut self) {
+    async fn wait(&mut self, timer: &mut Timer) {
         let due_ms = self.next_due_ms();
         let due = due_ms.map(|due_ms| self.shared.clock.instant_of(due_ms));
         poll_fn(|cx| {
@@ -178,14 +166,14 @@ impl MetadataGroup {
             if self.queue_checks.poll(cx).is_ready() || is_filled {
                 return Poll::Ready(());
             }
-            self.timer.poll(due, cx)
+            timer.poll(due, cx)
         })
         .await;
     }
 
     /// Returns when the next round is due without inputs, in Unix milliseconds.
     pub(crate) fn next_due_ms(&self) -> Option<u64> {
-        if self.has_failed {
+        if self.raft.has_failed() {
             return None;
         }
         let pause_ms = self.proposals.has_unsent().then_some(self.paused_until_ms);
@@ -202,8 +190,10 @@ impl MetadataGroup {
 
     /// A group with a single member needs no heartbeats.
     fn next_tick_ms(&self) -> Option<u64> {
-        let is_only_member = self.group.is_leader() && self.group.members().voters == [self.own_run.node];
-        (!is_only_member || self.group.member_progress().len() > 1).then_some(self.now_ms + self.tick_ms)
+        let is_only_member =
+            self.raft.group.is_leader() && self.raft.group.members().voters == [self.own_run.node];
+        (!is_only_member || self.raft.group.member_progress().len() > 1)
+            .then_some(self.now_ms + self.raft.tick_ms())
     }
 
     /// Runs one round: processes all inputs and due work.
@@ -215,10 +205,10 @@ impl MetadataGroup {
             self.handle(input);
         }
         self.inputs = inputs;
-        if self.has_failed {
+        if self.raft.has_failed() {
             return;
         }
-        self.group.tick(self.now_ms);
+        self.raft.group.tick(self.now_ms);
         self.process_queue_checks();
         self.check_nodes();
         self.proposals.check_timeouts(self.now_ms);
@@ -246,15 +236,12 @@ impl MetadataGroup {
                 self.synced_index = self.synced_index.max(index);
                 self.shared.mark_metadata_synced(index);
             }
-            MetadataInput::GroupLogSynced(index) => {
-                self.group_synced = self.group_synced.max(index);
-                self.group.synced(index);
-            }
+            MetadataInput::GroupLogSynced(index) => self.raft.log_synced(index),
             MetadataInput::Checkpoint(reply) => self.start_checkpoint(reply),
             MetadataInput::Flushed(reply) => {
-                self.group.checkpointed(self.checkpointed);
+                self.raft.group.checkpointed(self.checkpointed);
                 // The next round writes the Raft state again. Earlier records can be released after that.
-                self.pending_releases.push((self.group_index + 1, reply));
+                self.raft.release_after(self.raft.last_append() + 1, reply);
             }
             MetadataInput::SnapshotInstalled(number) => self.snapshot_stored(number),
         }
@@ -262,13 +249,7 @@ impl MetadataGroup {
 
     fn handle_peer_message(&mut self, from: NodeId, message: PeerMessage) {
         match message {
-            PeerMessage::Raft(_, messages) => {
-                for message in messages {
-                    if self.group.step(from, &message, self.now_ms).is_err() {
-                        tracing::debug!(from, "ignoring an invalid Raft message for the metadata group");
-                    }
-                }
-            }
+            PeerMessage::Raft(_, messages) => self.raft.receive(from, &messages, self.now_ms),
             PeerMessage::Propose(number, entries) => self.forwarded.push((from, number, entries)),
             PeerMessage::ProposalRejected(_, leader) => {
                 if leader != 0 && leader != self.own_run.node {
@@ -297,19 +278,9 @@ impl MetadataGroup {
 
     /// Executes the group's pending work and applies committed entries.
     pub(super) fn process_work(&mut self) {
-        let mut work = std::mem::take(&mut self.work);
         loop {
-            work.clear();
-            self.group.collect_work(self.now_ms, &mut work);
-            if let Some(failure) = work.failure.take() {
-                self.fail(&failure);
-                break;
-            }
-            if let Some(last) = work.appends.last() {
-                self.group_index = last.index;
-                self.log.append(std::mem::take(&mut work.appends));
-            }
-            self.cluster.send_raft(METADATA_GROUP, &mut work.messages);
+            let Some(mut work) = self.raft.next_work(self.now_ms) else { return };
+            self.raft.send_messages(&mut work);
             for committed in work.committed.drain(..) {
                 self.apply(committed.index, &committed.data);
             }
@@ -320,11 +291,10 @@ impl MetadataGroup {
             if work.installed_snapshot.is_some() {
                 self.snapshot_installed();
             }
-            if !work.has_more || self.has_failed {
+            if !self.raft.finish_work(work) {
                 break;
             }
         }
-        self.work = work;
     }
 
     fn role_changed(&mut self, role: Role) {
@@ -335,7 +305,7 @@ impl MetadataGroup {
                     self.cluster.peers.send(*node, PeerMessage::Leadership(vec![(METADATA_GROUP, term)]));
                 }
             }
-            Role::Follower | Role::NonMember => self.abort_outgoing(),
+            Role::Follower | Role::NonMember => self.snapshots.transfers.stop_sending(&mut self.raft),
         }
     }
 
@@ -350,14 +320,11 @@ impl MetadataGroup {
     /// The store must never be ahead of the log, otherwise a crash could leave a change partly applied.
     fn store_synced_rows(&mut self) {
         self.cold.send_committed(self.synced_index);
-        let (synced, group_synced) = (self.synced_index, self.group_synced);
+        let synced = self.synced_index;
         for (index, reply) in self.checkpoints.extract_if(.., |(index, _)| *index <= synced) {
             let _ = reply.send(index);
         }
-        let needed_from = self.group.first_needed_log_index();
-        for (_, reply) in self.pending_releases.extract_if(.., |(index, _)| *index <= group_synced) {
-            let _ = reply.send(needed_from.saturating_sub(1));
-        }
+        self.raft.release_log();
     }
 
     fn start_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
@@ -376,12 +343,6 @@ impl MetadataGroup {
         if applied != self.groups_notified_index || !self.group_updates.is_empty() {
             self.groups_notified_index = applied;
             self.group_updates.send(&self.cluster, applied);
-        }
-    }
-
-    pub(super) fn fail(&mut self, error: &StorageError) {
-        if !std::mem::replace(&mut self.has_failed, true) {
-            (self.on_failure)(error);
         }
     }
 
@@ -407,7 +368,7 @@ impl MetadataGroup {
 
     #[cfg(test)]
     pub(crate) fn is_sole_voter(&self) -> bool {
-        self.group.is_sole_voter()
+        self.raft.group.is_sole_voter()
     }
 
     /// Returns all rows, for comparison between nodes.

@@ -6,7 +6,6 @@ use super::group::MetadataGroup;
 use super::proposals::ProposalReply;
 use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::admin::events::members::publish_member_changes;
-use crate::node::cluster::groups::group_status;
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::metadata::replicated_state::MetadataCommand;
@@ -32,12 +31,12 @@ impl NodeMonitor {
 
 impl MetadataGroup {
     pub(super) fn link_changed(&mut self, node: NodeId, state: LinkState) {
-        self.group.on_link_change(node, state, self.now_ms);
+        self.raft.group.on_link_change(node, state, self.now_ms);
         self.propagation_link_changed(node, state);
         match state {
             LinkState::Up => {
                 self.node_monitor.down_at_ms.remove(&node);
-                if let Role::Leader { term } = self.group.role() {
+                if let Role::Leader { term } = self.raft.group.role() {
                     self.cluster.peers.send(node, PeerMessage::Leadership(vec![(METADATA_GROUP, term)]));
                 }
                 if node == self.leader() {
@@ -46,19 +45,19 @@ impl MetadataGroup {
             }
             LinkState::Down => {
                 self.node_monitor.down_at_ms.entry(node).or_insert(self.now_ms + DOWN_TIMEOUT_MS);
-                self.abort_snapshots_with(node);
+                self.snapshots.transfers.abort_with(&mut self.raft, node);
             }
             LinkState::Dead => {
                 let known_ms = self.node_monitor.down_at_ms.get(&node).copied().unwrap_or(u64::MAX);
                 self.node_monitor.down_at_ms.insert(node, known_ms.min(self.now_ms + DEAD_TIMEOUT_MS));
-                self.abort_snapshots_with(node);
+                self.snapshots.transfers.abort_with(&mut self.raft, node);
             }
         }
     }
 
     /// Declares nodes down that have been unreachable for too long. Their transient queues are deleted.
     pub(super) fn check_nodes(&mut self) {
-        let is_leader = self.group.is_leader();
+        let is_leader = self.raft.group.is_leader();
         let is_new_leader = is_leader && !self.node_monitor.was_leader;
         self.node_monitor.was_leader = is_leader;
         if !is_leader {
@@ -96,7 +95,7 @@ impl MetadataGroup {
     pub(super) fn members_changed(&mut self) {
         let own = self.state.members.nodes.get(&self.own_run.node);
         let is_declared_down = own.is_some_and(|own| own.run == self.own_run.run && !own.is_up);
-        if self.group.is_leader() {
+        if self.raft.group.is_leader() {
             publish_member_changes(&self.shared, &self.cluster.members(), &self.state.members);
         }
         self.cluster.set_members(self.state.members.clone());
@@ -111,12 +110,11 @@ impl MetadataGroup {
     pub(super) fn handle_control(&mut self, control: GroupControl) {
         match control {
             GroupControl::Status(reply) => {
-                let (node, leader) = (self.own_run.node, self.leader());
-                let status = group_status::status(&self.group, METADATA_GROUP, node, leader);
+                let status = self.raft.status(self.leader());
                 // The caller may have disappeared.
                 let _ = reply.send(GroupStatus { applied_index: self.state.applied_index(), ..status });
             }
-            control => group_status::apply_control(&mut self.group, METADATA_GROUP, control),
+            control => self.raft.apply_control(control),
         }
     }
 }

@@ -114,7 +114,7 @@ impl MetadataGroup {
         // Earlier messages may be lost.
         self.propagation.reported = (0, 0);
         self.propagation.requested_at_ms = 0;
-        if self.group.is_leader() {
+        if self.raft.group.is_leader() {
             self.send_progress(node, MetadataProgress::Known(self.propagation.known_index));
         }
     }
@@ -153,9 +153,12 @@ impl MetadataGroup {
             MetadataProgress::Query(queried_at_ms) => {
                 // The next leader must know that this node may be up to date.
                 let has_started = self.state.members.nodes.get(&from).is_some_and(|member| member.run > 0);
-                if has_started && self.group.lease_until_ms(now_ms) > now_ms {
+                if has_started && self.raft.group.lease_until_ms(now_ms) > now_ms {
                     nodes.until_ms.insert(from, now_ms + EXPIRY_MS);
-                    self.send_progress(from, MetadataProgress::Committed(queried_at_ms, self.group.commit()));
+                    self.send_progress(
+                        from,
+                        MetadataProgress::Committed(queried_at_ms, self.raft.group.commit()),
+                    );
                 }
             }
             MetadataProgress::Committed(queried_at_ms, commit) => {
@@ -169,7 +172,7 @@ impl MetadataGroup {
     /// Exchanges the nodes' progress, and answers requests that all nodes know.
     pub(super) fn propagate(&mut self) {
         self.propagation.nodes.remove_expired(self.now_ms);
-        if self.group.is_leader() {
+        if self.raft.group.is_leader() {
             self.announce_known_index();
         } else {
             self.report_progress();
@@ -187,9 +190,9 @@ impl MetadataGroup {
     }
 
     fn announce_known_index(&mut self) {
-        let (now_ms, term, applied) = (self.now_ms, self.group.term(), self.state.applied_index());
+        let (now_ms, term, applied) = (self.now_ms, self.raft.group.term(), self.state.applied_index());
         let nodes = &mut self.propagation.nodes;
-        if nodes.term != term && self.group.lease_until_ms(now_ms) > now_ms {
+        if nodes.term != term && self.raft.group.lease_until_ms(now_ms) > now_ms {
             // No earlier leader can answer questions any more.
             (nodes.term, nodes.former_until_ms) = (term, now_ms + EXPIRY_MS);
         }
@@ -210,13 +213,13 @@ impl MetadataGroup {
     }
 
     fn stay_up_to_date(&mut self) {
-        let is_leader = self.group.lease_until_ms(self.now_ms) > self.now_ms;
-        let is_sole_voter = is_leader && self.group.is_sole_voter();
+        let is_leader = self.raft.group.lease_until_ms(self.now_ms) > self.now_ms;
+        let is_sole_voter = is_leader && self.raft.group.is_sole_voter();
         // Until now, no change could happen without this node. From now on, the others can commit without it.
         let was_sole_voter = std::mem::replace(&mut self.propagation.was_sole_voter, is_sole_voter);
         if is_sole_voter {
             self.cluster.set_up_to_date_until_ms(u64::MAX);
-        } else if is_leader && self.state.applied_index() >= self.group.commit() || was_sole_voter {
+        } else if is_leader && self.state.applied_index() >= self.raft.group.commit() || was_sole_voter {
             // The others can commit changes that a leader with a stalled disk has not applied.
             self.cluster.set_up_to_date_until_ms(self.now_ms + UP_TO_DATE_MS);
         }

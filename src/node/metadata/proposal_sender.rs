@@ -16,12 +16,14 @@ pub(super) const RETRY_PAUSE_MS: u64 = 20;
 impl MetadataGroup {
     /// Returns the leader of the metadata group; 0 if unknown.
     pub(super) fn leader(&self) -> NodeId {
-        let raft_leader = self.group.leader();
-        if self.group.is_leader() {
+        let raft_leader = self.raft.group.leader();
+        if self.raft.group.is_leader() {
             self.own_run.node
         } else if raft_leader != 0 && raft_leader != self.own_run.node {
             raft_leader
-        } else if self.reported_leader.1 >= self.group.term() && self.reported_leader.0 != self.own_run.node {
+        } else if self.reported_leader.1 >= self.raft.group.term()
+            && self.reported_leader.0 != self.own_run.node
+        {
             self.reported_leader.0
         } else {
             0
@@ -29,13 +31,13 @@ impl MetadataGroup {
     }
 
     pub(super) fn send_proposals(&mut self) {
-        let leader = (self.leader(), self.group.term());
+        let leader = (self.leader(), self.raft.group.term());
         if leader != self.proposal_leader {
             self.proposal_leader = leader;
             self.paused_until_ms = 0;
             self.proposals.resend_all();
         }
-        if self.group.is_leader() {
+        if self.raft.group.is_leader() {
             return self.propose();
         }
         for (from, number, _) in std::mem::take(&mut self.forwarded) {
@@ -56,10 +58,10 @@ impl MetadataGroup {
         let mut rejection = None;
         if self.now_ms >= self.paused_until_ms {
             while rejection.is_none()
-                && self.group.can_propose().is_ok()
+                && self.raft.group.can_propose().is_ok()
                 && let Some(batch) = self.proposals.next_batch(self.now_ms)
             {
-                rejection = append_commands(&mut self.group, &mut entry, &batch).err();
+                rejection = append_commands(&mut self.raft.group, &mut entry, &batch).err();
             }
         }
         for (from, number, entries) in std::mem::take(&mut self.forwarded) {
@@ -68,15 +70,15 @@ impl MetadataGroup {
                 continue;
             }
             let result = match rejection {
-                None => self.group.can_propose(),
+                None => self.raft.group.can_propose(),
                 Some(reason) => Err(reason),
             };
-            match result.and_then(|()| append_commands(&mut self.group, &mut entry, &entries)) {
+            match result.and_then(|()| append_commands(&mut self.raft.group, &mut entry, &entries)) {
                 Ok(()) => {}
                 Err(_) => self.cluster.peers.send(from, PeerMessage::ProposalRejected(number, 0)),
             }
         }
-        if !entry.is_empty() && self.group.propose(entry).is_err() {
+        if !entry.is_empty() && self.raft.group.propose(entry).is_err() {
             rejection = Some(GroupError::NotLeader);
         }
         if rejection.is_some() {

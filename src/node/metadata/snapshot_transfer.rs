@@ -4,57 +4,30 @@
 //! the cold store, and takes effect when that is durable. Until then, a durable marker records that the
 //! group's log does not match the metadata.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use bytes::Bytes;
+use std::collections::BTreeSet;
 
 use super::effects::Effects;
 use super::group::MetadataGroup;
-use crate::broker::ids::{METADATA_GROUP, NodeId};
+use crate::broker::ids::NodeId;
 use crate::broker::topology::{Change, Outcome, Row, RowKey};
-use crate::node::cluster::peer::{PeerMessage, SnapshotPiece};
+use crate::node::cluster::peer::SnapshotPiece;
+use crate::node::cluster::snapshot_transfer::{
+    IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
+};
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
 use crate::node::shared::METADATA_SHARD;
 use crate::node::upgrade;
-use crate::replication::SnapshotMeta;
 
-const PIECE_BYTES: usize = 256 * 1024;
-/// Maximum number of unacknowledged pieces.
-const PIECES_IN_FLIGHT: u64 = 16;
-
-#[derive(Debug, Default)]
-pub(super) struct SnapshotTransfers {
-    last_id: u64,
-    outgoing: BTreeMap<NodeId, OutgoingSnapshot>,
-    incoming: Option<IncomingSnapshot>,
+#[derive(Default)]
+pub(super) struct Snapshots {
+    pub(super) transfers: SnapshotTransfers<Vec<u8>>,
     received: Option<ReceivedSnapshot>,
-    /// Whether the marker exists.
-    has_marker: bool,
-}
-
-#[derive(Debug)]
-struct OutgoingSnapshot {
-    id: u64,
-    bytes: Bytes,
-    sent: u64,
-}
-
-#[derive(Debug)]
-struct IncomingSnapshot {
-    from: NodeId,
-    id: u64,
-    meta: SnapshotMeta,
-    bytes: Vec<u8>,
-    pieces: u64,
 }
 
 /// A complete snapshot that is being installed.
-#[derive(Debug)]
 struct ReceivedSnapshot {
-    from: NodeId,
-    id: u64,
-    meta: SnapshotMeta,
+    snapshot: IncomingSnapshot<Vec<u8>>,
     awaits: AwaitedStep,
 }
 
@@ -70,128 +43,36 @@ enum AwaitedStep {
     MarkerRemoval(u64),
 }
 
-impl SnapshotTransfers {
-    pub(super) fn new(has_marker: bool) -> Self {
-        Self { has_marker, ..Self::default() }
-    }
-}
-
 impl MetadataGroup {
     pub(super) fn start_snapshot(&mut self, to: NodeId) {
-        let index = self.state.applied_index();
-        let Some(meta) = self.group.snapshot_meta(index) else { return self.group.snapshot_failed(to) };
-        self.group.snapshot_started(to, index);
-        let bytes = Bytes::from(self.state.snapshot(&self.shared.topology()));
-        self.snapshots.last_id += 1;
-        // Unique across terms and restarts, and ascending.
-        let id = self.group.term() << 24 | self.snapshots.last_id;
-        tracing::info!(to, index, bytes = bytes.len(), "sending metadata snapshot");
-        let SnapshotMeta { index, term, members } = meta;
-        let begin = SnapshotPiece::Begin { group: METADATA_GROUP, id, index, term, members };
-        self.send_piece(to, begin);
-        self.snapshots.outgoing.insert(to, OutgoingSnapshot { id, bytes, sent: 0 });
-        self.send_pieces(to, 0);
-    }
-
-    fn send_piece(&self, to: NodeId, piece: SnapshotPiece) {
-        self.cluster.peers.send(to, PeerMessage::Snapshot(piece));
-    }
-
-    fn send_pieces(&mut self, to: NodeId, acknowledged: u64) {
-        let Some(outgoing) = self.snapshots.outgoing.get_mut(&to) else { return };
-        let (id, group) = (outgoing.id, METADATA_GROUP);
-        let mut pieces = Vec::new();
-        while outgoing.sent < acknowledged + PIECES_IN_FLIGHT {
-            outgoing.sent += 1;
-            if outgoing.bytes.is_empty() {
-                pieces.push(SnapshotPiece::End { group, id });
-                outgoing.sent = u64::MAX;
-            } else {
-                let rows = outgoing.bytes.split_to(PIECE_BYTES.min(outgoing.bytes.len()));
-                pieces.push(SnapshotPiece::Rows { group, id, rows });
-            }
-        }
-        pieces.into_iter().for_each(|piece| self.send_piece(to, piece));
-    }
-
-    fn finish_outgoing(&mut self, to: NodeId, id: u64) -> bool {
-        let is_current = self.snapshots.outgoing.get(&to).is_some_and(|outgoing| outgoing.id == id);
-        is_current && self.snapshots.outgoing.remove(&to).is_some()
+        let open = |_| SnapshotSource::Memory(self.state.snapshot(&self.shared.topology()).into());
+        self.snapshots.transfers.start(&mut self.raft, to, self.state.applied_index(), open);
     }
 
     pub(super) fn handle_snapshot_piece(&mut self, from: NodeId, piece: SnapshotPiece) {
-        match piece {
-            SnapshotPiece::Begin { id, index, term, members, .. } => {
-                // Copied, so that the receive buffer can be freed.
-                let members = Bytes::copy_from_slice(&members);
-                self.start_receiving(from, id, SnapshotMeta { index, term, members });
+        match self.snapshots.transfers.receive(&mut self.raft, from, piece) {
+            Some(Received::Begin(new)) => self.snapshots.transfers.accept(&self.raft, Some(new)),
+            Some(Received::Rows(incoming, rows)) => {
+                incoming.data.extend_from_slice(&rows);
+                incoming.acknowledge(&self.raft, 1);
             }
-            SnapshotPiece::Rows { id, rows, .. } => {
-                let Some(incoming) = self.incoming(from, id) else { return };
-                incoming.bytes.extend_from_slice(&rows);
-                incoming.pieces += 1;
-                let pieces = incoming.pieces;
-                self.send_piece(from, SnapshotPiece::Received { group: METADATA_GROUP, id, pieces });
-            }
-            SnapshotPiece::End { id, .. } => {
-                if self.incoming(from, id).is_some()
-                    && let Some(incoming) = self.snapshots.incoming.take()
-                {
-                    self.snapshot_received(incoming);
-                }
-            }
-            SnapshotPiece::Received { id, pieces, .. } => {
-                if self.snapshots.outgoing.get(&from).is_some_and(|outgoing| outgoing.id == id) {
-                    self.send_pieces(from, pieces);
-                }
-            }
-            SnapshotPiece::Done { id, .. } => {
-                if self.finish_outgoing(from, id) {
-                    self.group.snapshot_done(from);
-                }
-            }
-            SnapshotPiece::Failed { id, .. } => {
-                if self.finish_outgoing(from, id) {
-                    self.group.snapshot_failed(from);
-                }
-                if self.incoming(from, id).is_some() {
-                    self.snapshots.incoming = None;
-                }
-            }
+            Some(Received::End(id)) => self.snapshot_received(id),
+            None => {}
         }
     }
 
-    fn start_receiving(&mut self, from: NodeId, id: u64, meta: SnapshotMeta) {
-        let new = IncomingSnapshot { from, id, meta, bytes: Vec::new(), pieces: 0 };
-        // A delayed message of a former leader must not abort the current leader's snapshot.
-        let is_late = self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.id > id);
-        let rejected = if is_late { Some(new) } else { self.snapshots.incoming.replace(new) };
-        if let Some(IncomingSnapshot { from, id, .. }) = rejected {
-            self.send_piece(from, SnapshotPiece::Failed { group: METADATA_GROUP, id });
-        }
-    }
-
-    fn incoming(&mut self, from: NodeId, id: u64) -> Option<&mut IncomingSnapshot> {
-        self.snapshots.incoming.as_mut().filter(|incoming| (incoming.from, incoming.id) == (from, id))
-    }
-
-    fn snapshot_received(&mut self, incoming: IncomingSnapshot) {
-        let IncomingSnapshot { from, id, meta, bytes, .. } = incoming;
-        let failed = SnapshotPiece::Failed { group: METADATA_GROUP, id };
+    fn snapshot_received(&mut self, id: u64) {
+        let Some(mut snapshot) = self.snapshots.transfers.take_incoming(id) else { return };
         // An obsolete snapshot must not replace newer metadata.
-        if !self.group.needs_snapshot(meta.index) {
-            return self.send_piece(from, SnapshotPiece::Done { group: METADATA_GROUP, id });
+        if !self.raft.group.needs_snapshot(snapshot.meta.index) {
+            return snapshot.finish(&self.raft, true);
         }
-        // Snapshots are installed one at a time.
-        if self.snapshots.received.is_some() {
-            return self.send_piece(from, failed);
-        }
-        match MetadataState::snapshot_rows(&bytes) {
-            Ok(rows) if self.group.begin_restore().is_ok() => {
-                self.snapshots.received =
-                    Some(ReceivedSnapshot { from, id, meta, awaits: AwaitedStep::Log(rows) });
+        match MetadataState::snapshot_rows(&std::mem::take(&mut snapshot.data)) {
+            // Snapshots are installed one at a time.
+            Ok(rows) if self.snapshots.received.is_none() && self.raft.group.begin_restore().is_ok() => {
+                self.snapshots.received = Some(ReceivedSnapshot { snapshot, awaits: AwaitedStep::Log(rows) });
             }
-            Ok(_) | Err(_) => self.send_piece(from, failed),
+            Ok(_) | Err(_) => snapshot.finish(&self.raft, false),
         }
     }
 
@@ -201,18 +82,15 @@ impl MetadataGroup {
         match &mut received.awaits {
             AwaitedStep::Log(rows) if self.synced_index >= self.index => {
                 let rows = std::mem::take(rows);
-                let id = received.id;
+                let id = received.snapshot.id;
                 received.awaits = AwaitedStep::Store;
                 if !self.replace_metadata(rows, id) {
-                    self.reject_snapshot();
+                    self.finish_snapshot(false);
                 }
             }
             AwaitedStep::MarkerRemoval(index) if self.synced_index >= *index => {
-                self.group.finish_restore();
-                self.snapshots.has_marker = false;
-                if let Some(ReceivedSnapshot { from, id, .. }) = self.snapshots.received.take() {
-                    self.send_piece(from, SnapshotPiece::Done { group: METADATA_GROUP, id });
-                }
+                self.raft.group.finish_restore();
+                self.finish_snapshot(true);
             }
             AwaitedStep::Log(_) | AwaitedStep::Store | AwaitedStep::Group | AwaitedStep::MarkerRemoval(_) => {
             }
@@ -226,7 +104,7 @@ impl MetadataGroup {
             return false;
         };
         if let Err(error) = upgrade::record_version(&self.shared, after.cluster_version()) {
-            self.fail(&error);
+            self.raft.fail(&error);
             return false;
         }
         self.cold.send_committed(self.index);
@@ -256,7 +134,6 @@ impl MetadataGroup {
         shared.set_topology_version(after.version());
         *topology = after;
         drop(topology);
-        self.snapshots.has_marker = true;
         self.members_changed();
         self.answer_from_snapshot();
         true
@@ -274,12 +151,13 @@ impl MetadataGroup {
 
     /// Handles the durable write of a snapshot.
     pub(super) fn snapshot_stored(&mut self, id: u64) {
-        let Some(received) = self.snapshots.received.as_mut().filter(|received| received.id == id) else {
+        let Some(received) = self.snapshots.received.as_mut().filter(|received| received.snapshot.id == id)
+        else {
             return;
         };
-        match self.group.install_snapshot(&received.meta) {
+        match self.raft.group.install_snapshot(&received.snapshot.meta) {
             Ok(()) => received.awaits = AwaitedStep::Group,
-            Err(_) => self.reject_snapshot(),
+            Err(_) => self.finish_snapshot(false),
         }
     }
 
@@ -291,25 +169,9 @@ impl MetadataGroup {
         }
     }
 
-    /// Rejects the snapshot. The leader will send another one.
-    fn reject_snapshot(&mut self) {
-        if let Some(ReceivedSnapshot { from, id, .. }) = self.snapshots.received.take() {
-            self.send_piece(from, SnapshotPiece::Failed { group: METADATA_GROUP, id });
+    fn finish_snapshot(&mut self, is_done: bool) {
+        if let Some(received) = self.snapshots.received.take() {
+            received.snapshot.finish(&self.raft, is_done);
         }
-    }
-
-    /// Aborts all outgoing snapshots. Only a leader sends them.
-    pub(super) fn abort_outgoing(&mut self) {
-        for (to, OutgoingSnapshot { id, .. }) in std::mem::take(&mut self.snapshots.outgoing) {
-            self.send_piece(to, SnapshotPiece::Failed { group: METADATA_GROUP, id });
-            self.group.snapshot_failed(to);
-        }
-    }
-
-    pub(super) fn abort_snapshots_with(&mut self, node: NodeId) {
-        if self.snapshots.outgoing.remove(&node).is_some() {
-            self.group.snapshot_failed(node);
-        }
-        self.snapshots.incoming.take_if(|incoming| incoming.from == node);
     }
 }

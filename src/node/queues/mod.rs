@@ -3,6 +3,7 @@
 //! - `requests`: what clients ask of a queue
 //! - `shard`: a few tasks that own all queues
 //! - `transactions`: one task that makes commits atomic
+//! - `spill`: chooses and writes what goes to the cold store
 //! - `transfer`: how messages get from one queue to others
 //! - `full_queues`: queues whose publishers must wait
 //! - `cold`: the threads of the cold store
@@ -18,5 +19,6 @@ pub(crate) mod recover;
 pub(crate) mod replay;
 pub(crate) mod requests;
 pub(crate) mod shard;
+pub(crate) mod spill;
 pub(crate) mod transactions;
 pub(crate) mod transfer;

@@ -239,7 +239,7 @@ impl ReplyTo {
     pub(crate) fn complete(self, is_stored: bool) {
         match self {
             Self::Publisher(client, confirm) if !confirm.ranges.is_empty() => {
-                client.mailbox.push(ClientInput::Confirmed(confirm, is_stored))
+                client.mailbox.push(ClientInput::Confirmed(confirm, is_stored));
             }
             Self::Tickets(tickets) => {
                 for ticket in tickets.iter().flatten() {

@@ -172,7 +172,7 @@ impl JobRun<'_> {
         }
     }
 
-    async fn process(&mut self, selected: Vec<PageMessage>) -> Result<(), String> {
+    async fn process(&self, selected: Vec<PageMessage>) -> Result<(), String> {
         let job = Arc::clone(self.job);
         match &job.spec.action {
             JobAction::Delete => self.delete(&selected).await,
@@ -201,13 +201,13 @@ impl JobRun<'_> {
         Ok(())
     }
 
-    async fn copy_to(&mut self, selected: &[PageMessage], to: &TransferDestination) -> Result<(), String> {
+    async fn copy_to(&self, selected: &[PageMessage], to: &TransferDestination) -> Result<(), String> {
         let (seqs, transfers) = self.transfers(selected, to)?;
         let stored = self.send(&seqs, transfers).await.len();
         self.count(stored, seqs.len() - stored)
     }
 
-    async fn move_to(&mut self, selected: Vec<PageMessage>, to: &TransferDestination) -> Result<(), String> {
+    async fn move_to(&self, selected: Vec<PageMessage>, to: &TransferDestination) -> Result<(), String> {
         let mut claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         let is_claimed = |message: &PageMessage| claimed.seqs.binary_search(&message.seq).is_ok();
         let selected: Vec<_> = selected.into_iter().filter(is_claimed).collect();

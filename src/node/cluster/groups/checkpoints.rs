@@ -17,8 +17,6 @@ pub(super) struct Checkpoints {
     running: Option<Vec<oneshot::Sender<u64>>>,
     /// Last entry in the last checkpoint, until the cold store has been flushed.
     handed_over_index: Option<u64>,
-    /// Replies that wait until the log is synced up to an index.
-    releases: Vec<(u64, oneshot::Sender<u64>)>,
 }
 
 impl Checkpoints {
@@ -68,8 +66,8 @@ impl GroupTask {
         let has_begun = match &mut self.stage {
             // The store already contains everything.
             Stage::AwaitsMetadata(_) | Stage::Loading => {
-                let needed_from = self.group.first_needed_log_index();
-                self.checkpoints.waiting.drain(..).for_each(|reply| reply_released_index(reply, needed_from));
+                let released = self.raft.released_index();
+                self.checkpoints.waiting.drain(..).for_each(|reply| _ = reply.send(released));
                 false
             }
             Stage::Replica(replica) => {
@@ -77,7 +75,7 @@ impl GroupTask {
                 true
             }
             Stage::Leader(leader) => {
-                leader.start_checkpoint(&mut self.group, self.metadata_index, self.now_ms)
+                leader.start_checkpoint(&mut self.raft.group, self.metadata_index, self.now_ms)
             }
         };
         if has_begun {
@@ -86,14 +84,14 @@ impl GroupTask {
     }
 
     fn finish_checkpoint(&mut self, row: &GroupRow) {
-        self.cold.batch().put_group(self.number, STATE_ROW, &row.encode());
+        self.cold.batch().put_group(self.raft.number(), STATE_ROW, &row.encode());
         self.cold.send();
         let replies = self.checkpoints.running.take().unwrap_or_default();
         if !replies.is_empty() {
             self.checkpoints.handed_over_index = Some(row.applied);
         }
-        let needed_from = self.group.first_needed_log_index();
-        replies.into_iter().for_each(|reply| reply_released_index(reply, needed_from));
+        let released = self.raft.released_index();
+        replies.into_iter().for_each(|reply| _ = reply.send(released));
         self.start_snapshots(row);
     }
 
@@ -103,26 +101,10 @@ impl GroupTask {
         // Without a checkpoint nothing is new in the store, but truncating the group's log still releases
         // node log records.
         let applied =
-            self.checkpoints.handed_over_index.take().unwrap_or_else(|| self.group.first_index() - 1);
-        self.group.checkpointed(applied);
+            self.checkpoints.handed_over_index.take().unwrap_or_else(|| self.raft.group.first_index() - 1);
+        self.raft.group.checkpointed(applied);
         self.process_work();
-        self.checkpoints.releases.push((self.last_append, reply));
-        self.release_log();
+        self.raft.release_after(self.raft.last_append(), reply);
+        self.raft.release_log();
     }
-
-    /// Answers requests whose log index is synced.
-    pub(super) fn release_log(&mut self) {
-        if self.checkpoints.releases.is_empty() {
-            return;
-        }
-        let (synced, needed_from) = (self.log_synced, self.group.first_needed_log_index());
-        for (_, reply) in self.checkpoints.releases.extract_if(.., |(index, _)| *index <= synced) {
-            reply_released_index(reply, needed_from);
-        }
-    }
-}
-
-/// Replies with the last index that is no longer needed.
-fn reply_released_index(reply: oneshot::Sender<u64>, needed_from: u64) {
-    let _ = reply.send(needed_from.saturating_sub(1));
 }

@@ -2,8 +2,7 @@
 
 use super::{GroupTask, Stage};
 use crate::broker::ids::NodeId;
-use crate::node::cluster::groups::group_status;
-use crate::node::cluster::inputs::{GroupControl, GroupInput};
+use crate::node::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_server::remote_sessions::not_leader;
 
@@ -23,17 +22,8 @@ impl GroupTask {
                     self.responses.push(not_leader(&requests));
                 }
             },
-            GroupInput::Raft(from, messages) => {
-                for message in messages {
-                    if self.group.step(from, &message, self.now_ms).is_err() {
-                        tracing::debug!(group = self.number, from, "ignoring an invalid Raft message");
-                    }
-                }
-            }
-            GroupInput::LogSynced(index) => {
-                self.log_synced = self.log_synced.max(index);
-                self.group.synced(index);
-            }
+            GroupInput::Raft(from, messages) => self.raft.receive(from, &messages, self.now_ms),
+            GroupInput::LogSynced(index) => self.raft.log_synced(index),
             GroupInput::Snapshot(from, piece) => self.handle_snapshot_piece(from, piece),
             GroupInput::Link(node, state) => self.link_changed(node, state),
             GroupInput::Topology { changed, deleted } => {
@@ -51,14 +41,13 @@ impl GroupTask {
                 }
             }
             GroupInput::Stop(reply) => {
-                self.stop_replies.push_back(reply);
-                self.stop_deadline_ms.get_or_insert(self.now_ms + STOP_TIMEOUT_MS);
+                self.stop_requests.push((self.now_ms + STOP_TIMEOUT_MS, reply));
             }
         }
     }
 
     fn link_changed(&mut self, node: NodeId, state: LinkState) {
-        self.group.on_link_change(node, state, self.now_ms);
+        self.raft.group.on_link_change(node, state, self.now_ms);
         self.abort_snapshots_with(node);
         match state {
             LinkState::Up => self.announce_leadership_to(node),
@@ -100,7 +89,7 @@ impl GroupTask {
                 }
             }
             GroupControl::ContinueAlone(reply) => {
-                let has_data = self.group.continue_alone().is_ok();
+                let has_data = self.raft.group.continue_alone().is_ok();
                 if !has_data {
                     self.recreates_group = true;
                     self.start_removal();
@@ -112,9 +101,9 @@ impl GroupTask {
                 if let (GroupControl::TransferLeadership(_), Stage::Leader(leader)) =
                     (&control, &mut self.stage)
                 {
-                    leader.prepare_transfer(&mut self.group, self.metadata_index);
+                    leader.prepare_transfer(&mut self.raft.group, self.metadata_index);
                 }
-                group_status::apply_control(&mut self.group, self.number, control);
+                self.raft.apply_control(control);
             }
         }
     }
@@ -122,16 +111,19 @@ impl GroupTask {
     /// Transfers leadership, or waits until everything is committed if no member can take over. Then confirms
     /// the stop.
     pub(super) fn continue_stop(&mut self) {
-        let Some(deadline_ms) = self.stop_deadline_ms else { return };
+        let Some(&(deadline_ms, _)) = self.stop_requests.first() else { return };
         let may_stop = match &mut self.stage {
             Stage::Leader(leader) => {
-                let members = self.group.member_progress();
+                let members = self.raft.group.member_progress();
                 let best = members.iter().filter(|member| member.is_voter && member.is_in_sync);
-                match best.filter(|member| member.node != self.node).max_by_key(|member| member.matched) {
+                match best
+                    .filter(|member| member.node != self.cluster.own_node())
+                    .max_by_key(|member| member.matched)
+                {
                     Some(best) => {
-                        leader.prepare_transfer(&mut self.group, self.metadata_index);
+                        leader.prepare_transfer(&mut self.raft.group, self.metadata_index);
                         // Fails if the transfer is already in progress.
-                        let _ = self.group.transfer_leadership(best.node);
+                        let _ = self.raft.group.transfer_leadership(best.node);
                         false
                     }
                     None => leader.is_all_committed(),
@@ -140,11 +132,37 @@ impl GroupTask {
             Stage::AwaitsMetadata(_) | Stage::Loading | Stage::Replica(_) => true,
         };
         if may_stop || self.now_ms >= deadline_ms {
-            self.stop_deadline_ms = None;
-            for reply in self.stop_replies.drain(..) {
+            for (_, reply) in self.stop_requests.drain(..) {
                 // The node may have stopped waiting.
                 let _ = reply.send(());
             }
         }
+    }
+
+    pub(crate) fn status(&self) -> GroupStatus {
+        let (applied_index, queues) = match &self.stage {
+            Stage::AwaitsMetadata(_) | Stage::Loading => (0, 0),
+            Stage::Replica(replica) => (replica.row.applied, self.queues.len()),
+            Stage::Leader(leader) => (self.raft.group.emitted(), leader.queues()),
+        };
+        let status = self.raft.status(self.raft.group.leader());
+        GroupStatus { applied_index, queues: queues as u64, ..status }
+    }
+
+    /// Returns the members, as far as this node knows.
+    #[cfg(test)]
+    pub(crate) fn members(&self) -> crate::replication::Members {
+        self.raft.group.members()
+    }
+
+    /// Returns whether a membership change is in progress.
+    #[cfg(test)]
+    pub(crate) fn is_changing(&self) -> bool {
+        self.raft.group.is_changing()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_leader(&self) -> bool {
+        matches!(self.stage, Stage::Leader(_))
     }
 }

@@ -389,7 +389,7 @@ fn adapt_input(mut input: ShardInput) -> ShardInput {
     match &mut input {
         ShardInput::Request(_, QueueRequest::Delete(condition), _) => condition.check_only = true,
         ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) => {
-            *batch = std::mem::take(batch).into_persistent()
+            *batch = std::mem::take(batch).into_persistent();
         }
         _ => {}
     }

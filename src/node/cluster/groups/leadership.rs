@@ -25,15 +25,15 @@ impl GroupTask {
             Stage::Replica(replica) => {
                 // Entries from before this leadership have all been emitted by now, so this replica is
                 // complete.
-                if let Role::Leader { term } = self.group.role()
+                if let Role::Leader { term } = self.raft.group.role()
                     && !replica.has_pending_entries()
-                    && replica.row.applied >= self.group.commit()
+                    && replica.row.applied >= self.raft.group.commit()
                 {
                     self.become_leader(term);
                 }
             }
             Stage::Leader(leader) => {
-                if self.group.role() != (Role::Leader { term: leader.term }) {
+                if self.raft.group.role() != (Role::Leader { term: leader.term }) {
                     self.step_down();
                 }
             }
@@ -46,20 +46,22 @@ impl GroupTask {
         #[cfg(test)]
         let handed_over = self.with_faults(handed_over);
         let others: Vec<_> = self.connected_nodes().collect();
-        let recovery =
-            ConsumerRecovery::new(others.iter().copied().chain([self.node]).collect(), self.now_ms);
-        let leader = Leader::new(Arc::clone(&self.shared), self.number, term, handed_over, recovery);
+        let recovery = ConsumerRecovery::new(
+            others.iter().copied().chain([self.cluster.own_node()]).collect(),
+            self.now_ms,
+        );
+        let leader = Leader::new(Arc::clone(&self.shared), self.raft.number(), term, handed_over, recovery);
         #[cfg(test)]
         let leader = leader.with_faults(self.faults);
         self.stage = Stage::Leader(Box::new(leader));
         self.checkpoints.restart();
-        tracing::info!(group = self.number, term, queues = self.queues.len(), "became leader");
-        self.announce_leader((self.node, term));
+        tracing::info!(group = self.raft.number(), term, queues = self.queues.len(), "became leader");
+        self.announce_leader(self.cluster.own_node(), term);
         others.into_iter().for_each(|node| self.announce_leadership_to(node));
     }
 
     fn connected_nodes(&self) -> impl Iterator<Item = NodeId> {
-        (1..NODES_MAX).filter(|node| *node != self.node && self.cluster.peers.is_up(*node))
+        (1..NODES_MAX).filter(|node| *node != self.cluster.own_node() && self.cluster.peers.is_up(*node))
     }
 
     #[cfg(test)]
@@ -78,24 +80,23 @@ impl GroupTask {
     /// committed state.
     pub(super) fn step_down(&mut self) {
         let Stage::Leader(leader) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
-        tracing::info!(group = self.number, term = leader.term, "lost leadership");
+        tracing::info!(group = self.raft.number(), term = leader.term, "lost leadership");
         leader.step_down(&mut self.responses);
         self.send_responses();
         self.checkpoints.restart();
-        self.announce_leader((0, self.group.term()));
+        self.announce_leader(0, self.raft.group.term());
         self.load_replica();
     }
 
-    fn announce_leader(&mut self, leader: (NodeId, u64)) {
-        self.announced_leader = leader;
-        notify_queue_client(&self.cluster, self.number, QueueClientInput::Leader(leader.0, leader.1));
+    fn announce_leader(&self, leader: NodeId, term: u64) {
+        notify_queue_client(&self.cluster, self.raft.number(), QueueClientInput::Leader(leader, term));
     }
 
     /// Announces this node as leader to another node, if it leads.
     pub(super) fn announce_leadership_to(&mut self, node: NodeId) {
         if let Stage::Leader(leader) = &self.stage {
-            self.group.check_membership(node);
-            self.cluster.peers.send(node, PeerMessage::Leadership(vec![(self.number, leader.term)]));
+            self.raft.group.check_membership(node);
+            self.cluster.peers.send(node, PeerMessage::Leadership(vec![(self.raft.number(), leader.term)]));
         }
     }
 
@@ -103,7 +104,7 @@ impl GroupTask {
     pub(super) fn load_replica(&mut self) {
         self.stage = Stage::Loading;
         self.load_attempt += 1;
-        let (attempt, group, metadata_index) = (self.load_attempt, self.number, self.metadata_index);
+        let (attempt, group, metadata_index) = (self.load_attempt, self.raft.number(), self.metadata_index);
         let queues: Vec<_> = self.queues.keys().copied().collect();
         let mailbox = Arc::clone(&self.mailbox);
         self.cold.run_after_writes(move |store| {
@@ -133,10 +134,10 @@ impl GroupTask {
             let entry = self.queues.get(id);
             entry.map(|entry| queue.set_options(crate::node::queues::shard::queue_options(entry))).is_some()
         });
-        if row.applied + 1 < self.group.first_index() && self.group.first_index() > FIRST_INDEX {
-            return self.fail(&missing_entries(self.number, row.applied));
+        if row.applied + 1 < self.raft.group.first_index() && self.raft.group.first_index() > FIRST_INDEX {
+            return self.raft.fail(&missing_entries(self.raft.number(), row.applied));
         }
-        self.group.rewind(row.applied);
+        self.raft.group.rewind(row.applied);
         let replica =
             Replica::new(row, queues, shard_links(&self.cold), self.shared.memory_per_shard_bytes());
         self.stage = Stage::Replica(Box::new(replica));
@@ -167,9 +168,9 @@ fn read_group(store: &ColdStore, group: u16, queues: &[QueueId]) -> Result<Store
 fn missing_entries(group: u16, applied: u64) -> StorageError {
     let reason =
         format!("group {group}: the entries after {applied} are neither in the store nor in the log");
-    StorageError::Cold { action: "loaded", reason }
+    StorageError::Cold { action: "load a replica", reason }
 }
 
 fn malformed_row(group: u16) -> StorageError {
-    StorageError::Cold { action: "loaded", reason: format!("the row of group {group} is malformed") }
+    StorageError::Cold { action: "load a replica", reason: format!("the row of group {group} is malformed") }
 }

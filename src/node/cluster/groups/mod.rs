@@ -15,7 +15,6 @@
 //! - `replica_removal`: deletes the replica of a removed member
 //! - `row`: format of the group's row in the cold store
 //! - `snapshot_transfer`: snapshots for members that are too far behind
-//! - `status`: state of the group, as seen by this node
 //!
 //! Only [`GroupTask::run`] reads the clock or waits. The simulation calls [`GroupTask::round`].
 
@@ -23,7 +22,6 @@ mod checkpoints;
 mod consumer_recovery;
 mod disconnected_nodes;
 mod entry;
-pub(crate) mod group_status;
 mod inputs;
 mod leader;
 mod leadership;
@@ -32,11 +30,9 @@ mod replica;
 mod replica_removal;
 pub(crate) mod row;
 pub(crate) mod snapshot_transfer;
-mod status;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -49,38 +45,32 @@ use self::pending_responses::NodeResponses;
 use self::replica::{QueueEntries, Replica};
 use self::replica_removal::RemovalState;
 use self::row::GroupRow;
-use self::snapshot_transfer::SnapshotTransfers;
-use crate::broker::ids::{GroupId, NodeId, QueueId};
+use self::snapshot_transfer::Snapshots;
+use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::QueueHome;
+use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
-use crate::replication::{Group, GroupOptions, PersistentState, Work};
+use crate::replication::{GroupOptions, PersistentState, Work};
 use crate::storage::StorageError;
 use crate::storage::log::ReadableLog;
 
 /// Interval for checking whether missing metadata has arrived.
 const METADATA_POLL_INTERVAL_MS: u64 = 5;
 
-/// Stops the node when a group has failed.
-pub(crate) type OnFailure = Box<dyn Fn(&StorageError) + Send>;
-
 /// Task of one group on this node.
 pub(crate) struct GroupTask {
     shared: Arc<Shared>,
     cluster: Arc<Cluster>,
-    number: GroupId,
-    node: NodeId,
-    tick_ms: u64,
-    group: Group,
-    log: Arc<dyn ReadableLog>,
+    raft: RaftDriver,
     /// For the group's own rows. Its queues have a separate link.
     cold: ColdLink,
     mailbox: Arc<Mailbox<GroupInput>>,
@@ -90,26 +80,17 @@ pub(crate) struct GroupTask {
     load_attempt: u64,
     /// Metadata index up to which `queues` is complete.
     metadata_index: u64,
-    /// Last leader reported to the queue client, and its term.
-    announced_leader: (NodeId, u64),
     checkpoints: Checkpoints,
-    snapshots: SnapshotTransfers,
+    snapshots: Snapshots,
     /// Set while the local replica is being deleted.
     removal: Option<RemovalState>,
     /// Whether the group begins again without data after the removal, with this node as the only member.
     recreates_group: bool,
     next_greeting_ms: u64,
-    /// Index of the last log record of the group, and index up to which the log is synced.
-    last_append: u64,
-    log_synced: u64,
-    on_failure: OnFailure,
-    has_failed: bool,
     /// Highest metadata index required by a session.
     forwarded_metadata_index: u64,
-    stop_replies: VecDeque<oneshot::Sender<()>>,
-    stop_deadline_ms: Option<u64>,
-    timer: Timer,
-    work: Work,
+    /// With their deadlines.
+    stop_requests: Vec<(u64, oneshot::Sender<()>)>,
     responses: Vec<NodeResponses>,
     inputs: Vec<GroupInput>,
     now_ms: u64,
@@ -168,39 +149,33 @@ impl GroupTask {
     /// # Errors
     /// Fails if the state is inconsistent, or the group does not exist.
     pub(crate) fn new(params: GroupTaskParams, now_ms: u64) -> Result<Self, StorageError> {
-        let (number, node) = (params.options.group, params.options.node);
-        let tick_ms = params.options.tick_ms.max(1);
+        let number = params.options.group;
         let mailbox = params.cluster.group(number).cloned().ok_or_else(|| no_such_group(number))?;
-        let group = Group::new(params.options, params.stored, Arc::clone(&params.log), now_ms)?;
+        let raft = RaftDriver::new(
+            &params.cluster,
+            params.options,
+            params.stored,
+            params.log,
+            params.on_failure,
+            now_ms,
+        )?;
         Ok(Self {
             shared: params.shared,
             cluster: params.cluster,
-            number,
-            node,
-            tick_ms,
-            group,
-            log: params.log,
+            raft,
             cold: params.cold,
             mailbox,
             queues: params.queues.into_iter().map(|entry| (entry.id, entry)).collect(),
             stage: Stage::AwaitsMetadata(params.metadata_index),
             load_attempt: 0,
             metadata_index: 0,
-            announced_leader: (0, 0),
             checkpoints: Checkpoints::default(),
-            snapshots: SnapshotTransfers::default(),
+            snapshots: Snapshots::default(),
             removal: None,
             recreates_group: false,
             next_greeting_ms: 0,
-            last_append: 0,
-            log_synced: 0,
-            on_failure: params.on_failure,
-            has_failed: false,
             forwarded_metadata_index: 0,
-            stop_replies: VecDeque::new(),
-            stop_deadline_ms: None,
-            timer: Timer::default(),
-            work: Work::default(),
+            stop_requests: Vec::new(),
             responses: Vec::new(),
             inputs: Vec::new(),
             now_ms,
@@ -211,15 +186,16 @@ impl GroupTask {
 
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
+        let mut timer = Timer::default();
         loop {
-            self.wait().await;
+            self.wait(&mut timer).await;
             let now_ms = self.shared.clock.now_ms();
             self.round(now_ms);
             tokio::task::consume_budget().await;
         }
     }
 
-    async fn wait(&mut self) {
+    async fn wait(&mut self, timer: &mut Timer) {
         let due_ms = self.next_due_ms(self.shared.clock.now_ms());
         if due_ms == Some(0) {
             return tokio::task::yield_now().await;
@@ -235,7 +211,7 @@ impl GroupTask {
                 Stage::Replica(replica) => is_ready |= replica.mailbox.poll_filled(cx).is_ready(),
                 Stage::AwaitsMetadata(_) | Stage::Loading => {}
             }
-            if is_ready { Poll::Ready(()) } else { self.timer.poll(due, cx) }
+            if is_ready { Poll::Ready(()) } else { timer.poll(due, cx) }
         })
         .await;
     }
@@ -252,10 +228,10 @@ impl GroupTask {
         }
         self.inputs = inputs;
         self.metadata_index = metadata_index;
-        if self.has_failed {
+        if self.raft.has_failed() {
             return;
         }
-        self.group.tick(now_ms);
+        self.raft.group.tick(now_ms);
         self.process_work();
         self.update_stage(metadata_index);
         self.run_queues(metadata_index);
@@ -267,7 +243,7 @@ impl GroupTask {
         self.greet_non_members();
         self.process_work();
         self.send_responses();
-        self.release_log();
+        self.raft.release_log();
         self.continue_stop();
     }
 
@@ -277,48 +253,37 @@ impl GroupTask {
             Stage::AwaitsMetadata(_) | Stage::Loading => Ok(()),
             Stage::Replica(replica) => replica.round(&self.queues, metadata_index, self.now_ms),
             Stage::Leader(leader) => {
-                leader.round(&mut self.group, metadata_index, self.now_ms, &mut self.responses);
+                leader.round(&mut self.raft.group, metadata_index, self.now_ms, &mut self.responses);
                 Ok(())
             }
         };
         if let Err(error) = result {
-            self.fail(&error);
+            self.raft.fail(&error);
         }
     }
 
     /// Executes the group's pending work and applies committed entries.
     fn process_work(&mut self) {
-        let mut work = std::mem::take(&mut self.work);
         loop {
             let is_behind = match &self.stage {
                 Stage::AwaitsMetadata(_) | Stage::Loading => true,
                 Stage::Replica(replica) => replica.has_pending_entries(),
                 Stage::Leader(_) => false,
             };
-            self.group.hold_committed(is_behind);
-            work.clear();
-            self.group.collect_work(self.now_ms, &mut work);
-            if let Some(failure) = work.failure.take() {
-                self.fail(&failure);
-                break;
-            }
-            if let Some(last) = work.appends.last() {
-                self.last_append = last.index;
-                self.log.append(std::mem::take(&mut work.appends));
-            }
+            self.raft.group.hold_committed(is_behind);
+            let Some(mut work) = self.raft.next_work(self.now_ms) else { return };
             // Before the messages, because one of them may end the leadership.
             self.release_responses();
-            self.cluster.send_raft(self.number, &mut work.messages);
+            self.raft.send_messages(&mut work);
             self.apply_committed(&mut work);
             self.process_snapshot_work(&mut work);
             if work.removed {
                 self.start_removal();
             }
-            if !work.has_more || is_behind {
+            if !self.raft.finish_work(work) || is_behind {
                 break;
             }
         }
-        self.work = work;
     }
 
     fn apply_committed(&mut self, work: &mut Work) {
@@ -338,7 +303,7 @@ impl GroupTask {
 
     fn release_responses(&mut self) {
         if let Stage::Leader(leader) = &mut self.stage {
-            let lease_until_ms = self.group.lease_until_ms(self.now_ms);
+            let lease_until_ms = self.raft.group.lease_until_ms(self.now_ms);
             leader.release(lease_until_ms, self.now_ms, &mut self.responses);
             self.send_responses();
         }
@@ -346,8 +311,12 @@ impl GroupTask {
 
     fn send_responses(&mut self) {
         for (node, responses) in self.responses.drain(..) {
-            if node == self.node {
-                notify_queue_client(&self.cluster, self.number, QueueClientInput::Responses(responses));
+            if node == self.cluster.own_node() {
+                notify_queue_client(
+                    &self.cluster,
+                    self.raft.number(),
+                    QueueClientInput::Responses(responses),
+                );
             } else {
                 self.cluster.peers.send(node, PeerMessage::Responses(responses));
             }
@@ -356,7 +325,7 @@ impl GroupTask {
 
     /// Returns when the next round is due without inputs, in Unix milliseconds; 0 means at once.
     pub(crate) fn next_due_ms(&mut self, now_ms: u64) -> Option<u64> {
-        if self.has_failed {
+        if self.raft.has_failed() {
             return None;
         }
         let stage = match &mut self.stage {
@@ -365,7 +334,7 @@ impl GroupTask {
             Stage::Leader(leader) => leader.next_due_ms(now_ms),
         };
         // Aligned, so that all groups send their messages together.
-        let tick = self.group.next_tick_ms().map(|due_ms| due_ms.next_multiple_of(self.tick_ms));
+        let tick = self.raft.group.next_tick_ms().map(|due_ms| due_ms.next_multiple_of(self.raft.tick_ms()));
         let is_behind = match &self.stage {
             Stage::AwaitsMetadata(_) => !self.is_restoring(),
             Stage::Loading => false,
@@ -375,15 +344,9 @@ impl GroupTask {
         let is_behind = is_behind || self.checkpoints.has_waiting();
         // Groups are not notified of metadata changes that do not concern them.
         let next_poll = is_behind.then_some(now_ms + METADATA_POLL_INTERVAL_MS);
-        let all = [stage, tick, next_poll, self.stop_deadline_ms];
+        let all = [stage, tick, next_poll, self.stop_requests.first().map(|(deadline_ms, _)| *deadline_ms)];
         let due_ms = all.into_iter().flatten().min();
         due_ms.map(|due_ms| if due_ms <= now_ms { 0 } else { due_ms })
-    }
-
-    fn fail(&mut self, error: &StorageError) {
-        if !std::mem::replace(&mut self.has_failed, true) {
-            (self.on_failure)(error);
-        }
     }
 
     /// Returns digests of all queues, or `None` if they are not loaded. `read` loads chunks that are only in
@@ -412,7 +375,7 @@ fn notify_queue_client(cluster: &Cluster, group: GroupId, input: QueueClientInpu
 }
 
 fn no_such_group(group: GroupId) -> StorageError {
-    StorageError::Cold { action: "params", reason: format!("group {group} does not exist") }
+    StorageError::Cold { action: "start a group", reason: format!("group {group} does not exist") }
 }
 
 /// Returns a new mailbox for a shard, and a link to the cold store that reports to it.

@@ -6,20 +6,17 @@ use std::sync::Arc;
 use super::entry;
 use super::row::GroupRow;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_MIN};
+use crate::broker::queue::{MemoryPressure, Queue};
 use crate::broker::topology::QueueEntry;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::replay::{ReplayOutcome, ReplayQueues, batches_in, replay};
 use crate::node::queues::shard::{queue_options, record};
+use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
 use crate::replication::CommittedEntry;
 use crate::storage::StorageError;
 
-/// Maximum size of messages that are being written to the cold store.
-const SPILLING_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum size of a checkpoint's writes per round.
-const CHECKPOINT_ROUND_BYTES: usize = 4 * 1024 * 1024;
 /// Delay before another attempt to free memory.
 const SPILL_RETRY_DELAY_MS: u64 = 10;
 
@@ -33,9 +30,7 @@ pub(super) struct Replica {
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
     pub(super) cold: ColdLink,
     queues: BTreeMap<QueueId, ReplicaQueue>,
-    hot_bytes: usize,
-    share_bytes: usize,
-    spilling_chunks: usize,
+    memory: QueueMemory,
     next_spill_ms: u64,
     /// Committed entries that have not been replayed.
     pending_entries: VecDeque<CommittedEntry>,
@@ -87,9 +82,7 @@ impl Replica {
             mailbox,
             cold,
             queues: BTreeMap::new(),
-            hot_bytes: 0,
-            share_bytes,
-            spilling_chunks: 0,
+            memory: QueueMemory::new(share_bytes, 0),
             next_spill_ms: 0,
             pending_entries: VecDeque::new(),
             checkpoint: None,
@@ -139,7 +132,8 @@ impl Replica {
     }
 
     fn is_full(&self) -> bool {
-        self.spilling_chunks > 0 && self.hot_bytes > self.share_bytes.saturating_mul(2)
+        self.memory.spilling_chunks() > 0
+            && self.memory.hot_bytes() > self.memory.limit_bytes().saturating_mul(2)
     }
 
     /// Replays the next entry. Returns false if there is none, or this node has not applied the required
@@ -197,13 +191,13 @@ impl Replica {
     fn update_memory(&mut self, id: QueueId) {
         if let Some(slot) = self.queues.get_mut(&id) {
             let hot_bytes = slot.queue.hot_bytes();
-            self.hot_bytes = self.hot_bytes + hot_bytes - slot.hot_bytes;
+            self.memory.queue_changed(id, slot.hot_bytes, hot_bytes);
             slot.hot_bytes = hot_bytes;
         }
     }
 
     fn chunk_stored(&mut self, id: QueueId, first: u64, spilling: bool, now_ms: u64) {
-        self.spilling_chunks = self.spilling_chunks.saturating_sub(usize::from(spilling));
+        self.memory.chunk_stored(spilling);
         if let Some(slot) = self.queues.get_mut(&id) {
             slot.queue.chunk_stored(first, spilling, now_ms);
             self.update_memory(id);
@@ -212,30 +206,24 @@ impl Replica {
 
     /// Writes messages to the cold store to free memory, beginning with the queues that use most.
     fn spill(&mut self, now_ms: u64) {
-        if self.hot_bytes <= self.share_bytes || self.spilling_chunks > 0 || now_ms < self.next_spill_ms {
+        if !self.memory.is_over_limit() || self.memory.spilling_chunks() > 0 || now_ms < self.next_spill_ms {
             return;
         }
         self.next_spill_ms = now_ms + SPILL_RETRY_DELAY_MS;
-        let large_queues = self.queues.iter().filter(|(_, slot)| slot.hot_bytes >= SPILL_BYTES_MIN);
-        let mut biggest: Vec<_> = large_queues.map(|(id, slot)| (slot.hot_bytes, *id)).collect();
-        biggest.sort_unstable();
-        let mut bytes_to_free = (self.hot_bytes - self.share_bytes / 8 * 7).min(SPILLING_BYTES_MAX);
-        for (hot_bytes, id) in biggest.into_iter().rev() {
-            if bytes_to_free == 0 {
-                break;
-            }
+        // No consumer needs the messages of a follower.
+        let pressure = MemoryPressure::High;
+        for (id, bytes) in
+            self.memory.choose(pressure, |id| self.queues.get(&id).map_or(0, |slot| slot.hot_bytes))
+        {
             let Some(slot) = self.queues.get_mut(&id) else { continue };
-            let chunks = slot.queue.spill(bytes_to_free, MemoryPressure::High, now_ms);
-            bytes_to_free = bytes_to_free.saturating_sub(hot_bytes);
-            self.spilling_chunks += chunks.len();
-            chunks.into_iter().for_each(|chunk| self.cold.store_chunk(id, chunk, true));
+            self.memory.spill(&mut self.cold, id, slot.queue.spill(bytes, pressure, now_ms));
             self.update_memory(id);
         }
     }
 
     /// Returns when the next round is due without inputs.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        let is_over = self.hot_bytes > self.share_bytes && self.spilling_chunks == 0;
+        let is_over = self.memory.is_over_limit() && self.memory.spilling_chunks() == 0;
         if self.checkpoint.is_some() { Some(0) } else { is_over.then_some(self.next_spill_ms) }
     }
 
@@ -252,29 +240,22 @@ impl Replica {
         let mut bytes = 0;
         while bytes < CHECKPOINT_ROUND_BYTES {
             let Some(id) = checkpoint.remaining.pop() else { return Some(checkpoint.row) };
-            bytes += self.checkpoint_queue(id);
+            bytes += CHECKPOINT_QUEUE_BYTES + self.checkpoint_queue(id).unwrap_or(0);
         }
         self.checkpoint = Some(checkpoint);
         None
     }
 
-    fn checkpoint_queue(&mut self, id: QueueId) -> usize {
-        let Some(slot) = self.queues.get_mut(&id) else { return 0 };
-        let mut row = slot.queue.follower_row();
-        if row == slot.row && !slot.queue.needs_checkpoint() {
-            return 64;
-        }
-        let chunks = slot.queue.checkpoint();
-        slot.row.clone_from(&row);
-        slot.queue.append_ids(&mut row);
+    fn checkpoint_queue(&mut self, id: QueueId) -> Option<usize> {
+        let slot = self.queues.get_mut(&id)?;
+        let row = slot.queue.follower_row();
+        let bytes = spill::checkpoint(&mut self.cold, id, &mut slot.queue, row, &mut slot.row)?;
         slot.queue.drop_empty();
-        let bytes = row.len() + chunks.iter().map(ChunkWrite::length).sum::<usize>();
-        self.cold.store_queue(id, &row, chunks);
         for first in slot.queue.finish_replay_round() {
             self.cold.delete_chunk(id, first);
         }
         self.update_memory(id);
-        bytes + 64
+        Some(bytes)
     }
 
     /// Applies changed queue settings.
@@ -287,7 +268,7 @@ impl Replica {
     /// Deletes a queue.
     pub(super) fn delete(&mut self, id: QueueId) {
         if let Some(slot) = self.queues.remove(&id) {
-            self.hot_bytes -= slot.hot_bytes;
+            self.memory.queue_changed(id, slot.hot_bytes, 0);
             self.cold.count_deleted(slot.queue.sizes().persistent.1);
         }
         self.cold.delete_queue(id);
@@ -309,9 +290,9 @@ impl Replica {
             (Arc::clone(entry), queue)
         };
         let queues = declared.iter().map(queue_of).collect();
-        let Self { row, mailbox, mut cold, spilling_chunks, .. } = self;
+        let Self { row, mailbox, mut cold, memory, .. } = self;
         cold.send();
-        HandedOverReplica { row, mailbox, cold, queues, spilling_chunks }
+        HandedOverReplica { row, mailbox, cold, queues, spilling_chunks: memory.spilling_chunks() }
     }
 
     /// Returns digests of all queues. `read` loads chunks that are only in the cold store.

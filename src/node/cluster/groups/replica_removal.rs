@@ -4,12 +4,9 @@
 //! crash the node neither votes nor campaigns. The marker is deleted when the log records that the node is
 //! not a member.
 
-use std::sync::Arc;
-
 use super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
 use super::snapshot_transfer::SnapshotEvent;
 use super::{GroupTask, Stage};
-use crate::node::cluster::inputs::GroupInput;
 
 /// Interval at which the leader notifies nodes that are not members.
 const GREETING_INTERVAL_MS: u64 = 5_000;
@@ -35,21 +32,15 @@ pub(super) enum RemovalState {
 
 impl GroupTask {
     pub(super) fn start_removal(&mut self) {
-        if self.removal.is_some() || self.group.begin_restore().is_err() {
+        if self.removal.is_some() || self.raft.group.begin_restore().is_err() {
             return;
         }
-        tracing::info!(group = self.number, "removed from the group: deleting the local replica");
+        tracing::info!(group = self.raft.number(), "removed from the group: deleting the local replica");
         self.removal = Some(RemovalState::AwaitsStore);
         self.drop_queues();
-        self.snapshots.reject_incoming(self.number, &self.cluster);
-        self.cold.batch().put_group(self.number, RESTORING_ROW, &[1]);
-        self.notify_when_durable(RemovalStep::MarkerStored);
-    }
-
-    fn notify_when_durable(&mut self, step: RemovalStep) {
-        self.cold.send();
-        let mailbox = Arc::clone(&self.mailbox);
-        self.cold.flush(move || mailbox.push(GroupInput::SnapshotStored(SnapshotEvent::Removal(step))));
+        self.snapshots.transfers.accept(&self.raft, None);
+        self.cold.batch().put_group(self.raft.number(), RESTORING_ROW, &[1]);
+        self.report_when_durable(SnapshotEvent::Removal(RemovalStep::MarkerStored));
     }
 
     /// Drops the queues in memory.
@@ -68,26 +59,26 @@ impl GroupTask {
                 self.queues.keys().for_each(|id| self.cold.delete_queue(*id));
                 // The log of a new group begins after entry 1.
                 let row = GroupRow { applied: u64::from(self.recreates_group), ..GroupRow::default() };
-                self.cold.batch().put_group(self.number, STATE_ROW, &row.encode());
+                self.cold.batch().put_group(self.raft.number(), STATE_ROW, &row.encode());
                 self.cold.send();
                 self.delete_undeclared_queues();
-                self.notify_when_durable(RemovalStep::StoreCleared);
+                self.report_when_durable(SnapshotEvent::Removal(RemovalStep::StoreCleared));
             }
             RemovalStep::StoreCleared => {
                 let reset = if self.recreates_group {
-                    self.group.recreate()
+                    self.raft.group.recreate()
                 } else {
-                    self.group.reset_after_removal()
+                    self.raft.group.reset_after_removal()
                 };
                 if let Err(error) = reset {
-                    return self.fail(&error);
+                    return self.raft.fail(&error);
                 }
                 self.process_work();
-                self.removal = Some(RemovalState::AwaitsLog(self.last_append));
+                self.removal = Some(RemovalState::AwaitsLog(self.raft.last_append()));
             }
             RemovalStep::MarkerDeleted => {
                 (self.removal, self.recreates_group) = (None, false);
-                self.group.finish_removal();
+                self.raft.group.finish_removal();
                 self.load_replica();
             }
         }
@@ -95,11 +86,11 @@ impl GroupTask {
 
     pub(super) fn continue_removal(&mut self) {
         if let Some(RemovalState::AwaitsLog(index)) = self.removal
-            && self.log_synced >= index
+            && self.raft.is_synced(index)
         {
             self.removal = Some(RemovalState::AwaitsStore);
-            self.cold.batch().delete_group(self.number, RESTORING_ROW);
-            self.notify_when_durable(RemovalStep::MarkerDeleted);
+            self.cold.batch().delete_group(self.raft.number(), RESTORING_ROW);
+            self.report_when_durable(SnapshotEvent::Removal(RemovalStep::MarkerDeleted));
         }
     }
 
@@ -112,7 +103,7 @@ impl GroupTask {
         self.next_greeting_ms = self.now_ms + GREETING_INTERVAL_MS;
         let nodes = self.cluster.members().nodes.keys().copied().collect::<Vec<_>>();
         for node in nodes.into_iter().filter(|node| self.cluster.peers.is_up(*node)) {
-            self.group.check_membership(node);
+            self.raft.group.check_membership(node);
         }
     }
 }

@@ -213,7 +213,7 @@ impl Environment for NodeEnvironment {
         let queues = self.shared.topology().all_queues();
         let mut remaining = 0;
         for queue in queues.iter().filter(|queue| queue.home == home && queue.successor.is_some()) {
-            let counts = self.shared.counts(&queue).await.ok();
+            let counts = self.shared.counts(queue).await.ok();
             let is_empty = |counts: QueueCounts| {
                 counts.ready + counts.delayed + counts.unacked + counts.dead_lettering == 0
             };

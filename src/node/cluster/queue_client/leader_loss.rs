@@ -244,10 +244,10 @@ impl QueueClient {
                 }
             }
             (_, ReplyTo::Tickets(tickets)) => {
-                tickets.iter().flatten().for_each(|ticket| ticket.target_gone())
+                tickets.iter().flatten().for_each(|ticket| ticket.target_gone());
             }
             (_, ReplyTo::Publisher(client, confirm)) => {
-                client.mailbox.push(ClientInput::Confirmed(confirm, false))
+                client.mailbox.push(ClientInput::Confirmed(confirm, false));
             }
             // Without a server, the consumer receives nothing anyway.
             (QueueRequest::Suspend(_) | QueueRequest::Cancel(_), reply) => {

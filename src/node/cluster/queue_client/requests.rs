@@ -61,7 +61,7 @@ impl QueueClient {
             QueueRequest::Cancel(consumer) => return self.cancel(queue, consumer, reply_to),
             QueueRequest::Resume(consumer) => return self.resume(queue, consumer),
             QueueRequest::Settle { consumer, ref ranges, .. } => {
-                self.unacked.discard(queue, consumer, ranges)
+                self.unacked.discard(queue, consumer, ranges);
             }
             QueueRequest::Credit(consumer, bytes) => {
                 self.consumers.credit(consumer, bytes);

@@ -233,7 +233,7 @@ impl MetadataCluster {
         let leader = self.leader();
         let voters: Vec<_> = self.nodes.keys().copied().collect();
         let (reply, _answer) = oneshot::channel();
-        let change = self.nodes[&leader].task.group.members().change_to(&voters, &[]);
+        let change = self.nodes[&leader].task.raft.group.members().change_to(&voters, &[]);
         let control = GroupControl::SetMembers(change, reply);
         self.nodes[&leader].shared.metadata.push(MetadataInput::Control(control));
     }

@@ -89,7 +89,7 @@ impl Shard {
                 }
                 Effect::LoadChunk(first) => self.cold.load_chunk(id, first),
                 Effect::DeleteChunk(first) => {
-                    self.memory.delete_chunk_later(self.log.last_index(), id, first)
+                    self.memory.delete_chunk_later(self.log.last_index(), id, first);
                 }
                 Effect::LoadDueMessages(request) => self.cold.load_due_messages(id, request),
                 Effect::AutoDelete => self.shared.metadata.push(MetadataInput::DropQueue(id, None)),

@@ -61,7 +61,7 @@ impl HistoryReplays {
         let mut targets = Vec::new();
         match &replay.target {
             ReplayTarget::Queue(id) => {
-                targets.extend(shared.topology().queue_by_id(*id).map(|queue| queue.target()))
+                targets.extend(shared.topology().queue_by_id(*id).map(|queue| queue.target()));
             }
             // A kept message has already been delayed. If the exchange was deleted, there are no targets.
             ReplayTarget::Exchange(name) => drop(transfer_routing::route(

@@ -260,7 +260,7 @@ impl Shard {
         if let Some(tick_at_ms) = slot.tick_at_ms {
             self.timers.remove(&(tick_at_ms, id));
         }
-        self.memory.queue_changed(id, slot.hot_bytes, 0);
+        self.memory.queues.queue_changed(id, slot.hot_bytes, 0);
         if slot.is_full {
             self.shared.full_queues.set_full(id, false);
         }

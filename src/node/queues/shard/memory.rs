@@ -1,7 +1,6 @@
 //! Memory limit and cold store: spills messages when memory is short, and takes part in checkpoints.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -9,21 +8,15 @@ use tokio::sync::oneshot;
 use super::Shard;
 use super::inputs::send_reply;
 use crate::broker::ids::QueueId;
-use crate::broker::maps::Set;
-use crate::broker::queue::{ChunkWrite, DueMessages, MemoryPressure, QueueCommand, SPILL_BYTES_MIN};
+use crate::broker::queue::{DueMessages, QueueCommand};
+use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
 
-/// Queues with less than this in memory are spilled last, and only under high pressure.
-const SMALL_QUEUE_BYTES: usize = 16 * 1024;
-/// Maximum number of queues per spilling round, and again as many small ones.
-const SPILL_CANDIDATES_MAX: usize = 256;
 /// Publishers are paused when memory exceeds the limit by this amount (or by the limit, if that is smaller).
 const EXCESS_BYTES_MAX: usize = 24 * 1024 * 1024;
 /// A batch of this size holds one large message.
 const LARGE_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Publishers are paused when more bytes than this wait for the log's sync.
 const UNSYNCED_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Maximum number of bytes being spilled at a time, because spilling keeps more than one copy in memory.
-const SPILLING_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// At this rate it is better to let consumers catch up than to write messages to disk.
 const FAST_CONSUMER_BYTES_PER_MS: u64 = 20 * 1024;
 /// Interval over which the rate of consumers is measured.
@@ -32,23 +25,12 @@ const SPEED_WINDOW_MS: u64 = 10;
 /// did not help.
 const EVALUATION_INTERVAL_MS: u64 = 200;
 const RETRY_DELAY_MS: u64 = 1000;
-/// Bytes written per checkpoint round, so that the shard does not stall.
-const CHECKPOINT_ROUND_BYTES: usize = 4 * 1024 * 1024;
 
 /// Memory used by a shard's queues.
 pub(super) struct MemoryAccount {
-    limit_bytes: usize,
-    hot_bytes: usize,
+    pub(super) queues: QueueMemory,
     /// Largest batch since memory was last within the limit. Another batch of this size must fit.
     largest_batch_bytes: usize,
-    /// Queues worth spilling, grouped by the binary logarithm of their size.
-    classes: BTreeMap<u32, Set<QueueId>>,
-    /// Small queues worth spilling, and the one checked last. They take turns, because many of them may have
-    /// nothing to spill.
-    small: BTreeSet<QueueId>,
-    last_small_checked: QueueId,
-    /// Number of chunks being spilled.
-    spilling: usize,
     /// Chunks to delete once the log is synced up to an index. Until then they may be the only copy.
     chunks_to_delete: VecDeque<(u64, QueueId, u64)>,
     /// Log index at which a queue with features last wrote to the cold store. Its chunks must not be ahead of the
@@ -112,13 +94,8 @@ struct Checkpoint {
 impl MemoryAccount {
     pub(super) fn new(limit_bytes: usize, spilling: usize) -> Self {
         Self {
-            limit_bytes,
-            hot_bytes: 0,
+            queues: QueueMemory::new(limit_bytes, spilling),
             largest_batch_bytes: 0,
-            classes: BTreeMap::new(),
-            small: BTreeSet::new(),
-            last_small_checked: QueueId::default(),
-            spilling,
             chunks_to_delete: VecDeque::new(),
             features_index: 0,
             checkpoint: None,
@@ -139,38 +116,7 @@ impl MemoryAccount {
 
     /// When to check memory again even if nothing happens.
     pub(super) fn next_check_ms(&self, now_ms: u64) -> Option<u64> {
-        (self.hot_bytes > self.limit_bytes).then_some(now_ms + SPEED_WINDOW_MS)
-    }
-
-    pub(super) fn queue_changed(&mut self, id: QueueId, before: usize, after: usize) {
-        self.hot_bytes = self.hot_bytes + after - before;
-        if is_small(after) && !is_small(before) {
-            self.small.insert(id);
-        } else if is_small(before) && !is_small(after) {
-            self.small.remove(&id);
-        }
-        let (before, after) = (class(before), class(after));
-        if before == after {
-            return;
-        }
-        if let Some(queues) = before.and_then(|class| self.classes.get_mut(&class)) {
-            queues.remove(&id);
-        }
-        if let Some(class) = after {
-            self.classes.entry(class).or_default().insert(id);
-        }
-    }
-
-    /// Returns the largest queues, followed by small ones under high pressure.
-    fn spill_candidates(&self) -> Vec<QueueId> {
-        let mut candidates: Vec<_> =
-            self.classes.values().rev().flatten().take(SPILL_CANDIDATES_MAX).copied().collect();
-        if self.pressure() == MemoryPressure::High {
-            let after_last = self.small.range((Bound::Excluded(self.last_small_checked), Bound::Unbounded));
-            let next = after_last.chain(self.small.range(..=self.last_small_checked));
-            candidates.extend(next.take(SPILL_CANDIDATES_MAX));
-        }
-        candidates
+        self.queues.is_over_limit().then_some(now_ms + SPEED_WINDOW_MS)
     }
 
     pub(super) fn delete_chunk_later(&mut self, index: u64, id: QueueId, first: u64) {
@@ -182,17 +128,9 @@ impl MemoryAccount {
         self.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.remaining.is_empty())
     }
 
-    fn pressure(&self) -> MemoryPressure {
-        if self.hot_bytes > self.limit_bytes / 2 * 3 { MemoryPressure::High } else { MemoryPressure::Normal }
-    }
-
     /// Above this, publishers wait for the disk.
     fn hard_limit_bytes(&self) -> usize {
-        self.limit_bytes.saturating_add(self.limit_bytes.min(EXCESS_BYTES_MAX))
-    }
-
-    fn bytes_to_spill(&self) -> usize {
-        if self.hot_bytes > self.limit_bytes { self.hot_bytes - self.limit_bytes / 8 * 7 } else { 0 }
+        self.queues.limit_bytes().saturating_add(self.queues.limit_bytes().min(EXCESS_BYTES_MAX))
     }
 }
 
@@ -202,42 +140,29 @@ impl Shard {
     /// cannot keep up.
     pub(super) fn spill(&mut self, now_ms: u64) {
         let memory = &mut self.memory;
-        let is_over_limit = memory.hot_bytes > memory.limit_bytes;
+        let is_over_limit = memory.queues.is_over_limit();
         if !is_over_limit {
             memory.largest_batch_bytes = 0;
             memory.consumer_speed.reset(now_ms);
         }
         let wait_for_consumers =
-            is_over_limit && memory.consumer_speed.is_worth_waiting(now_ms, memory.hot_bytes);
+            is_over_limit && memory.consumer_speed.is_worth_waiting(now_ms, memory.queues.hot_bytes());
         if is_over_limit && !wait_for_consumers {
-            self.spill_largest(now_ms);
+            let hot_bytes_of = |id| self.slots.get(&id).map_or(0, |slot| slot.hot_bytes);
+            for (id, bytes) in memory.queues.choose(memory.queues.pressure(), hot_bytes_of) {
+                self.spill_queue(id, bytes, now_ms);
+            }
         }
         let memory = &self.memory;
         // Memory that cannot be spilled must not pause publishers indefinitely.
-        let expected_bytes = memory.hot_bytes.saturating_add(memory.largest_batch_bytes);
-        let wait_for_disk = expected_bytes > memory.hard_limit_bytes() && memory.spilling > 0;
+        let expected_bytes = memory.queues.hot_bytes().saturating_add(memory.largest_batch_bytes);
+        let wait_for_disk = expected_bytes > memory.hard_limit_bytes() && memory.queues.spilling_chunks() > 0;
         let wait_for_log = self.log.unsynced_bytes() > UNSYNCED_BYTES_MAX;
         self.mailbox.set_paused(wait_for_consumers || wait_for_disk || wait_for_log);
     }
 
-    fn spill_largest(&mut self, now_ms: u64) {
-        let mut bytes_left = self.memory.bytes_to_spill().min(SPILLING_BYTES_MAX);
-        for id in self.memory.spill_candidates() {
-            if bytes_left == 0 {
-                break;
-            }
-            let wanted_bytes = bytes_left;
-            let hot_bytes = self.slots.get(&id).map_or(0, |slot| slot.hot_bytes);
-            bytes_left = bytes_left.saturating_sub(hot_bytes);
-            if is_small(hot_bytes) {
-                self.memory.last_small_checked = id;
-            }
-            self.spill_queue(id, wanted_bytes, now_ms);
-        }
-    }
-
     pub(super) fn spill_queue(&mut self, id: QueueId, wanted_bytes: usize, now_ms: u64) {
-        let pressure = self.memory.pressure();
+        let pressure = self.memory.queues.pressure();
         let Some(slot) = self.slots.get_mut(&id) else { return };
         let chunks = slot.queue.spill(wanted_bytes, pressure, now_ms);
         if !chunks.is_empty() && !slot.entry.durable {
@@ -247,13 +172,12 @@ impl Shard {
         if !chunks.is_empty() && slot.queue.has_features() {
             self.memory.features_index = self.log.last_index();
         }
-        self.memory.spilling += chunks.len();
-        chunks.into_iter().for_each(|chunk| self.cold.store_chunk(id, chunk, true));
+        self.memory.queues.spill(&mut self.cold, id, chunks);
         self.update_slot(id);
     }
 
     pub(super) fn chunk_stored(&mut self, id: QueueId, first: u64, is_spilled: bool, now_ms: u64) {
-        self.memory.spilling -= usize::from(is_spilled);
+        self.memory.queues.chunk_stored(is_spilled);
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.queue.chunk_stored(first, is_spilled, now_ms);
             self.update_slot(id);
@@ -328,7 +252,7 @@ impl Shard {
         let mut bytes = 0;
         while bytes < CHECKPOINT_ROUND_BYTES {
             let Some(id) = checkpoint.remaining.pop() else { break };
-            bytes += self.checkpoint_queue(id);
+            bytes += CHECKPOINT_QUEUE_BYTES + self.checkpoint_queue(id).unwrap_or(0);
         }
         if bytes > 0 {
             checkpoint.safe_index = self.log.last_index();
@@ -343,31 +267,14 @@ impl Shard {
         self.memory.checkpoint = Some(checkpoint);
     }
 
-    fn checkpoint_queue(&mut self, id: QueueId) -> usize {
-        let Some(slot) = self.slots.get_mut(&id).filter(|slot| slot.entry.durable) else { return 64 };
+    fn checkpoint_queue(&mut self, id: QueueId) -> Option<usize> {
+        let slot = self.slots.get_mut(&id).filter(|slot| slot.entry.durable)?;
         let row = slot.queue.row();
-        if row == slot.written_row && !slot.queue.needs_checkpoint() {
-            return 64;
-        }
+        let bytes = spill::checkpoint(&mut self.cold, id, &mut slot.queue, row, &mut slot.written_row)?;
         if slot.queue.has_features() {
             self.memory.features_index = self.log.last_index();
         }
-        let chunks = slot.queue.checkpoint();
-        slot.written_row.clone_from(&row);
-        let mut row = row;
-        slot.queue.append_ids(&mut row);
-        let bytes = row.len() + chunks.iter().map(ChunkWrite::length).sum::<usize>();
-        self.cold.store_queue(id, &row, chunks);
         self.update_slot(id);
-        bytes + 64
+        Some(bytes)
     }
-}
-
-/// Returns the size class of a queue, or `None` if it is small.
-fn class(bytes: usize) -> Option<u32> {
-    (bytes >= SMALL_QUEUE_BYTES).then(|| bytes.ilog2())
-}
-
-fn is_small(bytes: usize) -> bool {
-    (SPILL_BYTES_MIN..SMALL_QUEUE_BYTES).contains(&bytes)
 }

@@ -288,7 +288,7 @@ impl Shard {
         }
         let hot_bytes = slot.queue.hot_bytes();
         if hot_bytes != slot.hot_bytes {
-            self.memory.queue_changed(id, slot.hot_bytes, hot_bytes);
+            self.memory.queues.queue_changed(id, slot.hot_bytes, hot_bytes);
             slot.hot_bytes = hot_bytes;
         }
         let id_bytes = slot.queue.id_bytes();

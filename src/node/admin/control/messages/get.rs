@@ -202,6 +202,7 @@ mod tests {
     use crate::broker::topology::{self, Topology};
     use crate::config::Config;
     use crate::node::clock::Clock;
+    use crate::node::inputs::ShardInput;
     use crate::node::queues::requests::{QueueResponse, ReplyTo};
 
     /// Returns a node with one queue. The test acts as its shard.

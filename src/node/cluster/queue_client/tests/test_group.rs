@@ -469,7 +469,7 @@ impl TestLeader {
                 let _ = reply.send(QueueResponse::Consume(Ok(())));
             }
             ShardInput::Request(_, QueueRequest::Suspend(_), reply) => {
-                drop(reply.respond(QueueResponse::Done))
+                reply.respond(QueueResponse::Done);
             }
             ShardInput::Request(_, QueueRequest::Cancel(consumer), reply) => {
                 self.consumers.retain(|(id, _)| *id != consumer);

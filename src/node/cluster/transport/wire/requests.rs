@@ -31,7 +31,7 @@ pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<Forwarde
                 *batch = Batch { publisher: *publisher, ..decode_batch(from)? }
             }
             QueueRequest::Publish { batch, .. } | QueueRequest::Deduplicate { batch, .. } => {
-                *batch = decode_batch(from)?
+                *batch = decode_batch(from)?;
             }
             QueueRequest::Settle { ranges, .. } | QueueRequest::RecoverDeliveries { ranges, .. } => {
                 let is_valid = ranges.iter().all(|(first, count)| first.checked_add(*count).is_some());

@@ -22,7 +22,7 @@ impl RemoteSession {
             }
             // The messages have been delivered again, possibly to others.
             QueueRequest::RecoverDeliveries { .. } if !self.recovers_deliveries => {
-                self.completed.push(number)
+                self.completed.push(number);
             }
             QueueRequest::Noop => self.completed.push(number),
             request if request.batch().is_some() => self.publish(number, queue, request, send),

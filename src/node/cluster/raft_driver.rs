@@ -1,0 +1,227 @@
+//! Connects a member of a Raft group to the node's log and links. Used by the metadata group and by the groups
+//! that hold queues.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::handle::Cluster;
+use super::peer::PeerMessage;
+use crate::broker::ids::{GroupId, NodeId};
+use crate::node::cluster::inputs::{GroupControl, GroupStatus};
+use crate::node::cluster::manager::cluster_status::GroupMember;
+use crate::replication::{Group, GroupOptions, MemberProgress, PersistentState, Work};
+use crate::storage::{ReadableLog, StorageError};
+
+/// Stops the node when a group has failed.
+pub(crate) type OnFailure = Box<dyn Fn(&StorageError) + Send>;
+
+pub(crate) struct RaftDriver {
+    pub(crate) group: Group,
+    number: GroupId,
+    tick_ms: u64,
+    cluster: Arc<Cluster>,
+    log: Arc<dyn ReadableLog>,
+    /// Index of the group's last record in the node's log, and index up to which the log is synced.
+    last_append: u64,
+    synced: u64,
+    /// Requests to release log records, which wait until the log is synced up to an index.
+    releases: Vec<(u64, oneshot::Sender<u64>)>,
+    /// `None` after a failure.
+    on_failure: Option<OnFailure>,
+    /// Reused buffers.
+    work: Work,
+}
+
+impl RaftDriver {
+    /// Fails if the stored state is inconsistent.
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        options: GroupOptions,
+        stored: PersistentState,
+        log: Arc<dyn ReadableLog>,
+        on_failure: OnFailure,
+        now_ms: u64,
+    ) -> Result<Self, StorageError> {
+        let last_append = stored.next_log_index().saturating_sub(1);
+        Ok(Self {
+            number: options.group,
+            tick_ms: options.tick_ms.max(1),
+            group: Group::new(options, stored, Arc::clone(&log), now_ms)?,
+            cluster: Arc::clone(cluster),
+            log,
+            last_append,
+            synced: last_append,
+            releases: Vec::new(),
+            on_failure: Some(on_failure),
+            work: Work::default(),
+        })
+    }
+
+    pub(crate) fn number(&self) -> GroupId {
+        self.number
+    }
+
+    pub(crate) fn tick_ms(&self) -> u64 {
+        self.tick_ms
+    }
+
+    pub(crate) fn receive(&mut self, from: NodeId, messages: &[Bytes], now_ms: u64) {
+        for message in messages {
+            if self.group.step(from, message, now_ms).is_err() {
+                tracing::debug!(group = self.number, from, "ignoring an invalid Raft message");
+            }
+        }
+    }
+
+    pub(crate) fn send(&self, to: NodeId, message: PeerMessage) {
+        self.cluster.peers.send(to, message);
+    }
+
+    /// Appends the group's new records to the log, and returns its other work; `None` after a failure. The caller
+    /// continues with [`Self::send_messages`] and [`Self::finish_work`].
+    pub(crate) fn next_work(&mut self, now_ms: u64) -> Option<Work> {
+        let mut work = std::mem::take(&mut self.work);
+        work.clear();
+        self.group.collect_work(now_ms, &mut work);
+        if let Some(failure) = work.failure.take() {
+            self.fail(&failure);
+            return None;
+        }
+        if let Some(last) = work.appends.last() {
+            self.last_append = last.index;
+            self.log.append(std::mem::take(&mut work.appends));
+        }
+        Some(work)
+    }
+
+    pub(crate) fn send_messages(&self, work: &mut Work) {
+        self.cluster.send_raft(self.number, &mut work.messages);
+    }
+
+    /// Returns whether the group has more work.
+    pub(crate) fn finish_work(&mut self, work: Work) -> bool {
+        self.work = work;
+        self.work.has_more && !self.has_failed()
+    }
+
+    pub(crate) fn last_append(&self) -> u64 {
+        self.last_append
+    }
+
+    pub(crate) fn is_synced(&self, index: u64) -> bool {
+        index <= self.synced
+    }
+
+    pub(crate) fn log_synced(&mut self, index: u64) {
+        self.synced = self.synced.max(index);
+        self.group.synced(index);
+    }
+
+    /// Returns the index up to which the group needs none of its log records.
+    pub(crate) fn released_index(&self) -> u64 {
+        self.group.first_needed_log_index().saturating_sub(1)
+    }
+
+    /// Makes [`Self::release_log`] reply with the released index when the log is synced up to `index`.
+    pub(crate) fn release_after(&mut self, index: u64, reply: oneshot::Sender<u64>) {
+        self.releases.push((index, reply));
+    }
+
+    pub(crate) fn release_log(&mut self) {
+        while let Some(at) = self.releases.iter().position(|(index, _)| self.is_synced(*index)) {
+            let _ = self.releases.remove(at).1.send(self.released_index());
+        }
+    }
+
+    /// Stops the node.
+    pub(crate) fn fail(&mut self, error: &StorageError) {
+        if let Some(on_failure) = self.on_failure.take() {
+            on_failure(error);
+        }
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.on_failure.is_none()
+    }
+
+    /// Executes a control request that needs only the Raft group.
+    pub(crate) fn apply_control(&mut self, control: GroupControl) {
+        let (group, number) = (&mut self.group, self.number);
+        match control {
+            GroupControl::TransferLeadership(to) => {
+                if let Err(reason) = group.transfer_leadership(to) {
+                    tracing::info!(group = number, to, ?reason, "leadership transfer rejected");
+                }
+            }
+            GroupControl::SetMembers(change, reply) => {
+                let has_started = group.set_members(&change).is_ok();
+                // The sender may have gone away.
+                let _ = reply.send(has_started);
+            }
+            GroupControl::ContinueAlone(reply) => {
+                let has_data = group.continue_alone().is_ok();
+                let _ = reply.send(has_data);
+            }
+            GroupControl::DiskStalled(stalls) => group.set_disk_stalled(stalls),
+            // Answered by the caller, which has more information.
+            GroupControl::Status(_) | GroupControl::Statistics(_) => {}
+        }
+    }
+
+    /// Returns the status without the applied index and the number of queues.
+    pub(crate) fn status(&self, leader: NodeId) -> GroupStatus {
+        group_status(&self.group, self.number, self.cluster.own_node(), leader)
+    }
+}
+
+/// Returns the status of a group as seen by `node`.
+pub(crate) fn group_status(group: &Group, number: GroupId, node: NodeId, leader: NodeId) -> GroupStatus {
+    GroupStatus {
+        group: number,
+        leader: leader_if_known(group, leader, node),
+        term: group.term(),
+        commit_index: group.commit(),
+        last_index: group.last_index(),
+        members: visible_members(group, node),
+        members_version: members_version(group),
+        ..GroupStatus::default()
+    }
+}
+
+/// Returns the known leader, or 0. Before a new leader is active, it does not know the other members. It then
+/// reports no leader, so that its incomplete list of members is not taken as complete.
+fn leader_if_known(group: &Group, leader: NodeId, node: NodeId) -> NodeId {
+    if leader == node && group.member_progress().is_empty() { 0 } else { leader }
+}
+
+/// Returns all members if `node` is the leader, otherwise only `node` itself.
+fn visible_members(group: &Group, node: NodeId) -> Vec<GroupMember> {
+    let known = group.member_progress();
+    if known.is_empty() {
+        let members = group.members();
+        let is_voter = members.voters.contains(&node);
+        let is_member = is_voter || members.learners.contains(&node);
+        let own = GroupMember { node, is_voter, ..GroupMember::default() };
+        return is_member.then_some(own).into_iter().collect();
+    }
+    known.into_iter().map(member_status).collect()
+}
+
+/// Returns the version of the members; 0 during a change and on followers.
+fn members_version(group: &Group) -> u64 {
+    let members = group.members();
+    if members.is_changing || group.member_progress().is_empty() { 0 } else { members.version }
+}
+
+fn member_status(member: MemberProgress) -> GroupMember {
+    GroupMember {
+        node: member.node,
+        is_voter: member.is_voter,
+        is_in_sync: member.is_in_sync,
+        lag_entries: member.lag_entries,
+        lag_bytes: member.lag_bytes,
+        is_receiving_snapshot: member.is_receiving_snapshot,
+    }
+}
