@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Shard;
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
+use super::{Shard, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
@@ -151,7 +151,7 @@ impl Shard {
         let refused_bytes = self.transfers.pending.refused_bytes() + message.size();
         if refused_bytes > self.shared.config.limits.mailbox_bytes && batch::copies(&message.record) > 1 {
             message.ticket.iter().for_each(|ticket| ticket.target_done());
-            return self.report_dropped(&message.source, TOO_MANY_REFUSED);
+            return report_dropped(&self.shared, &message.source, TOO_MANY_REFUSED);
         }
         self.transfers.pending.push(message);
         while self.has_too_many_refused() {
@@ -213,6 +213,21 @@ impl Shard {
         }
     }
 
+    fn resume_checks(&mut self) {
+        if self.transfers.paused_checks.is_empty() || !self.mailbox.has_capacity() {
+            return;
+        }
+        for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
+            let Some(slot) = self.slots.get_mut(&id) else { continue };
+            if half_messages::is_full(&self.shared, target) {
+                self.transfers.paused_checks.insert(id, target);
+            } else {
+                slot.queue.set_checks_paused(false);
+                self.update_slot(id);
+            }
+        }
+    }
+
     /// Removes the state of a deleted queue.
     pub(super) fn forget_transfers(&mut self, id: QueueId) {
         self.transfers.blocked.remove(&id);
@@ -230,7 +245,8 @@ impl Shard {
         }
         let mut targets = std::mem::take(&mut self.transfers.targets);
         targets.clear();
-        let transfer = self.prepare_transfer(source, *reason, record, now_ms, &mut targets);
+        let transfer =
+            self.transfers.prepare_transfer(&self.shared, source, *reason, record, now_ms, &mut targets);
         let delay_queues = transfer.iter().flat_map(|transfer| transfer.delay_queues());
         let all: Vec<_> = targets.iter().chain(delay_queues).copied().collect();
         self.transfers.round_work += TRANSFER_WORK + all.len() * (1 + record.len() / BYTES_PER_UNIT);
@@ -256,7 +272,7 @@ impl Shard {
                 ticket.iter().for_each(|ticket| ticket.target_done());
                 // If the message matches no queue, it is dropped silently, as in RabbitMQ.
                 if let Err(reason) = copies {
-                    self.report_dropped(source, reason);
+                    report_dropped(&self.shared, source, reason);
                 }
             }
         }
@@ -307,12 +323,6 @@ impl Shard {
             return Err(TOO_MANY_REFUSED);
         }
         Ok(after)
-    }
-
-    /// Counts a dropped dead letter and logs the reason.
-    pub(super) fn report_dropped(&self, source: &QueueEntry, reason: &str) {
-        self.shared.statistics.count_dropped_dead_letters(1);
-        tracing::warn!(vhost = &*source.vhost, source_queue = &*source.name, "dead letter dropped: {reason}");
     }
 
     /// For groups: sets the end of the leader lease.
@@ -371,4 +381,10 @@ impl Shard {
 fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
     shared.accepts_dead_letters(target)
         || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
+}
+
+/// Counts a dropped dead letter and logs the reason.
+pub(super) fn report_dropped(shared: &Shared, source: &QueueEntry, reason: &str) {
+    shared.statistics.count_dropped_dead_letters(1);
+    tracing::warn!(vhost = &*source.vhost, source_queue = &*source.name, "dead letter dropped: {reason}");
 }

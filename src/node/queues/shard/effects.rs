@@ -41,8 +41,22 @@ impl Shard {
                 }
                 Effect::SyncNow => self.log.hurry(),
                 Effect::AwaitTransfer(seq) => applied.committed.push(seq),
-                Effect::Check(record, count) => drop(self.send_check(id, &record, count, now_ms)),
-                Effect::Notify(notice) => self.report(id, *notice),
+                Effect::Check(record, count) => {
+                    if let Some(slot) = self.slots.get_mut(&id) {
+                        slot.send_check(
+                            &self.shared,
+                            &mut self.transfers,
+                            self.mailbox.has_capacity(),
+                            (&record, count),
+                            now_ms,
+                        );
+                    }
+                }
+                Effect::Notify(notice) => {
+                    if let Some(slot) = self.slots.get(&id) {
+                        slot.report(&self.shared, *notice);
+                    }
+                }
                 // Written before, together with those of deliveries.
                 Effect::Trace(..) => {}
                 Effect::ReplyToGet(reply) => self.answer_get(id, reply),

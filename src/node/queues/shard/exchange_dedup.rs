@@ -5,15 +5,20 @@
 //! synced. A crash in between may leave a stored message whose ID is unknown. Its publisher has received no
 //! confirm. In a cluster, the publisher's node repeats the message and marks it as a possible duplicate.
 
-use super::Shard;
-use crate::broker::batch::{self, Batch};
+use std::sync::Arc;
+
+use super::log::ShardLog;
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::Id;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::named::Failure;
 use crate::broker::queue::QueueCommand;
+use crate::node::inputs::ShardInput;
+use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{DedupRequest, PublishSource, ReplyTo};
-use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
+use crate::node::queues::transfer::{Origin, Ticket, TransferBatches};
+use crate::node::shared::Shared;
 
 /// Messages that have passed the check and are being transferred.
 #[derive(Default)]
@@ -24,77 +29,90 @@ pub(super) struct ExchangeDedup {
     duplicates: Map<(QueueId, Id), Vec<ReplyTo>>,
 }
 
-struct PassedMessage {
+pub(super) struct PassedMessage {
     key: Option<(QueueId, Id)>,
     id_expires_at_ms: u64,
     is_id_durable: bool,
     publisher: ReplyTo,
 }
 
-impl Shard {
-    /// Transfers a message to its targets unless the internal queue has seen its ID.
-    pub(super) fn deduplicate(
+/// One form of a message, as published or as it waits in delay queues, and its targets.
+type Form<'a> = (Message<'a>, Vec<TargetQueue>);
+
+/// Returns the forms of a message with those of their targets that still exist.
+pub(super) fn forms<'a>(shared: &Shared, batch: &'a Batch, request: &DedupRequest) -> Vec<Form<'a>> {
+    let topology = shared.topology();
+    let existing = |id: &QueueId| Some(topology.queue_by_id(*id)?.target());
+    let targets = request.targets.iter().map(|ids| ids.iter().filter_map(existing).collect());
+    batch::messages(&batch.records).zip(targets).collect()
+}
+
+impl ExchangeDedup {
+    /// Returns the message unless it is a duplicate. `has_seen` asks the internal queue.
+    pub(super) fn check(
         &mut self,
         queue: QueueId,
-        batch: &Batch,
-        check: DedupRequest,
+        request: &DedupRequest,
+        has_seen: impl Fn(&Id) -> bool,
         mut publisher: ReplyTo,
-        now_ms: u64,
-    ) {
-        let key = check.id.map(|id| (queue, Id::from(id)));
+        log: &mut ShardLog,
+    ) -> Option<PassedMessage> {
+        let key = request.id.as_deref().map(|id| (queue, Id::from(id)));
         if let Some(key) = &key {
-            if self.slots.get(&queue).is_some_and(|slot| slot.queue.has_seen_id(&key.1, now_ms)) {
-                return self.log.confirm_at(self.log.last_index(), publisher);
+            if has_seen(&key.1) {
+                log.confirm_at(log.last_index(), publisher);
+                return None;
             }
-            if let Some(publishers) = self.exchange_dedup.duplicates.get_mut(key) {
-                return publishers.push(publisher);
+            if let Some(publishers) = self.duplicates.get_mut(key) {
+                publishers.push(publisher);
+                return None;
             }
         }
-        if check.is_returned {
-            self.log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound as u32, 1)]));
+        if request.is_returned {
+            log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound as u32, 1)]));
         }
-        let targets: Vec<Vec<TargetQueue>> = {
-            let topology = self.shared.topology();
-            let existing = |id: &QueueId| Some(topology.queue_by_id(*id)?.target());
-            check.targets.iter().map(|ids| ids.iter().filter_map(existing).collect()).collect()
-        };
-        let forms = batch::messages(&batch.records).zip(&targets);
-        let target_count = forms.clone().map(|(_, targets)| targets.len()).sum();
-        if target_count == 0 {
-            // The ID is not recorded, so that the message can be sent again when a queue is bound.
-            return self.log.confirm_at(0, publisher);
-        }
-        let dedup = &mut self.exchange_dedup;
-        dedup.last_number += 1;
-        let ticket = Ticket::new(&self.mailbox, Origin::Deduplication(dedup.last_number));
-        ticket.split_target(target_count);
         // A single node forgets an ID together with its message. The next leader of a group must know all of them.
-        let mut is_id_durable = self.log.is_group();
-        for (message, targets) in forms {
-            is_id_durable |= message.persistent && targets.iter().any(|target| target.durable);
-            self.transfers.batches.add(PublishSource::Publisher, targets, &message, 0, Some(&ticket));
-        }
-        dedup.duplicates.extend(key.clone().map(|key| (key, Vec::new())));
-        let message =
-            PassedMessage { key, id_expires_at_ms: check.id_expires_at_ms, is_id_durable, publisher };
-        dedup.messages.insert(dedup.last_number, message);
+        let is_id_durable = log.is_group();
+        Some(PassedMessage { key, id_expires_at_ms: request.id_expires_at_ms, is_id_durable, publisher })
     }
 
-    pub(super) fn finish_deduplication(&mut self, number: u64, outcome: TransferOutcome, now_ms: u64) {
-        let Some(message) = self.exchange_dedup.messages.remove(&number) else { return };
-        let duplicates = message.key.as_ref().and_then(|key| self.exchange_dedup.duplicates.remove(key));
-        let publishers = std::iter::once(message.publisher).chain(duplicates.into_iter().flatten());
-        if outcome != TransferOutcome::Stored {
-            return publishers.for_each(|publisher| self.log.reject(publisher));
+    /// Transfers a message to its targets. They report to `shard`.
+    pub(super) fn transfer(
+        &mut self,
+        mut passed: PassedMessage,
+        forms: &[Form<'_>],
+        shard: &Arc<Mailbox<ShardInput>>,
+        log: &mut ShardLog,
+        batches: &mut TransferBatches,
+    ) {
+        let target_count = forms.iter().map(|(_, targets)| targets.len()).sum();
+        if target_count == 0 {
+            // The ID is not recorded, so that the message can be sent again when a queue is bound.
+            return log.confirm_at(0, passed.publisher);
         }
-        let recorded = message.key.and_then(|(queue, id)| {
-            self.apply(
-                queue,
-                QueueCommand::RecordId(id, message.id_expires_at_ms, message.is_id_durable),
-                now_ms,
-            )
-        });
-        let index = recorded.unwrap_or_default().log_index;
-        publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
+        self.last_number += 1;
+        let ticket = Ticket::new(shard, Origin::Deduplication(self.last_number));
+        ticket.split_target(target_count);
+        for (message, targets) in forms {
+            passed.is_id_durable |= message.persistent && targets.iter().any(|target| target.durable);
+            batches.add(PublishSource::Publisher, targets, message, 0, Some(&ticket));
+        }
+        self.duplicates.extend(passed.key.clone().map(|key| (key, Vec::new())));
+        self.messages.insert(self.last_number, passed);
+    }
+
+    /// Ends a transfer. Returns the command that records the ID, and the publishers that wait for the outcome.
+    pub(super) fn finish(&mut self, number: u64) -> (Option<(QueueId, QueueCommand)>, Vec<ReplyTo>) {
+        let Some(PassedMessage { key, id_expires_at_ms, is_id_durable, publisher }) =
+            self.messages.remove(&number)
+        else {
+            return (None, Vec::new());
+        };
+        let mut publishers = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
+        publishers.insert(0, publisher);
+        (
+            key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable))),
+            publishers,
+        )
     }
 }

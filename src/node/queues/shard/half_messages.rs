@@ -1,6 +1,7 @@
 //! Transactional messages: sends checks, and confirms commits when the target queues have their messages.
 
-use super::{Shard, ShardLog, Slot, WARNING_INTERVAL_MS};
+use super::dead_letters::Transfers;
+use super::{ShardLog, Slot};
 use crate::broker::batch::{self, Message, Role};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
@@ -31,25 +32,32 @@ impl CommitConfirms {
     }
 }
 
-impl Shard {
+impl Slot {
     /// Publishes a check through the default exchange. It is not repeated if it is lost, because the next one follows.
-    pub(super) fn send_check(&mut self, id: QueueId, record: &[u8], count: u32, now_ms: u64) -> Option<()> {
-        let slot = self.slots.get_mut(&id)?;
-        let settings = slot.entry.settings.features().transactions.as_ref()?;
+    /// `has_capacity` is about the shard; `check` is the half message and the number of its check.
+    pub(super) fn send_check(
+        &mut self,
+        shared: &Shared,
+        transfers: &mut Transfers,
+        has_capacity: bool,
+        check: (&[u8], u32),
+        now_ms: u64,
+    ) -> Option<()> {
+        let (record, count) = check;
+        let settings = self.entry.settings.features().transactions.as_ref()?;
         let (vhost, exchange, name) =
-            (&*slot.entry.vhost, &*slot.entry.name, settings.check_queue.as_deref()?);
-        let target = self.shared.topology().queue(vhost, name).map(|queue| queue.target());
-        if target.is_none() && now_ms >= slot.warn_at_ms {
-            slot.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
+            (&*self.entry.vhost, &*self.entry.name, settings.check_queue.as_deref()?);
+        let target = shared.topology().queue(vhost, name).map(|queue| queue.target());
+        if target.is_none() && self.warnings.is_due(now_ms) {
             tracing::warn!(vhost, exchange, queue = name, "transaction checks are lost: declare their queue");
-            self.shared.emit_event("transaction.check_queue.missing", || {
+            shared.emit_event("transaction.check_queue.missing", || {
                 vec![("vhost", text(vhost)), ("exchange", text(exchange)), ("queue", text(name))]
             });
         }
         // Each check copies its message to the log and to the check queue, and no publisher sets the pace.
-        if !self.mailbox.has_capacity() || is_full(&self.shared, target) {
-            slot.queue.set_checks_paused(true);
-            self.transfers.paused_checks.insert(id, target);
+        if !has_capacity || is_full(shared, target) {
+            self.queue.set_checks_paused(true);
+            transfers.paused_checks.insert(self.entry.id, target);
         }
         let (half, _) = batch::read(record)?;
         let check = Message {
@@ -62,27 +70,12 @@ impl Shard {
             role: Role::Message,
             ..half
         };
-        self.transfers.add(&[target?], &check, 0, None);
+        transfers.add(&[target?], &check, 0, None);
         Some(())
-    }
-
-    pub(super) fn resume_checks(&mut self) {
-        if self.transfers.paused_checks.is_empty() || !self.mailbox.has_capacity() {
-            return;
-        }
-        for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
-            let Some(slot) = self.slots.get_mut(&id) else { continue };
-            if is_full(&self.shared, target) {
-                self.transfers.paused_checks.insert(id, target);
-            } else {
-                slot.queue.set_checks_paused(false);
-                self.update_slot(id);
-            }
-        }
     }
 }
 
-fn is_full(shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
+pub(super) fn is_full(shared: &Shared, check_queue: Option<TargetQueue>) -> bool {
     check_queue.is_some_and(|target| match shared.local_shards().get(usize::from(target.shard)) {
         Some(shard) => !shard.has_capacity(),
         None => shared.has_dead_letter_backlog(target),

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::reconfigure::Reconfiguration;
-use super::{Applied, Shard, Slot};
+use super::{Applied, Shard, Slot, exchange_dedup, statistics};
 use crate::broker::arguments::QueueType;
+use crate::broker::arguments::describe_object;
 use crate::broker::batch::Batch;
+use crate::broker::channel::unacked::Settlement;
+use crate::broker::deduplication::Id;
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::{
     ConsumerSpec, MigrationState, Operation, OperationResult, Options, Priorities, Queue, QueueCommand,
@@ -17,10 +19,23 @@ use crate::broker::topology::QueueEntry;
 use crate::broker::versions;
 use crate::node::admin::statistics::ChurnEvent;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
 use crate::node::queues::requests::{
     ConsumeError, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse, ReplyTo,
 };
 use crate::node::queues::transfer::{Origin, TransferOutcome};
+use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
+
+/// Queues reconfigured per round.
+const QUEUES_PER_ROUND: usize = 512;
+
+/// An entry of the work list for changed settings.
+pub(super) enum Reconfiguration {
+    Queue(Arc<QueueEntry>),
+    /// Answered when all earlier entries are done.
+    Notify(oneshot::Sender<()>),
+}
 
 impl Shard {
     /// Handles one input.
@@ -33,7 +48,9 @@ impl Shard {
             ShardInput::Apply(inputs, responder) => {
                 inputs.into_iter().for_each(|input| self.handle(input, now_ms));
                 if let Some(responder) = responder {
-                    self.answer_commit_when_synced(responder);
+                    // Dropping the responder answers the client of the commit.
+                    self.log.hurry();
+                    self.log.when_synced(move || drop(responder));
                 }
             }
             ShardInput::Create(entry) => {
@@ -47,7 +64,7 @@ impl Shard {
             ShardInput::ReconfigureBarrier(reply) => {
                 self.reconfigurations.push_back(Reconfiguration::Notify(reply));
             }
-            ShardInput::Statistics(request) => self.reply_statistics(*request),
+            ShardInput::Statistics(request) => statistics::reply(&self.slots, &self.shared.clock, *request),
             ShardInput::Browse(id, request, reply) => {
                 send_reply(reply, self.slots.get(&id).map(|slot| slot.queue.browse(request)));
             }
@@ -115,7 +132,15 @@ impl Shard {
             QueueRequest::Delete(condition) => QueueResponse::Delete(self.delete(id, condition)),
             QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
             QueueRequest::Deduplicate { batch, check } => {
-                return self.deduplicate(id, &batch, *check, reply_to, now_ms);
+                let Self { exchange_dedup, slots, shared, mailbox, log, transfers, .. } = self;
+                let has_seen = |message_id: &Id| {
+                    slots.get(&id).is_some_and(|slot| slot.queue.has_seen_id(message_id, now_ms))
+                };
+                if let Some(message) = exchange_dedup.check(id, &check, has_seen, reply_to, log) {
+                    let forms = exchange_dedup::forms(shared, &batch, &check);
+                    exchange_dedup.transfer(message, &forms, mailbox, log, &mut transfers.batches);
+                }
+                return;
             }
             QueueRequest::ReplayHistory(target) => {
                 let Some(slot) = self.slots.get(&id) else { return };
@@ -159,6 +184,78 @@ impl Shard {
         }
     }
 
+    /// Reserves sequence numbers for the messages of a transaction, or rejects all of them.
+    fn reserve(&mut self, request: &ReservationRequest, now_ms: u64) {
+        let reservation = self.reserve_all(&request.publishes, now_ms).map(|publishes| {
+            let logged_settlements =
+                request.settlements.iter().map(|(id, settlement)| self.is_final(*id, *settlement)).collect();
+            let mut targets = request.publishes.iter().filter_map(|(id, ..)| self.slots.get(id));
+            let logs_dedup_ids = targets.any(|slot| slot.queue.drops_duplicates());
+            ReservationReply { publishes, logged_settlements, logs_dedup_ids }
+        });
+        // Settled messages must precede their settlement in the log, or a replay would restore them. A replay also
+        // needs the tables for the new messages.
+        let mut targets = request.publishes.iter().filter_map(|(id, ..)| self.slots.get(id));
+        if !request.settlements.is_empty() || targets.any(|slot| slot.entry.settings.features.is_some()) {
+            self.log.flush_enqueues();
+        }
+        let reply = TransactionInput::Reserved(request.transaction, request.part, reservation);
+        self.shared.transactions.push(reply);
+    }
+
+    /// A deleted queue needs no sequence numbers, because its messages are gone.
+    fn reserve_all(
+        &mut self,
+        publishes: &[(QueueId, Batch, u64)],
+        now_ms: u64,
+    ) -> Result<Vec<Vec<(u64, Batch)>>, AmqpError> {
+        let mut reserved = Vec::with_capacity(publishes.len());
+        for (id, batch, body_bytes) in publishes {
+            // Expired messages must not count towards the queue's limit.
+            self.apply(*id, QueueCommand::Tick, now_ms);
+            let Some(slot) = self.slots.get_mut(id) else {
+                reserved.push(Vec::new());
+                continue;
+            };
+            let Some(batches) = slot.queue.reserve(batch, *body_bytes) else {
+                let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
+                let text = format!("cannot commit: {queue} is full and rejects publishes");
+                self.release_reserved(publishes, &reserved, now_ms);
+                return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
+            };
+            reserved.push(batches);
+            if slot.entry.settings.features().tenants.is_some() {
+                // Logs the lanes that tenants have just taken. A crash may follow the commit at once.
+                self.apply(*id, QueueCommand::Tick, now_ms);
+            }
+        }
+        Ok(reserved)
+    }
+
+    fn release_reserved(
+        &mut self,
+        publishes: &[(QueueId, Batch, u64)],
+        reserved: &[Vec<(u64, Batch)>],
+        now_ms: u64,
+    ) {
+        for ((id, ..), batches) in publishes.iter().zip(reserved) {
+            for (first, _) in batches {
+                self.apply(*id, QueueCommand::ReleaseReservation(*first), now_ms);
+            }
+        }
+    }
+
+    /// Whether a settlement removes messages immediately and must therefore be logged.
+    fn is_final(&self, id: QueueId, settlement: Settlement) -> bool {
+        self.slots.get(&id).filter(|slot| slot.entry.durable && !slot.entry.settings.is_stream()).is_some_and(
+            |slot| match settlement {
+                Settlement::Ack => true,
+                Settlement::Requeue | Settlement::Fail => false,
+                Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
+            },
+        )
+    }
+
     /// All targets of a transfer have responded.
     fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
         match origin {
@@ -169,7 +266,15 @@ impl Shard {
                 self.shared.statistics.count_confirmed_dead_letters(1);
                 self.apply(id, QueueCommand::DeadLettered(seq), now_ms);
             }
-            Origin::Deduplication(number) => self.finish_deduplication(number, outcome, now_ms),
+            Origin::Deduplication(number) => {
+                let (record_id, publishers) = self.exchange_dedup.finish(number);
+                if outcome != TransferOutcome::Stored {
+                    return publishers.into_iter().for_each(|publisher| self.log.reject(publisher));
+                }
+                let recorded = record_id.and_then(|(id, command)| self.apply(id, command, now_ms));
+                let index = recorded.unwrap_or_default().log_index;
+                publishers.into_iter().for_each(|publisher| self.log.confirm_at(index, publisher));
+            }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
             Origin::Task(_) => {}
         }
@@ -225,13 +330,33 @@ impl Shard {
         Some(counts.ready + counts.delayed)
     }
 
+    /// Applies changed settings to some queues. A policy may change all queues at once, so this takes several rounds.
+    pub(super) fn reconfigure(&mut self, now_ms: u64) {
+        for _ in 0..QUEUES_PER_ROUND {
+            match self.reconfigurations.pop_front() {
+                Some(Reconfiguration::Queue(entry)) => self.reconfigure_queue(entry, now_ms),
+                Some(Reconfiguration::Notify(reply)) => send_reply(reply, ()),
+                None => return,
+            }
+        }
+    }
+
+    fn reconfigure_queue(&mut self, entry: Arc<QueueEntry>, now_ms: u64) {
+        let id = entry.id;
+        // The queue may have been deleted.
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        let options = queue_options(&entry);
+        slot.entry = entry;
+        self.apply(id, QueueCommand::SetOptions(Box::new(options)), now_ms);
+    }
+
     fn delete(&mut self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
         let ready = self.check_delete(id, condition)?;
         if condition.check_only {
             return Ok(ready);
         }
         if let Some(slot) = self.slots.remove(&id) {
-            self.retain_counts(&slot);
+            slot.retain_counts(&self.shared);
             self.shared.statistics.count_churn(ChurnEvent::QueueDeleted, 1);
             self.clean_up_deleted(id, slot);
         }

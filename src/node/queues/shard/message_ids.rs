@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::Shard;
-use crate::broker::queue::QueueCommand;
+use super::Slot;
+use crate::broker::ids::QueueId;
+use crate::broker::maps::Map;
+use crate::node::shared::Shared;
 
 /// Memory for the message IDs of a shard, which is part of the node's total.
 pub(super) struct MessageIdAccount {
@@ -24,45 +26,44 @@ impl MessageIdAccount {
         self.node_bytes.fetch_add(after, Ordering::Relaxed);
         self.node_bytes.fetch_sub(before, Ordering::Relaxed);
     }
-}
 
-impl Drop for MessageIdAccount {
-    fn drop(&mut self) {
-        self.node_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-impl Shard {
     /// If the node has too many message IDs, the queues with most of them forget the oldest. A shard always keeps
     /// its share of the limit, so that others cannot take it. The total is therefore less than twice the limit.
-    pub(super) fn limit_message_ids(&mut self, now_ms: u64) {
-        let limit_bytes = self.shared.config.memory.message_ids_bytes;
-        let (bytes, node_bytes) =
-            (self.message_ids.bytes, self.message_ids.node_bytes.load(Ordering::Relaxed));
-        if node_bytes <= limit_bytes || bytes <= self.shared.share_of(limit_bytes) {
-            return;
+    /// Returns these queues and the bytes that each may keep.
+    pub(super) fn limits(&mut self, shared: &Shared, slots: &Map<QueueId, Slot>) -> Vec<(QueueId, usize)> {
+        let limit_bytes = shared.config.memory.message_ids_bytes;
+        let (bytes, node_bytes) = (self.bytes, self.node_bytes.load(Ordering::Relaxed));
+        if node_bytes <= limit_bytes || bytes <= shared.share_of(limit_bytes) {
+            return Vec::new();
         }
         // Slightly more than necessary, because it takes time to find the queues.
         let excess_bytes = node_bytes - limit_bytes / 8 * 7;
-        let mut bytes_left =
-            bytes.saturating_sub(excess_bytes).max(self.shared.share_of(limit_bytes) / 8 * 7);
-        if !std::mem::replace(&mut self.message_ids.has_warned, true) {
+        let mut bytes_left = bytes.saturating_sub(excess_bytes).max(shared.share_of(limit_bytes) / 8 * 7);
+        if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 limit_bytes,
                 "too many message IDs: the queues and exchanges with most of them forget the oldest; reduce \
                  x-cache-size, or raise memory.message_ids_bytes"
             );
         }
-        let sizes = self.slots.iter().map(|(id, slot)| (slot.id_bytes, *id)).filter(|(bytes, _)| *bytes > 0);
+        let sizes = slots.iter().map(|(id, slot)| (slot.id_bytes, *id)).filter(|(bytes, _)| *bytes > 0);
         let mut sizes: Vec<_> = sizes.collect();
         sizes.sort_unstable();
+        let mut limits = Vec::new();
         // From the smallest queue on, each gets an equal part of the memory that is left.
         for (position, (bytes, id)) in sizes.iter().enumerate() {
             let bytes_max = bytes_left / (sizes.len() - position);
             if *bytes > bytes_max {
-                self.apply(*id, QueueCommand::ForgetIds(bytes_max), now_ms);
+                limits.push((*id, bytes_max));
             }
             bytes_left -= bytes.min(&bytes_max);
         }
+        limits
+    }
+}
+
+impl Drop for MessageIdAccount {
+    fn drop(&mut self) {
+        self.node_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

@@ -5,14 +5,12 @@
 //! - `dead_letters`: dead letters and other transfers between queues
 //! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
-//! - `reconfigure`: changed queue settings
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
 //! - `statistics`: queue statistics
-//! - `transactions`: reservations for transactional messages
 //! - `memory`: spilling to the cold store, and checkpoints
 //! - `record`: format of queue records in the log
 //! - `log`: records, and what waits until they are durable
@@ -27,13 +25,13 @@ mod log;
 mod memory;
 mod message_ids;
 mod pending_transfers;
-mod reconfigure;
+
 pub(crate) mod record;
 mod reports;
 mod statistics;
 #[cfg(test)]
 mod tests;
-mod transactions;
+
 mod transfer_routing;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -57,19 +55,17 @@ use dead_letters::Transfers;
 use effects::Applied;
 use exchange_dedup::ExchangeDedup;
 use history_replay::HistoryReplays;
+use inputs::Reconfiguration;
 pub(crate) use inputs::queue_options;
 pub(crate) use log::RecordSink;
 use log::ShardLog;
 use memory::MemoryAccount;
 use message_ids::MessageIdAccount;
-use reconfigure::Reconfiguration;
 
 /// Messages handled before other tasks get their turn. Each input counts as some messages in addition to
 /// those it contains, so that a publish to thousands of queues does not delay other connections.
 const ROUND_MESSAGES_MAX: usize = 32 * 1024;
 const INPUT_COST_MESSAGES: usize = 16;
-
-const WARNING_INTERVAL_MS: u64 = 60_000;
 
 /// A queue and the shard's data about it.
 struct Slot {
@@ -84,8 +80,7 @@ struct Slot {
     pending_gets: VecDeque<ReplyTo>,
     /// The queue's row as last written to the cold store.
     written_row: Vec<u8>,
-    /// No warning about a missing queue for checks or traces is logged before this time.
-    warn_at_ms: u64,
+    warnings: reports::Warnings,
 }
 
 /// A shard.
@@ -169,7 +164,7 @@ impl Shard {
             hot_bytes: 0,
             id_bytes: 0,
             is_full: false,
-            warn_at_ms: 0,
+            warnings: reports::Warnings::default(),
             pending_gets,
             written_row,
         };
@@ -218,7 +213,9 @@ impl Shard {
         self.reconfigure(now_ms);
         self.retry_blocked_transfers(now_ms);
         self.tick(now_ms);
-        self.limit_message_ids(now_ms);
+        for (id, bytes_max) in self.message_ids.limits(&self.shared, &self.slots) {
+            self.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+        }
     }
 
     /// Returns the time of the next round if no input arrives, in Unix milliseconds; 0 if there is more work
@@ -266,8 +263,8 @@ impl Shard {
         let slot = self.slots.get_mut(&id)?;
         let mut effects = std::mem::take(&mut self.effects);
         slot.queue.apply(command, now_ms, &mut effects);
-        if slot.entry.settings.features().is_traced {
-            self.trace(id, &effects, now_ms);
+        if slot.entry.settings.features().is_traced && !effects.is_empty() {
+            slot.trace(&self.shared, &mut self.transfers, &effects, now_ms);
         }
         let applied = self.execute_effects(id, &mut effects, now_ms);
         self.effects = effects;
@@ -338,6 +335,11 @@ impl Shard {
 
     pub(crate) fn queue_count(&self) -> usize {
         self.slots.len()
+    }
+
+    /// Adds the counters of all queues to the node's totals, before the shard is dropped.
+    pub(crate) fn retain_all_counts(&self) {
+        self.slots.values().for_each(|slot| slot.retain_counts(&self.shared));
     }
 
     /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.

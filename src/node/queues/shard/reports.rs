@@ -1,21 +1,45 @@
 //! Reports for operators: trace entries, and the log lines and events for the notices of queues.
 
-use super::{Shard, WARNING_INTERVAL_MS};
+use super::Slot;
+use super::dead_letters::Transfers;
 use crate::broker::batch;
-use crate::broker::ids::QueueId;
 use crate::broker::queue::{Effect, GetReply, Notice};
 use crate::broker::trace::{self, Entry, Event};
 use crate::node::admin::events::emit::{EventFields, number, text};
+use crate::node::shared::Shared;
 
-impl Shard {
+const WARNING_INTERVAL_MS: u64 = 60_000;
+
+/// Limits the warnings about a missing queue for checks or traces.
+#[derive(Default)]
+pub(super) struct Warnings {
+    next_at_ms: u64,
+}
+
+impl Warnings {
+    /// Returns true at most once per interval.
+    pub(super) fn is_due(&mut self, now_ms: u64) -> bool {
+        let is_due = now_ms >= self.next_at_ms;
+        if is_due {
+            self.next_at_ms = now_ms + WARNING_INTERVAL_MS;
+        }
+        is_due
+    }
+}
+
+impl Slot {
     /// Writes the trace entries for the effects of a command. A trace must not stop its queue, so entries are dropped
     /// while the stream cannot take them.
-    pub(super) fn trace(&mut self, id: QueueId, effects: &[Effect], now_ms: u64) {
-        let Some(slot) = self.slots.get_mut(&id).filter(|_| !effects.is_empty()) else { return };
-        let (vhost, queue) = (&*slot.entry.vhost, &*slot.entry.name);
-        let Some(target) = self.shared.trace_stream(vhost) else {
-            if now_ms >= slot.warn_at_ms {
-                slot.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
+    pub(super) fn trace(
+        &mut self,
+        shared: &Shared,
+        transfers: &mut Transfers,
+        effects: &[Effect],
+        now_ms: u64,
+    ) {
+        let (vhost, queue) = (&*self.entry.vhost, &*self.entry.name);
+        let Some(target) = shared.trace_stream(vhost) else {
+            if self.warnings.is_due(now_ms) {
                 tracing::warn!(
                     vhost,
                     queue,
@@ -25,11 +49,11 @@ impl Shard {
             }
             return;
         };
-        let at_ms = self.shared.clock.to_unix_ms(now_ms);
+        let at_ms = shared.clock.to_unix_ms(now_ms);
         let mut write = |event, seq, record: Option<&[u8]>| {
             let message = record.and_then(batch::read).map(|(message, _)| message);
             Entry::new(event, Some((queue, seq)), message, at_ms)
-                .send(now_ms, |entry| self.transfers.add(&[target], entry, 0, None));
+                .send(now_ms, |entry| transfers.add(&[target], entry, 0, None));
         };
         for effect in effects {
             match effect {
@@ -47,11 +71,10 @@ impl Shard {
         }
     }
 
-    pub(super) fn report(&self, id: QueueId, notice: Notice) {
-        let Some(slot) = self.slots.get(&id) else { return };
-        let (vhost, name) = (&*slot.entry.vhost, &*slot.entry.name);
+    pub(super) fn report(&self, shared: &Shared, notice: Notice) {
+        let (vhost, name) = (&*self.entry.vhost, &*self.entry.name);
         let emit = |event, fields: EventFields| {
-            self.shared
+            shared
                 .emit_event(event, || [vec![("vhost", text(vhost)), ("name", text(name))], fields].concat());
         };
         match notice {

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Shard;
-use super::dead_letters::Transfers;
+use super::dead_letters::{Transfers, report_dropped};
 use crate::broker::batch::{self, Message, Role};
 use crate::broker::dead_letter::{Death, dead_letter_header, queues_since_rejection};
 use crate::broker::ids::TargetQueue;
@@ -80,10 +79,11 @@ impl Transfer<'_> {
     }
 }
 
-impl Shard {
+impl Transfers {
     /// Prepares a message that leaves its queue, and finds its targets.
     pub(super) fn prepare_transfer<'a>(
         &mut self,
+        shared: &Shared,
         source: &'a QueueEntry,
         reason: DeathReason,
         record: &'a [u8],
@@ -91,7 +91,7 @@ impl Shard {
         targets: &mut Vec<TargetQueue>,
     ) -> Option<Transfer<'a>> {
         let Some(exchange) = &source.delay_queue_of else {
-            return self.dead_letter_transfer(source, reason, record, now_ms, targets);
+            return self.dead_letter_transfer(shared, source, reason, record, now_ms, targets);
         };
         let (original, _) = batch::read(record)?;
         let is_delay_over = !original.role.is_transactional();
@@ -104,12 +104,13 @@ impl Shard {
             )
         };
         // Keys in `BCC` are used for routing, but are not in the new header.
-        let delay_queues = self.route_transfer(source, exchange, &original, is_delay_over, targets);
+        let delay_queues = self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
         Some(Transfer { original, header, delay_queues, cause })
     }
 
     fn dead_letter_transfer<'a>(
         &mut self,
+        shared: &Shared,
         entry: &'a QueueEntry,
         reason: DeathReason,
         record: &'a [u8],
@@ -119,11 +120,11 @@ impl Shard {
         let exchange = entry.settings.dead_letter_exchange.as_deref()?;
         let routing_key = entry.settings.dead_letter_routing_key.as_deref();
         let (original, _) = batch::read(record)?;
-        let death =
-            Death { queue: &entry.name, reason, at_ms: self.shared.clock.to_unix_ms(now_ms), routing_key };
+        let death = Death { queue: &entry.name, reason, at_ms: shared.clock.to_unix_ms(now_ms), routing_key };
         let header = dead_letter_header(&original, &death)?;
         let key = routing_key.map_or(original.routing_key, str::as_bytes);
         let delay_queues = self.route_transfer(
+            shared,
             entry,
             exchange,
             &Message { routing_key: key, header: &header, ..original },
@@ -134,7 +135,7 @@ impl Shard {
             let headers = Properties::parse(&header).ok()?.headers.unwrap_or_default();
             let visited = queues_since_rejection(headers);
             let is_visited = |queue: &QueueEntry| visited.binary_search(&queue.name.as_bytes()).is_ok();
-            let topology = self.shared.topology();
+            let topology = shared.topology();
             targets.retain(|target| topology.queue_by_id(target.id).is_some_and(|queue| !is_visited(queue)));
         }
         let cause = Cause::DeadLetter { exchange: exchange.as_bytes(), routing_key: key };
@@ -143,18 +144,18 @@ impl Shard {
 
     fn route_transfer(
         &mut self,
+        shared: &Shared,
         entry: &QueueEntry,
         exchange: &str,
         message: &Message<'_>,
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
     ) -> Vec<TargetQueue> {
-        let routed = route(&self.shared, &entry.vhost, exchange, message, is_delay_over, targets);
-        let steps =
-            routed.as_ref().map_or(self.shared.config.limits.routing_steps_max, |routed| routed.steps);
-        self.transfers.count_routing_steps(steps);
+        let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
+        let steps = routed.as_ref().map_or(shared.config.limits.routing_steps_max, |routed| routed.steps);
+        self.count_routing_steps(steps);
         if routed == Err(RouteError::TooManySteps) {
-            self.report_dropped(entry, &self.shared.too_many_steps(&entry.vhost, exchange));
+            report_dropped(shared, entry, &shared.too_many_steps(&entry.vhost, exchange));
         }
         // If the exchange is missing, there are no targets.
         routed.unwrap_or_default().delay_queues
