@@ -4,7 +4,7 @@
 //! has no answer.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -33,6 +33,7 @@ use crate::node::clients::auth::{LoginThrottle, Oauth, Passwords};
 use crate::node::clients::connection_registry::ConnectionRegistry;
 use crate::node::clients::connection_slots::ConnectionSlots;
 use crate::node::clients::replies::Replies;
+use crate::node::metadata::sync::MetadataSync;
 use crate::node::queues::full_queues::FullQueues;
 use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::large_message_budget::LargeMessageBudget;
@@ -73,11 +74,7 @@ pub(crate) struct Shared {
     pub(crate) full_queues: FullQueues,
     pub(crate) metadata: Arc<Mailbox<MetadataInput>>,
     pub(crate) transactions: Arc<Mailbox<TransactionInput>>,
-    /// The log is synced up to this index of [`METADATA_SHARD`].
-    pub(crate) metadata_synced_index: AtomicU64,
-    /// Clients that delay their replies until the log is synced up to an index.
-    metadata_sync_waiters: Mutex<Vec<(u64, Arc<ClientLink>)>>,
-    metadata_sync_notify: Notify,
+    pub(crate) metadata_sync: MetadataSync,
     /// Every connection holds a slot. The configuration and the limit of open files determine their number.
     pub(crate) connection_slots: Arc<ConnectionSlots>,
     pub(crate) clients: DashMap<ConnectionId, Arc<ClientLink>>,
@@ -142,9 +139,7 @@ impl Shared {
             full_queues: FullQueues::default(),
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
             transactions: Arc::new(Mailbox::new(mailbox_bytes)),
-            metadata_synced_index: AtomicU64::new(0),
-            metadata_sync_waiters: Mutex::default(),
-            metadata_sync_notify: Notify::new(),
+            metadata_sync: MetadataSync::default(),
             connection_slots,
             clients: DashMap::new(),
             replies: Replies::default(),
@@ -404,35 +399,12 @@ impl Shared {
         }
     }
 
-    /// Notifies a client when the log is synced up to `index`. The caller must check the index again
-    /// afterwards.
-    pub(crate) fn notify_when_metadata_synced(&self, index: u64, client: Arc<ClientLink>) {
-        self.metadata_sync_waiters.lock().unwrap_or_else(PoisonError::into_inner).push((index, client));
-    }
-
-    /// Records that the log is synced up to `index`, and notifies waiting tasks.
-    pub(crate) fn mark_metadata_synced(&self, index: u64) {
-        self.metadata_synced_index.fetch_max(index, Ordering::SeqCst);
-        let mut waiters = self.metadata_sync_waiters.lock().unwrap_or_else(PoisonError::into_inner);
-        for (_, client) in waiters.extract_if(.., |(waiting, _)| *waiting <= index) {
-            client.mailbox.push(ClientInput::MetadataSynced);
-        }
-        drop(waiters);
-        self.metadata_sync_notify.notify_waiters();
-    }
-
-    /// Waits until the log is synced up to `index`. Returns false if the node stops before.
+    /// Waits until the log of the topology is synced up to `index`. Returns false if the node stops before.
     pub(crate) async fn wait_for_metadata_sync(&self, index: u64) -> bool {
-        loop {
-            let mut notified = std::pin::pin!(self.metadata_sync_notify.notified());
-            notified.as_mut().enable();
-            if self.metadata_synced_index.load(Ordering::SeqCst) >= index {
-                return true;
-            }
-            tokio::select! {
-                () = notified => {}
-                () = self.stopped() => return false,
-            }
+        tokio::select! {
+            biased;
+            () = self.metadata_sync.wait(index) => true,
+            () = self.stopped() => false,
         }
     }
 
@@ -485,21 +457,5 @@ mod tests {
         assert_eq!((node_of(first), second), (3, first + 1));
         shared.use_ids_of_run(3, 8);
         assert!(shared.next_id() > second + 1_000_000_000_000);
-    }
-
-    #[test]
-    fn clients_are_notified_when_their_index_is_synced() {
-        let config = Config::load(None).expect("the default configuration is valid");
-        let shared =
-            Shared::single_node(config, Clock::start(), Topology::new(MailboxLayout::single_node(1)), 1);
-        let client = Arc::new(ClientLink { id: 1, mailbox: Mailbox::new(usize::MAX) });
-        shared.notify_when_metadata_synced(5, Arc::clone(&client));
-        let mut inputs = Vec::new();
-        shared.mark_metadata_synced(4);
-        client.mailbox.take(&mut inputs);
-        assert!(inputs.is_empty());
-        shared.mark_metadata_synced(5);
-        client.mailbox.take(&mut inputs);
-        assert!(matches!(inputs.as_slice(), [ClientInput::MetadataSynced]));
     }
 }

@@ -26,7 +26,7 @@ use crate::node::cluster::handle::Cluster;
 use crate::node::inputs::{ClientInput, ClientLink};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse};
-use crate::node::queues::transfer::TaskTransfers;
+use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
 use crate::node::shared::Shared;
 
 /// Maximum number of queues transferred at the same time. The others work as before.
@@ -239,7 +239,9 @@ impl Migration {
             () = self.shared.stopped() => return None,
         }
         let (queue, consumer) = (self.predecessor.target(), self.consumer);
-        self.shared.send(queue, QueueRequest::Settle { consumer, kind: Settlement::Ack, ranges });
+        let is_stored = transfers.outcomes().iter().all(|outcome| *outcome == Some(TransferOutcome::Stored));
+        let kind = if is_stored { Settlement::Ack } else { Settlement::Requeue };
+        self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
         self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
         Some(())
     }

@@ -234,7 +234,7 @@ impl MetadataGroup {
             MetadataInput::Control(control) => self.handle_control(control),
             MetadataInput::LogSynced(index) => {
                 self.synced_index = self.synced_index.max(index);
-                self.shared.mark_metadata_synced(index);
+                self.shared.metadata_sync.advance(index);
             }
             MetadataInput::GroupLogSynced(index) => self.raft.log_synced(index),
             MetadataInput::Checkpoint(reply) => self.start_checkpoint(reply),

@@ -11,6 +11,8 @@
 //! - `queue_checks`: answers of queues that requests wait for
 //! - `requests`: requests of clients and shards
 //! - `snapshot_transfer`: snapshots for members that are too far behind
+//!
+//! Both report through `sync` how far their log is synced.
 
 mod apply;
 mod effects;
@@ -23,11 +25,11 @@ mod queue_checks;
 pub(crate) mod replicated_state;
 mod requests;
 mod snapshot_transfer;
+pub(crate) mod sync;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -94,7 +96,7 @@ impl MetadataTask {
             | MetadataInput::Control(_)
             | MetadataInput::GroupLogSynced(_)
             | MetadataInput::SnapshotInstalled(_) => {}
-            MetadataInput::LogSynced(index) => self.shared.mark_metadata_synced(index),
+            MetadataInput::LogSynced(index) => self.shared.metadata_sync.advance(index),
             MetadataInput::Checkpoint(reply) => self.checkpoint = Some(reply),
         }
     }
@@ -127,7 +129,7 @@ impl MetadataTask {
 
     /// Writes rows to the cold store after the log is synced. The store must never be ahead of the log.
     fn store_synced_rows(&mut self) {
-        if self.shared.metadata_synced_index.load(Ordering::SeqCst) < self.index {
+        if self.shared.metadata_sync.index() < self.index {
             return;
         }
         self.cold.send();

@@ -64,7 +64,7 @@ impl RecoveredGroups {
         let is_new_cluster = cluster_creation::creates_cluster(membership, recovered);
         let state = if is_new_cluster {
             cluster_creation::create_groups(cold, recovered, membership, now_ms)?;
-            cluster_creation::warn_of_local_exchanges(&recovered.topology);
+
             cluster_creation::initial_state(membership, addresses)
         } else {
             cluster_creation::create_missing_groups(&mut recovered.groups, membership);

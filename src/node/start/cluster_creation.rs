@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, QueueId};
 use crate::broker::queue::Queue;
-use crate::broker::topology::Topology;
 use crate::node::cluster::formation::NodeAddresses;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::groups::row::{GroupRow, STATE_ROW};
@@ -72,22 +71,6 @@ pub(super) fn initial_state(membership: &Membership, addresses: &NodeAddresses) 
         ..MemberNode::default()
     };
     MetadataState::create(membership.cluster_id().unwrap_or(0), membership.groups, first)
-}
-
-/// Logs exchanges of the single node that clients cannot use through other nodes. New ones are refused.
-pub(super) fn warn_of_local_exchanges(topology: &Topology) {
-    for vhost in topology.vhosts() {
-        for exchange in topology.exchanges(&vhost) {
-            if exchange.internal_queue.is_some() {
-                tracing::warn!(
-                    %vhost,
-                    exchange = &*exchange.name,
-                    "exchanges with deduplication or recent history lose messages that are published through \
-                     other nodes: delete this one before other nodes join"
-                );
-            }
-        }
-    }
 }
 
 fn store_queue(cold: &ColdStore, id: QueueId, queue: &mut Queue, now_ms: u64) -> Result<(), StorageError> {

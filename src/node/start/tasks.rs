@@ -47,7 +47,7 @@ impl Node {
             };
             self.supervise("shard", Shard::new(params).run());
         }
-        self.shared.mark_metadata_synced(index_of(METADATA_SHARD));
+        self.shared.metadata_sync.advance(index_of(METADATA_SHARD));
         if self.cluster_member.is_none() {
             let index = index_of(METADATA_SHARD);
             let cold = self.cold.link(Arc::clone(&self.shared.shards[0]));

@@ -81,7 +81,7 @@ struct JobRun<'a> {
 }
 
 impl JobRun<'_> {
-    async fn run(&mut self) -> Result<(), String> {
+    async fn run(&self) -> Result<(), String> {
         let counts = self.queue.counts().await?;
         self.job.progress().total = counts.ready + counts.unacked + counts.delayed;
         let request =

@@ -1,7 +1,9 @@
 //! Stops reading from publishing connections while a resource alarm is on (RabbitMQ: Memory and Disk Alarms).
 
-use super::session::Session;
+use super::context::Context;
 use super::{Client, READ_BYTES_MAX};
+use crate::node::shared::Shared;
+use crate::protocol::connection::Connection;
 
 /// How often a blocked connection is checked for a closed socket or a pending `connection.close`.
 const CHECK_INTERVAL_MS: u64 = 1000;
@@ -19,55 +21,55 @@ pub(super) enum BlockState {
     Closing,
 }
 
-impl Session {
+impl BlockState {
     /// Whether publishes must wait for alarms. Checked once per read.
-    pub(super) fn respects_alarms(&self) -> bool {
-        self.shared.resource_alarms.any_active() && !matches!(self.block, BlockState::Closing)
+    pub(super) fn respects_alarms(&self, shared: &Shared) -> bool {
+        shared.resource_alarms.any_active() && !matches!(self, Self::Closing)
     }
 
     /// Whether the next method must wait until the alarm ends. Closing connections are never blocked.
-    pub(super) fn is_blocked(&self) -> bool {
-        matches!(self.block, BlockState::Blocked { .. }) && self.connection.is_running()
+    pub(super) fn is_blocked(&self, connection: &Connection) -> bool {
+        matches!(self, Self::Blocked { .. }) && connection.is_running()
     }
 
     /// Blocks the connection if an alarm is on. Called before a publish is read.
-    pub(super) fn block(&mut self) -> bool {
-        let Some(reason) = self.shared.resource_alarms.reason() else { return false };
-        if !self.connection.is_running() {
+    pub(super) fn block(&mut self, context: &mut Context, connection: &Connection) -> bool {
+        let Some(reason) = context.shared.resource_alarms.reason() else { return false };
+        if !connection.is_running() {
             return false;
         }
-        tracing::debug!(connection = self.link.id, peer = %self.peer, reason, "connection blocked");
-        let is_notified = self.connection.send_blocked(reason, &mut self.out);
-        self.counters.report_soon();
-        self.block = BlockState::Blocked { is_notified, next_check_ms: self.now_ms + CHECK_INTERVAL_MS };
+        tracing::debug!(connection = context.link.id, peer = %context.endpoint.peer, reason, "connection blocked");
+        let is_notified = connection.send_blocked(reason, &mut context.output.frames);
+        context.counters.report_soon();
+        *self = Self::Blocked { is_notified, next_check_ms: context.now_ms + CHECK_INTERVAL_MS };
         true
     }
 
     /// Blocks a connection whose unconfirmed publishes wait for a majority, so that a client that waits for
     /// confirms is notified too.
-    pub(super) fn block_for_missing_majority(&mut self) {
-        if matches!(self.block, BlockState::Unblocked) {
-            self.block();
+    pub(super) fn block_for_missing_majority(&mut self, context: &mut Context, connection: &Connection) {
+        if matches!(self, Self::Unblocked) {
+            self.block(context, connection);
         }
     }
 
     /// Unblocks the connection when all alarms are over.
-    pub(super) fn check_alarms(&mut self) {
-        if let BlockState::Blocked { is_notified, .. } = self.block
-            && !self.shared.resource_alarms.any_active()
+    pub(super) fn check_alarms(&mut self, context: &mut Context, connection: &Connection) {
+        if let Self::Blocked { is_notified, .. } = *self
+            && !context.shared.resource_alarms.any_active()
         {
-            self.block = BlockState::Unblocked;
-            self.counters.report_soon();
-            if is_notified && self.connection.is_running() {
-                self.connection.send_unblocked(&mut self.out);
+            *self = Self::Unblocked;
+            context.counters.report_soon();
+            if is_notified && connection.is_running() {
+                connection.send_unblocked(&mut context.output.frames);
             }
         }
     }
 
-    pub(super) fn block_timeout_ms(&self) -> Option<u64> {
-        match self.block {
-            BlockState::Blocked { next_check_ms, .. } => Some(next_check_ms),
-            BlockState::Unblocked | BlockState::Closing => None,
+    pub(super) fn check_at_ms(&self) -> Option<u64> {
+        match *self {
+            Self::Blocked { next_check_ms, .. } => Some(next_check_ms),
+            Self::Unblocked | Self::Closing => None,
         }
     }
 }
@@ -77,10 +79,10 @@ impl Client {
     /// waits for the reply.
     pub(super) async fn check_blocked_peer(&mut self) {
         let BlockState::Blocked { next_check_ms, .. } = &mut self.session.block else { return };
-        if *next_check_ms > self.session.now_ms {
+        if *next_check_ms > self.session.context.now_ms {
             return;
         }
-        *next_check_ms = self.session.now_ms + CHECK_INTERVAL_MS;
+        *next_check_ms = self.session.context.now_ms + CHECK_INTERVAL_MS;
         if self.socket.is_half_closed().await || self.is_close_next().await {
             self.session.block = BlockState::Closing;
         }

@@ -1,15 +1,15 @@
-//! `basic.consume`, `basic.cancel`, `basic.get`, `basic.qos` and `queue.purge`: requests that a shard
-//! answers.
+//! Starts and ends consumers; `basic.get` and `basic.qos`.
 
 use std::sync::Arc;
 
-use amq_protocol::protocol::{AMQPClass, basic, queue};
+use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
 
 use super::declare::{generate_name, unimplemented};
 use super::release::channel_consumers;
 use super::session::Session;
+use super::timeouts::{ack_timed_out, ack_timeout_ms, queue_ack_timeout_ms};
 use crate::broker::arguments::{QueueType, StreamConsumer, StreamStart, describe_object, integer, type_name};
 use crate::broker::batch;
 use crate::broker::channel::consumers::ChannelConsumer;
@@ -37,19 +37,19 @@ impl Session {
             Basic::Cancel(cancel) => self.cancel(number, cancel).await,
             Basic::Get(get) => self.get(number, &get).await,
             Basic::Recover(recover) => {
-                self.recover(number, recover.requeue)?;
+                self.context.recover(number, recover.requeue)?;
                 let ok = Basic::RecoverOk(basic::RecoverOk {});
-                self.reply(number, false, AMQPClass::Basic(ok));
+                self.context.reply(number, false, AMQPClass::Basic(ok));
                 Ok(())
             }
-            Basic::RecoverAsync(recover) => self.recover(number, recover.requeue),
+            Basic::RecoverAsync(recover) => self.context.recover(number, recover.requeue),
             other => Err(unimplemented(&AMQPClass::Basic(other))),
         }
     }
 
     fn qos(&mut self, number: u16, qos: &basic::Qos) -> Result<(), AmqpError> {
-        let now_ms = self.now_ms;
-        let channel = self.channel(number)?;
+        let now_ms = self.context.now_ms;
+        let channel = self.context.channel(number)?;
         // AMQP has no method for this purpose, and every client library can send this one.
         channel.unacked.renew_timeouts(now_ms);
         if qos.global {
@@ -61,28 +61,28 @@ impl Session {
                 self.set_channel_prefetch(number, 0)?;
             }
         }
-        self.reply(number, false, AMQPClass::Basic(basic::AMQPMethod::QosOk(basic::QosOk {})));
+        self.context.reply(number, false, AMQPClass::Basic(basic::AMQPMethod::QosOk(basic::QosOk {})));
         Ok(())
     }
 
     /// Sets the prefetch limit that the channel's consumers share; 0 means unlimited. Resumes consumers,
     /// because a higher limit may allow more deliveries.
     fn set_channel_prefetch(&mut self, number: u16, limit: u16) -> Result<(), AmqpError> {
-        let channel = self.channel(number)?;
+        let channel = self.context.channel(number)?;
         channel.shared_prefetch.set_limit(limit);
         for (id, target) in channel_consumers(channel) {
-            self.shared.send(target, QueueRequest::Resume(id));
+            self.context.shared.send(target, QueueRequest::Resume(id));
         }
         Ok(())
     }
 
     async fn consume(&mut self, number: u16, consume: basic::Consume) -> Result<(), AmqpError> {
-        let name = self.queue_name(number, consume.queue.as_str())?;
+        let name = self.context.queue_name(number, consume.queue.as_str())?;
         let tag = match consume.consumer_tag.as_str() {
             "" => generate_name("amq.ctag-")?,
             tag => tag.to_owned(),
         };
-        let channel = self.channel(number)?;
+        let channel = self.context.channel(number)?;
         // As in RabbitMQ, a second reply consumer is rejected with its own error, even if its tag is in use.
         let is_taken =
             channel.consumers.has_tag(tag.as_bytes()) || name != REPLY_TO && channel.has_tag(tag.as_bytes());
@@ -90,32 +90,34 @@ impl Session {
             let text = format!("attempt to reuse consumer tag '{tag}'");
             return Err(AmqpError::connection(ReplyCode::NotAllowed, text));
         }
-        let (count, max) = (channel.consumers.len(), self.shared.config.limits.channel_consumers_max);
+        let (count, max) = (channel.consumers.len(), self.context.shared.config.limits.channel_consumers_max);
         if max > 0 && count >= max {
             let text = format!("reached maximum ({max}) of consumers per channel");
             return Err(AmqpError::connection(ReplyCode::NotAllowed, text));
         }
         if name == REPLY_TO {
-            return self.consume_replies(number, tag, &consume);
+            self.context.consume_replies(number, tag, &consume)?;
+            self.has_reply_consumer = true;
+            return Ok(());
         }
-        self.check_read(ObjectKind::Queue, &name)?;
-        let entry = self.find_queue(name)?;
+        self.context.access.check_read(ObjectKind::Queue, &name)?;
+        let entry = self.context.find_queue(name)?;
         let timeout_ms = consumer_timeout(&consume.arguments, &entry)?;
         let spec = self.consumer_spec(number, &consume, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);
-        let initial_timeout_ms =
-            self.ack_timeout_ms(&DeliverySource { target: entry.target(), consumer: id, timeout_ms });
+        let initial_timeout_ms = ack_timeout_ms(
+            &self.context.shared,
+            &DeliverySource { target: entry.target(), consumer: id, timeout_ms },
+        );
         let consumer_spec = Box::new(spec.clone());
-        // Deliveries to earlier consumers count as output again. A client that starts consumers without
-        // reading is therefore stopped.
-        self.queued_delivery_bytes = 0;
+        self.context.output.unmark_deliveries();
         let QueueResponse::Consume(result) =
-            self.shared.consume(entry.target(), consumer_spec, &self.link).await
+            self.context.shared.consume(entry.target(), consumer_spec, &self.context.link).await
         else {
-            return Err(self.shared.unavailable_error(&entry));
+            return Err(self.context.shared.unavailable_error(&entry));
         };
         result.map_err(|reason| consume_error(reason, &entry))?;
-        self.consumers.insert(id, number);
+        self.consumers.add(id, number);
         let consumer = ChannelConsumer {
             id,
             tag: Bytes::from(tag.clone()),
@@ -129,10 +131,10 @@ impl Session {
             initial_timeout_ms,
             last_turn: 0,
         };
-        self.register_consumer(number, &consumer, &spec, consume.arguments, &entry);
-        self.channel(number)?.consumers.add(consumer);
+        self.context.register_consumer(number, &consumer, &spec, consume.arguments, &entry);
+        self.context.channel(number)?.consumers.add(consumer);
         let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.into() });
-        self.reply(number, consume.nowait, AMQPClass::Basic(ok));
+        self.context.reply(number, consume.nowait, AMQPClass::Basic(ok));
         Ok(())
     }
 
@@ -143,13 +145,13 @@ impl Session {
         entry: &QueueEntry,
     ) -> Result<ConsumerSpec, AmqpError> {
         let priority = priority(&consume.arguments, entry)?;
-        let is_limited = self.channel(number)?.shared_prefetch.is_limited();
+        let is_limited = self.context.channel(number)?.shared_prefetch.is_limited();
         check_global_limit(entry, is_limited)?;
         let stream =
             entry.settings.is_stream().then(|| self.stream_consumer(number, consume, entry)).transpose()?;
-        let window = self.shared.config.limits.outbox_bytes / (self.consumers.len() + 1);
-        let id = self.shared.next_id();
-        let channel = self.channel(number)?;
+        let window = self.context.shared.config.limits.outbox_bytes / (self.consumers.len() + 1);
+        let id = self.context.shared.next_id();
+        let channel = self.context.channel(number)?;
         Ok(ConsumerSpec {
             id,
             no_ack: consume.no_ack,
@@ -175,13 +177,13 @@ impl Session {
             let text = format!("automatic acknowledgement not supported by stream {queue}");
             return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
         }
-        if self.channel(number)?.prefetch == 0 {
+        if self.context.channel(number)?.prefetch == 0 {
             let text = format!("consumer prefetch count is not set for stream {queue}");
             return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
         }
-        let (clock, tag) = (&self.shared.clock, consume.consumer_tag.as_str());
+        let (clock, tag) = (&self.context.shared.clock, consume.consumer_tag.as_str());
         let mut stream =
-            StreamConsumer::parse(&consume.arguments, tag, &queue, clock.to_unix_ms(self.now_ms))?;
+            StreamConsumer::parse(&consume.arguments, tag, &queue, clock.to_unix_ms(self.context.now_ms))?;
         if let StreamStart::TimeMs(at_ms) = &mut stream.start {
             *at_ms = clock.node_ms_of(*at_ms);
         }
@@ -190,49 +192,108 @@ impl Session {
 
     async fn cancel(&mut self, number: u16, cancel: basic::Cancel) -> Result<(), AmqpError> {
         let tag = cancel.consumer_tag;
-        let channel = self.channel(number)?;
+        let channel = self.context.channel(number)?;
         let tag_bytes = tag.as_str().as_bytes();
         let consumer = channel.consumers.by_tag(tag_bytes).map(|consumer| (consumer.id, consumer.target));
         if let Some((id, target)) = consumer {
-            self.end_consumer(number, id, target).await;
+            self.end_consumer(id, target).await;
         } else if channel.has_tag(tag_bytes) {
             self.cancel_reply_consumer(number);
         }
         let ok = basic::AMQPMethod::CancelOk(basic::CancelOk { consumer_tag: tag });
-        self.reply(number, cancel.nowait, AMQPClass::Basic(ok));
+        self.context.reply(number, cancel.nowait, AMQPClass::Basic(ok));
         Ok(())
     }
 
     /// Ends a consumer. Handles deliveries that are already in the mailbox first, so that none follows
     /// `basic.cancel-ok`.
-    pub(super) async fn end_consumer(&mut self, number: u16, id: ConsumerId, target: TargetQueue) {
-        self.shared.request(target, QueueRequest::Cancel(id)).wait().await;
+    pub(super) async fn end_consumer(&mut self, id: ConsumerId, target: TargetQueue) {
+        self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
         self.drain_mailbox();
-        self.forget_consumer(number, id);
+        self.consumers.remove(&mut self.context, id);
     }
 
-    /// Removes a consumer that its queue has already removed.
-    pub(super) fn forget_consumer(&mut self, number: u16, id: ConsumerId) {
-        self.unregister_consumer(id);
-        self.consumers.remove(&id);
-        if let Some(channel) = self.channels.get_mut(number) {
-            channel.consumers.remove(id);
+    /// Removes a consumer that the client has not cancelled (RabbitMQ: Consumer Cancel Notification).
+    pub(super) fn on_consumer_cancelled(&mut self, id: ConsumerId) {
+        if let Some((number, consumer)) = self.consumers.remove(&mut self.context, id)
+            && self.connection.has_capability("consumer_cancel_notify")
+        {
+            self.context.output.frames.cancel(number, &consumer.tag, true);
         }
     }
 
+    /// Cancels a channel's reply consumer. Handles replies in the mailbox first, so that none follows the
+    /// cancellation.
+    pub(super) fn cancel_reply_consumer(&mut self, number: u16) {
+        let consumer = self.context.channels.get(number).and_then(|channel| channel.reply_consumer.as_ref());
+        let Some(consumer) = consumer else { return };
+        self.context.shared.replies.remove(&consumer.name);
+        self.drain_mailbox();
+        // Repliers no longer wait for this consumer. If another channel has one, the next flush pauses them
+        // again.
+        self.context.link.mailbox.set_paused(false);
+        if let Some(channel) = self.context.channels.get_mut(number) {
+            channel.reply_consumer = None;
+        }
+    }
+
+    /// Times out overdue deliveries if a check is due.
+    pub(super) async fn check_deliveries(&mut self) {
+        if !self.ack_timeouts.begin_check(self.context.now_ms) {
+            return;
+        }
+        for number in self.context.channels.numbers().collect::<Vec<_>>() {
+            while let Some((source, timeout_ms)) = self.ack_timeouts.overdue(&self.context, number) {
+                self.time_out_consumer(number, source, timeout_ms).await;
+            }
+        }
+    }
+
+    /// Requeues all messages of this source and cancels its consumer. If the client does not support cancel
+    /// notifications, its channel is closed.
+    async fn time_out_consumer(&mut self, number: u16, source: DeliverySource, timeout_ms: u64) {
+        let consumer =
+            self.context.channels.get(number).and_then(|channel| channel.consumers.get(source.consumer));
+        let tag = consumer.map(|consumer| consumer.tag.clone());
+        let tag = tag.filter(|_| self.connection.has_capability("consumer_cancel_notify"));
+        let Some(tag) = tag else {
+            return self.close_with_error(number, &ack_timed_out(number, timeout_ms), (0, 0)).await;
+        };
+        let (consumer, target) = (source.consumer, source.target);
+        tracing::warn!(
+            connection = self.context.link.id,
+            channel = number,
+            timeout_ms,
+            "consumer cancelled: it did not acknowledge in time"
+        );
+        self.publisher.send_pending(&mut self.context);
+        // The requeued messages are older than the next ready ones. Suspending the consumer keeps others from
+        // taking over before they are back.
+        self.context.shared.request(target, QueueRequest::Suspend(consumer)).wait().await;
+        self.drain_mailbox();
+        if let Some(channel) = self.context.channels.get_mut(number) {
+            channel.unacked.requeue_from(source);
+            channel.shared_prefetch.release(channel.unacked.take_freed_places());
+        }
+        self.context.send_settled();
+        self.end_consumer(consumer, target).await;
+        self.context.output.frames.cancel(number, &tag, true);
+    }
+
     async fn get(&mut self, number: u16, get: &basic::Get) -> Result<(), AmqpError> {
-        let name = self.queue_name(number, get.queue.as_str())?;
-        self.check_read(ObjectKind::Queue, &name)?;
-        let entry = self.find_queue(name)?;
+        let name = self.context.queue_name(number, get.queue.as_str())?;
+        self.context.access.check_read(ObjectKind::Queue, &name)?;
+        let entry = self.context.find_queue(name)?;
         entry.check_not_stream("basic.get")?;
         check_get(&entry)?;
         let target = entry.target();
         let no_ack = get.no_ack;
-        let reply_message = self.shared.get(&entry, no_ack).await?.ok_or_else(|| queue_not_found(&entry))?;
+        let reply_message =
+            self.context.shared.get(&entry, no_ack).await?.ok_or_else(|| queue_not_found(&entry))?;
         let GetReply::Message { seq, record, redelivered, requeues, ready } = reply_message else {
-            self.count_messages(number, |counts| counts.get_empty += 1);
+            self.context.count_messages(number, |counts| counts.get_empty += 1);
             let empty = basic::AMQPMethod::GetEmpty(basic::GetEmpty {});
-            self.reply(number, false, AMQPClass::Basic(empty));
+            self.context.reply(number, false, AMQPClass::Basic(empty));
             return Ok(());
         };
         let Some((message, _)) = batch::read(&record) else {
@@ -240,10 +301,13 @@ impl Session {
         };
         let source = DeliverySource { target, consumer: BASIC_GET_CONSUMER, timeout_ms: None };
         if !no_ack {
-            self.schedule_delivery_check(self.queue_ack_timeout_ms(&entry, None));
+            self.ack_timeouts.schedule_check(
+                queue_ack_timeout_ms(&self.context.shared, &entry, None),
+                self.context.now_ms,
+            );
         }
-        let now_ms = self.now_ms;
-        let channel = self.channel(number)?;
+        let now_ms = self.context.now_ms;
+        let channel = self.context.channel(number)?;
         let tag = if no_ack {
             channel.unacked.next_tag()
         } else {
@@ -259,7 +323,7 @@ impl Session {
         };
         let header = delivery_count::header_with_count(message.header, requeues);
         let is_large = message.body.len() >= LARGE_BODY_BYTES;
-        self.out.get_ok(
+        self.context.output.frames.get_ok(
             number,
             tag,
             redelivered,
@@ -270,35 +334,16 @@ impl Session {
             if is_large { &[] } else { message.body },
         );
         if is_large {
-            self.out.queue_large_body(number, record.slice_ref(message.body));
+            self.context.output.frames.queue_large_body(number, record.slice_ref(message.body));
         }
-        self.count_messages(number, |counts| {
+        self.context.count_messages(number, |counts| {
             *(if no_ack { &mut counts.get_no_ack } else { &mut counts.get }) += 1;
             counts.redeliver += u64::from(redelivered);
         });
-        if self.is_traced {
-            self.trace_delivered(number, target.id, &message, redelivered);
+        if self.publisher.is_traced() {
+            self.publisher.trace_delivered(&self.context, number, target.id, &message, redelivered);
         }
         Ok(())
-    }
-
-    pub(super) async fn purge(&mut self, number: u16, purge: &queue::Purge) -> Result<(), AmqpError> {
-        let name = self.queue_name(number, purge.queue.as_str())?;
-        self.check_read(ObjectKind::Queue, &name)?;
-        let entry = self.find_queue(name)?;
-        entry.check_not_stream("queue.purge")?;
-        let purged = self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry))?;
-        let message_count = u32::try_from(purged).unwrap_or(u32::MAX);
-        let ok = queue::AMQPMethod::PurgeOk(queue::PurgeOk { message_count });
-        self.reply(number, purge.nowait, AMQPClass::Queue(ok));
-        Ok(())
-    }
-
-    /// Finds a queue that this connection may access.
-    fn find_queue(&self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
-        let found = self.shared.topology().check_queue(&self.vhost, name.clone(), self.link.id)?;
-        let text = format!("no queue '{name}' in vhost '{}'", self.vhost);
-        found.queue.ok_or_else(|| AmqpError::channel(ReplyCode::NotFound, text))
     }
 }
 
@@ -341,7 +386,7 @@ fn check_get(entry: &QueueEntry) -> Result<(), AmqpError> {
     Err(AmqpError::channel(ReplyCode::ResourceLocked, text))
 }
 
-fn queue_not_found(entry: &QueueEntry) -> AmqpError {
+pub(super) fn queue_not_found(entry: &QueueEntry) -> AmqpError {
     let text = format!("no queue '{}' in vhost '{}'", entry.name, entry.vhost);
     AmqpError::channel(ReplyCode::NotFound, text)
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use super::session::Session;
-use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::channel::unacked::DeliverySource;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
@@ -15,7 +14,7 @@ use crate::node::queues::requests::{QueueRequest, QueueResponse};
 impl Session {
     /// Whether this connection consumes from a queue or holds unacknowledged messages of it.
     pub(super) fn uses_queue(&self, queue: QueueId) -> bool {
-        self.channels.iter().any(|(_, channel)| {
+        self.context.channels.iter().any(|(_, channel)| {
             channel.consumers.iter().any(|consumer| consumer.target.id == queue)
                 || channel.unacked.sources().iter().any(|source| source.target.id == queue)
         })
@@ -24,9 +23,9 @@ impl Session {
     /// Moves consumers of migrated queues to their successors.
     pub(super) async fn migrate_consumers(&mut self) {
         while let Some(queue) = self.migrated_queues.pop() {
-            let successor = self.shared.topology().successor_of(queue).cloned();
+            let successor = self.context.shared.topology().successor_of(queue).cloned();
             let Some(successor) = successor else { continue };
-            for number in self.channels.numbers().collect::<Vec<_>>() {
+            for number in self.context.channels.numbers().collect::<Vec<_>>() {
                 self.migrate_queue(number, queue, &successor).await;
             }
         }
@@ -35,7 +34,7 @@ impl Session {
     /// Requeues unacknowledged messages first; the successor delivers them again. Late acknowledgements are
     /// ignored.
     async fn migrate_queue(&mut self, number: u16, queue: QueueId, successor: &Arc<QueueEntry>) {
-        let Some(channel) = self.channels.get(number) else { return };
+        let Some(channel) = self.context.channels.get(number) else { return };
         let of_queue = channel.consumers.iter().filter(|consumer| consumer.target.id == queue);
         let mut consumers: Vec<_> = of_queue.map(|consumer| (consumer.id, consumer.target)).collect();
         // Oldest first, so that a single active consumer stays active.
@@ -43,26 +42,27 @@ impl Session {
         self.suspend_consumers(&consumers).await;
         self.requeue_unacked_of(number, queue);
         for (id, target) in consumers {
-            self.shared.request(target, QueueRequest::Cancel(id)).wait().await;
+            self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();
             self.consume_from_successor(number, id, successor).await;
         }
     }
 
     fn requeue_unacked_of(&mut self, number: u16, queue: QueueId) {
-        let Some(channel) = self.channels.get_mut(number) else { return };
+        let Some(channel) = self.context.channels.get_mut(number) else { return };
         let is_of_queue = |source: &&DeliverySource| source.target.id == queue;
         let sources: Vec<_> = channel.unacked.sources().iter().filter(is_of_queue).copied().collect();
         for source in sources {
             channel.unacked.requeue_from(source);
         }
         channel.shared_prefetch.release(channel.unacked.take_freed_places());
-        self.send_settled();
+        self.context.send_settled();
     }
 
     async fn consume_from_successor(&mut self, number: u16, id: ConsumerId, successor: &Arc<QueueEntry>) {
-        let record = self.shared.statistics.consumers.get(&id).map(|record| Arc::clone(record.value()));
-        let channel = self.channels.get(number);
+        let record =
+            self.context.shared.statistics.consumers.get(&id).map(|record| Arc::clone(record.value()));
+        let channel = self.context.channels.get(number);
         let consumer =
             channel.and_then(|channel| Some((channel.consumers.get(id)?, &channel.shared_prefetch)));
         let (Some(record), Some((consumer, shared_prefetch))) = (record, consumer) else {
@@ -81,26 +81,16 @@ impl Session {
             stream: None,
         });
         let target = successor.target();
-        let result = self.shared.consume(target, spec, &self.link).await;
+        let result = self.context.shared.consume(target, spec, &self.context.link).await;
         if !matches!(result, QueueResponse::Consume(Ok(()))) {
             return self.on_consumer_cancelled(id);
         }
-        let channel = self.channels.get_mut(number);
+        let channel = self.context.channels.get_mut(number);
         if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
             consumer.target = target;
             consumer.uncredited_bytes = 0;
         }
         let record = ConsumerRecord { queue: Arc::clone(successor), ..ConsumerRecord::clone(&record) };
-        self.shared.statistics.consumers.insert(id, Arc::new(record));
-    }
-
-    /// Transactional publishes are routed when they are published; their queue may have been migrated since.
-    pub(super) fn retarget_publishes(&self, publishes: &mut [QueuePublishes]) {
-        let topology = self.shared.topology();
-        for publishes in publishes {
-            if let Some(successor) = topology.successor_of(publishes.target.id) {
-                publishes.target = successor.target();
-            }
-        }
+        self.context.shared.statistics.consumers.insert(id, Arc::new(record));
     }
 }

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use super::block::BlockState;
-use super::publish::PublishRoute;
-use super::session::Session;
+use super::context::Context;
+use super::events;
 use crate::broker::channel::Channel;
 use crate::broker::channel::consumers::ChannelConsumer;
 use crate::broker::channel::unacked::Settlement;
@@ -15,6 +14,7 @@ use crate::node::admin::statistics::{
     ChannelStats, ChurnEvent, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState,
     ConnectionStats, ConsumerRecord,
 };
+use crate::protocol::connection::Connection;
 use crate::protocol::inbound::Publish;
 
 /// How often counters are reported.
@@ -29,13 +29,11 @@ pub(super) struct SessionCounters {
     record: Option<Arc<ConnectionRecord>>,
     /// Time of the next report.
     next_report_ms: u64,
-    pub(super) counts: ClientCounts,
+    counts: ClientCounts,
     exchanges: Vec<(Box<[u8]>, ExchangeCounts)>,
     /// Position of the exchange used last.
     last_exchange: usize,
     has_new_counts: bool,
-    /// Mechanism of the login.
-    pub(super) auth_mechanism: String,
 }
 
 impl SessionCounters {
@@ -54,6 +52,16 @@ impl SessionCounters {
     /// Reports in the next loop, so that changes become visible immediately.
     pub(super) fn report_soon(&mut self) {
         self.next_report_ms = 0;
+    }
+
+    #[inline]
+    pub(super) fn is_report_due(&self, now_ms: u64) -> bool {
+        now_ms >= self.next_report_ms
+    }
+
+    #[inline]
+    pub(super) fn count_size(&mut self, body_bytes: usize) {
+        self.counts.count_size(body_bytes);
     }
 
     /// Position of the exchange used last, for [`Self::count_cached`].
@@ -91,40 +99,46 @@ fn count_on_channel(channel: &mut Channel, counts: &mut ClientCounts, change: im
     change(&mut counts.messages);
 }
 
-impl Session {
+impl Context {
     /// Makes the connection visible after its vhost was opened.
-    pub(super) fn register_connection(&mut self) {
-        let tuning = self.connection.tuning();
+    pub(super) fn register_connection(&mut self, connection: &Connection) {
+        let tuning = connection.tuning();
         let record = Arc::new(ConnectionRecord {
             id: self.link.id,
-            peer: self.peer,
-            local: self.endpoint.local.unwrap_or(self.peer),
-            user: self.user.as_str().into(),
-            vhost: self.vhost.as_str().into(),
-            auth_mechanism: std::mem::take(&mut self.counters.auth_mechanism).into(),
+            peer: self.endpoint.peer,
+            local: self.endpoint.local.unwrap_or(self.endpoint.peer),
+            user: self.access.user().into(),
+            vhost: self.access.vhost().into(),
+            auth_mechanism: self.access.mechanism().into(),
             tls: self.endpoint.tls.clone(),
             protocol: if self.endpoint.is_websocket { "Web AMQP 0-9-1" } else { "AMQP 0-9-1" },
-            client_properties: self.connection.shared_client_properties(),
+            client_properties: connection.shared_client_properties(),
             timeout_s: tuning.heartbeat_s,
             frame_max: tuning.frame_max,
             channel_max: tuning.channel_max,
             connected_at_ms: self.shared.clock.to_unix_ms(self.now_ms),
             activity: ConnectionActivity::default(),
         });
-        self.emit_connection_created(&record);
+        events::emit_connection_created(&self.shared, &record);
         self.shared.statistics.count_churn(ChurnEvent::Connection, 1);
         self.shared.statistics.connections.insert(self.link.id, Arc::clone(&record));
         self.counters.record = Some(record);
         self.counters.report_soon();
     }
 
-    /// Reports the last counts and removes the connection from the statistics.
+    /// Removes the connection from the statistics.
     pub(super) fn unregister_connection(&mut self) {
-        self.report_counters();
-        if self.counters.record.take().is_some() {
+        if let Some(record) = self.counters.record.take() {
             self.shared.statistics.connections.remove(&self.link.id);
             self.shared.statistics.count_churn(ChurnEvent::ConnectionClosed, 1);
-            self.emit_connection_closed();
+            events::emit_connection_closed(&self.shared, &record);
+        }
+    }
+
+    /// Emits `channel.created` or `channel.closed`.
+    pub(super) fn emit_channel_event(&self, event: &str, number: u16) {
+        if let Some(record) = &self.counters.record {
+            events::emit_channel_event(&self.shared, record, event, number);
         }
     }
 
@@ -151,7 +165,7 @@ impl Session {
             arguments,
             timeout_ms: consumer.timeout_ms,
         };
-        self.emit_consumer_event("consumer.created", &record);
+        events::emit_consumer_event(&self.shared, "consumer.created", &record);
         self.shared.statistics.consumers.insert(consumer.id, Arc::new(record));
         self.counters.report_soon();
     }
@@ -159,17 +173,16 @@ impl Session {
     /// Removes a consumer.
     pub(super) fn unregister_consumer(&mut self, id: ConsumerId) {
         if let Some((_, record)) = self.shared.statistics.consumers.remove(&id) {
-            self.emit_consumer_event("consumer.deleted", &record);
+            events::emit_consumer_event(&self.shared, "consumer.deleted", &record);
         }
         self.counters.report_soon();
     }
 
-    /// Counts an accepted publish.
-    pub(super) fn count_publish(&mut self, publish: &Publish<'_>, route: &PublishRoute) {
+    /// Counts an accepted publish that goes to this number of queues.
+    pub(super) fn count_publish(&mut self, publish: &Publish<'_>, copies: usize, is_unroutable: bool) {
         let Self { channels, counters, .. } = self;
         let Some(channel) = channels.get_mut(publish.channel) else { return };
-        let parts = route.parts(&channel.routes);
-        let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
+
         let exchange = counters.exchange(publish.exchange);
         exchange.publish_in += 1;
         exchange.publish_out += copies as u64;
@@ -205,16 +218,8 @@ impl Session {
         }
     }
 
-    /// Reports the counters if the interval has passed.
-    #[inline]
-    pub(super) fn report_counters_if_due(&mut self) {
-        if self.now_ms >= self.counters.next_report_ms {
-            self.report_counters();
-        }
-    }
-
-    /// Reports the counters to the node.
-    pub(super) fn report_counters(&mut self) {
+    /// Reports the counters to the node. Returns whether the positions of exchanges have become invalid.
+    pub(super) fn report_counters(&mut self, state: ConnectionState) -> bool {
         self.counters.next_report_ms = self.now_ms + REPORT_INTERVAL_MS;
         let statistics = &self.shared.statistics;
         let counts = std::mem::take(&mut self.counters.counts);
@@ -222,18 +227,18 @@ impl Session {
         for (name, counts) in &mut self.counters.exchanges {
             if !counts.is_zero() {
                 let name = std::str::from_utf8(name).unwrap_or_default();
-                statistics.add_exchange_counts(&self.vhost, name, &std::mem::take(counts));
+                statistics.add_exchange_counts(self.access.vhost(), name, &std::mem::take(counts));
             }
         }
-        if self.counters.exchanges.len() > EXCHANGES_MAX {
+        let forgets_exchanges = self.counters.exchanges.len() > EXCHANGES_MAX;
+        if forgets_exchanges {
             self.counters.exchanges = Vec::new();
-            self.publish_cache.clear();
         }
-        if !self.vhost.is_empty() {
-            statistics.add_vhost_counts(&self.vhost, &counts);
+        if !self.access.vhost().is_empty() {
+            statistics.add_vhost_counts(self.access.vhost(), &counts);
         }
-        let Some(record) = &self.counters.record else { return };
-        let (state, is_new) = (self.connection_state(), std::mem::take(&mut self.counters.has_new_counts));
+        let Some(record) = &self.counters.record else { return forgets_exchanges };
+        let is_new = std::mem::take(&mut self.counters.has_new_counts);
         record.update(|stats| {
             let traffic = &mut stats.traffic;
             traffic.recv_oct += counts.traffic.recv_oct;
@@ -243,18 +248,7 @@ impl Session {
             stats.state = state;
             self.report_channels(stats, is_new);
         });
-    }
-
-    fn connection_state(&self) -> ConnectionState {
-        if !self.connection.is_running() {
-            ConnectionState::Closing
-        } else if matches!(self.block, BlockState::Blocked { .. }) {
-            ConnectionState::Blocked
-        } else if !self.full_receivers.is_empty() || self.waits_for_budget() {
-            ConnectionState::Flow
-        } else {
-            ConnectionState::Running
-        }
+        forgets_exchanges
     }
 
     fn report_channels(&self, stats: &mut ConnectionStats, is_new: bool) {

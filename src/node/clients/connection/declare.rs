@@ -1,10 +1,12 @@
-//! Method dispatch, and the methods that change the topology.
+//! The methods of the classes `exchange` and `queue`.
 
-use amq_protocol::protocol::{AMQPClass, confirm, exchange, queue};
+use std::sync::Arc;
 
+use amq_protocol::protocol::{AMQPClass, exchange, queue};
+
+use super::consume::queue_not_found;
+use super::context::Context;
 use super::direct_reply::is_reply_name;
-use super::publish::precondition_failed;
-use super::session::Session;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
 use crate::node::admin::events::topology::publish_deletions;
 use crate::node::admin::statistics::ChurnEvent;
@@ -20,39 +22,20 @@ use crate::protocol::reply_code::ReplyCode;
 /// Attempts to declare a queue that other clients delete at the same moment.
 const DECLARE_ATTEMPTS: usize = 10;
 
-impl Session {
-    pub(super) async fn on_method(&mut self, number: u16, method: AMQPClass) -> Result<(), AmqpError> {
-        self.send_pending();
-        match method {
-            AMQPClass::Exchange(method) => self.on_exchange(number, method).await,
-            AMQPClass::Queue(method) => self.on_queue(number, method).await,
-            AMQPClass::Basic(method) => self.on_basic(number, method).await,
-            AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
-                let channel = self.channel(number)?;
-                if channel.transaction.is_some() {
-                    return Err(precondition_failed("cannot switch from tx to confirm mode".to_owned()));
-                }
-                channel.confirms.get_or_insert_default();
-                if !select.nowait {
-                    let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
-                    self.out.method(number, &AMQPClass::Confirm(ok));
-                }
-                Ok(())
-            }
-            AMQPClass::Tx(method) => self.on_tx(number, method).await,
-            other => Err(unimplemented(&other)),
-        }
-    }
-
-    async fn on_exchange(&mut self, number: u16, method: exchange::AMQPMethod) -> Result<(), AmqpError> {
+impl Context {
+    pub(super) async fn on_exchange(
+        &mut self,
+        number: u16,
+        method: exchange::AMQPMethod,
+    ) -> Result<(), AmqpError> {
         use exchange::AMQPMethod as Exchange;
-        let vhost = self.vhost.clone();
+        let vhost = self.access.vhost().to_owned();
         let owner = self.link.id;
         let to_destination =
             |destination: &amq_protocol::types::ShortString| Destination::Exchange(destination.to_string());
         let (command, nowait, ok) = match method {
             Exchange::Declare(declare) => {
-                self.check_declare_exchange(&declare)?;
+                self.access.check_declare_exchange(&declare)?;
                 let command = Command::DeclareExchange {
                     vhost,
                     name: declare.exchange.to_string(),
@@ -67,7 +50,7 @@ impl Session {
             }
             Exchange::Delete(delete) => {
                 let name = delete.exchange.to_string();
-                self.check_delete_exchange(&name)?;
+                self.access.check_delete_exchange(&name)?;
                 let command = Command::DeleteExchange { vhost, name, if_unused: delete.if_unused };
                 (command, delete.nowait, Exchange::DeleteOk(exchange::DeleteOk {}))
             }
@@ -80,7 +63,7 @@ impl Session {
                     arguments: bind.arguments,
                     owner,
                 };
-                self.check_binding(&command)?;
+                self.access.check_binding(&command)?;
                 (command, bind.nowait, Exchange::BindOk(exchange::BindOk {}))
             }
             Exchange::Unbind(unbind) => {
@@ -92,7 +75,7 @@ impl Session {
                     arguments: unbind.arguments,
                     owner,
                 };
-                self.check_binding(&command)?;
+                self.access.check_binding(&command)?;
                 (command, unbind.nowait, Exchange::UnbindOk(exchange::UnbindOk {}))
             }
             Exchange::DeclareOk(_) | Exchange::DeleteOk(_) | Exchange::BindOk(_) | Exchange::UnbindOk(_) => {
@@ -104,7 +87,7 @@ impl Session {
         Ok(())
     }
 
-    async fn on_queue(&mut self, number: u16, method: queue::AMQPMethod) -> Result<(), AmqpError> {
+    pub(super) async fn on_queue(&mut self, number: u16, method: queue::AMQPMethod) -> Result<(), AmqpError> {
         use queue::AMQPMethod as Queue;
         match method {
             Queue::Declare(declare) => self.declare_queue(number, declare).await,
@@ -113,14 +96,14 @@ impl Session {
                 let (queue, key) = (bind.queue.as_str(), bind.routing_key.as_str());
                 let (name, routing_key) = self.queue_and_key(number, queue, key)?;
                 let command = Command::Bind {
-                    vhost: self.vhost.clone(),
+                    vhost: self.access.vhost().to_owned(),
                     source: bind.exchange.to_string(),
                     destination: Destination::Queue(name),
                     routing_key,
                     arguments: bind.arguments,
                     owner: self.link.id,
                 };
-                self.check_binding(&command)?;
+                self.access.check_binding(&command)?;
                 self.change_topology(command).await?;
                 self.reply(number, nowait, AMQPClass::Queue(Queue::BindOk(queue::BindOk {})));
                 Ok(())
@@ -129,14 +112,14 @@ impl Session {
                 let (queue, key) = (unbind.queue.as_str(), unbind.routing_key.as_str());
                 let (name, routing_key) = self.queue_and_key(number, queue, key)?;
                 let command = Command::Unbind {
-                    vhost: self.vhost.clone(),
+                    vhost: self.access.vhost().to_owned(),
                     source: unbind.exchange.to_string(),
                     destination: Destination::Queue(name),
                     routing_key,
                     arguments: unbind.arguments,
                     owner: self.link.id,
                 };
-                self.check_binding(&command)?;
+                self.access.check_binding(&command)?;
                 self.change_topology(command).await?;
                 self.reply(number, false, AMQPClass::Queue(Queue::UnbindOk(queue::UnbindOk {})));
                 Ok(())
@@ -168,10 +151,10 @@ impl Session {
         }
         let generated = declare.queue.as_str().is_empty() && !declare.passive;
         let name = if generated { generate_name("amq.gen-")? } else { declare.queue.to_string() };
-        self.check_declare_queue(&name, generated, &declare)?;
+        self.access.check_declare_queue(&name, generated, &declare)?;
         for _ in 0..DECLARE_ATTEMPTS {
             let command = Command::DeclareQueue {
-                vhost: self.vhost.clone(),
+                vhost: self.access.vhost().to_owned(),
                 name: name.clone(),
                 generated,
                 passive: declare.passive,
@@ -195,24 +178,25 @@ impl Session {
             self.reply(number, declare.nowait, AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok)));
             return Ok(());
         }
-        let text = format!("no queue '{name}' in vhost '{}'", self.vhost);
+        let text = format!("no queue '{name}' in vhost '{}'", self.access.vhost());
         Err(AmqpError::channel(ReplyCode::NotFound, text))
     }
 
     async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<(), AmqpError> {
         let name = self.queue_name(number, delete.queue.as_str())?;
-        self.check_configure(ObjectKind::Queue, &without_line_breaks(&name))?;
+        self.access.check_configure(ObjectKind::Queue, &without_line_breaks(&name))?;
         let condition = DeleteCondition {
             if_unused: delete.if_unused,
             if_empty: delete.if_empty,
             ..DeleteCondition::default()
         };
-        let request = DeleteQueue { vhost: self.vhost.clone(), name, connection: self.link.id, condition };
+        let request =
+            DeleteQueue { vhost: self.access.vhost().to_owned(), name, connection: self.link.id, condition };
         let (reply, answer) = tokio::sync::oneshot::channel();
         self.shared.metadata.push(MetadataInput::DeleteQueue(request, reply));
         let message_count = match answer.await.unwrap_or_else(|_| Err(shutdown_error())) {
             Ok((ready, applied)) => {
-                publish_deletions(&self.shared, &self.user, &applied.outcome);
+                publish_deletions(&self.shared, self.access.user(), &applied.outcome);
                 self.hold_until_synced(applied.log_index);
                 u32::try_from(ready).unwrap_or(u32::MAX)
             }
@@ -223,25 +207,30 @@ impl Session {
         Ok(())
     }
 
+    async fn purge(&mut self, number: u16, purge: &queue::Purge) -> Result<(), AmqpError> {
+        let name = self.queue_name(number, purge.queue.as_str())?;
+        self.access.check_read(ObjectKind::Queue, &name)?;
+        let entry = self.find_queue(name)?;
+        entry.check_not_stream("queue.purge")?;
+        let purged = self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry))?;
+        let message_count = u32::try_from(purged).unwrap_or(u32::MAX);
+        let ok = queue::AMQPMethod::PurgeOk(queue::PurgeOk { message_count });
+        self.reply(number, purge.nowait, AMQPClass::Queue(ok));
+        Ok(())
+    }
+
     /// Changes the topology. Output written from now on is held until the change is durable.
     async fn change_topology(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
-        let applied = self.shared.apply(&self.user, command).await?;
+        let applied = self.shared.apply(self.access.user(), command).await?;
         self.hold_until_synced(applied.log_index);
         Ok(applied)
     }
 
-    /// Returns `name`, or the last declared queue of the channel if `name` is empty.
-    pub(super) fn queue_name(&mut self, number: u16, name: &str) -> Result<String, AmqpError> {
-        if !name.is_empty() {
-            return Ok(name.to_owned());
-        }
-        let error = || AmqpError::channel(ReplyCode::NotFound, "no previously declared queue");
-        self.channel(number)?.last_queue.clone().ok_or_else(error)
-    }
-
-    pub(super) fn reply(&mut self, number: u16, nowait: bool, method: AMQPClass) {
-        if !nowait {
-            self.out.method(number, &method);
+    /// Holds output written from now on until the log of the topology is synced up to `index`.
+    fn hold_until_synced(&mut self, index: u64) {
+        if index > self.shared.metadata_sync.index() {
+            self.output.hold_until_synced(index);
+            self.shared.metadata_sync.notify_at(index, Arc::clone(&self.link));
         }
     }
 }

@@ -1,70 +1,59 @@
-//! Input from shards: deliveries, confirms and cancelled consumers.
+//! The consumers of a connection and their deliveries.
 
-use super::named_publish::REQUEST_CHANNEL;
-use super::session::Session;
+use super::context::Context;
+use super::timeouts::AckTimeouts;
 use crate::broker::arguments::OFFSET;
 use crate::broker::batch;
 use crate::broker::channel::consumers::ChannelConsumer;
-use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::DeliverySource;
 use crate::broker::delivery_count;
 use crate::broker::delivery_templates::{DeliveryTemplate, DeliveryTemplates};
+use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Delivery};
-use crate::node::inputs::ClientInput;
+use crate::node::queues::requests::QueueRequest;
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::properties;
 
-impl Session {
-    /// Handles everything in the mailbox. Returns false if it was empty.
-    pub(super) fn drain_mailbox(&mut self) -> bool {
-        let mut inputs = std::mem::take(&mut self.inputs);
-        self.link.mailbox.take(&mut inputs);
-        let has_inputs = !inputs.is_empty();
-        for input in inputs.drain(..) {
-            match input {
-                ClientInput::Deliver(delivery) => {
-                    self.deliver(&delivery);
-                    if self.is_traced {
-                        self.trace_delivery(&delivery);
-                    }
-                }
-                ClientInput::Confirmed(confirm, accepted) if confirm.channel == REQUEST_CHANNEL => {
-                    self.on_request_result(&confirm, accepted);
-                }
-                ClientInput::Confirmed(confirm, accepted) => self.on_confirmed(&confirm, accepted),
-                ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
-                ClientInput::QueueMigrated(queue) if self.uses_queue(queue) => {
-                    self.migrated_queues.push(queue);
-                }
-                ClientInput::Reply { channel, consumer, record } => {
-                    self.deliver_reply(channel, consumer, &record);
-                }
-                ClientInput::MajorityMissing => self.block_for_missing_majority(),
-                ClientInput::Close(error) => self.forced_close = Some(error),
-                ClientInput::StreamPosition(..) => {}
-                // These only wake the task, whose loop checks the state itself.
-                ClientInput::QueueMigrated(_)
-                | ClientInput::MetadataSynced
-                | ClientInput::AlarmsCleared
-                | ClientInput::ContinueLargeMessage
-                | ClientInput::Stopping => {}
-            }
-        }
-        self.inputs = inputs;
-        has_inputs
+#[derive(Default)]
+pub(super) struct Consumers {
+    /// Channel number of each consumer.
+    numbers: Map<ConsumerId, u16>,
+    /// Consumers whose deliveries have not been credited yet.
+    uncredited: Vec<ConsumerId>,
+}
+
+impl Consumers {
+    pub(super) fn len(&self) -> usize {
+        self.numbers.len()
     }
 
-    fn deliver(&mut self, delivery: &Delivery) {
-        let Some(number) = self.consumers.get(&delivery.consumer).copied() else { return };
-        let Some(channel) = self.channels.get_mut(number) else { return };
+    /// Returns the number of a consumer's channel.
+    pub(super) fn channel_of(&self, id: ConsumerId) -> Option<u16> {
+        self.numbers.get(&id).copied()
+    }
+
+    pub(super) fn add(&mut self, id: ConsumerId, number: u16) {
+        self.numbers.insert(id, number);
+    }
+
+    /// Removes a consumer that its queue has already removed. Returns it with the number of its channel.
+    pub(super) fn remove(&mut self, context: &mut Context, id: ConsumerId) -> Option<(u16, ChannelConsumer)> {
+        let number = self.numbers.remove(&id)?;
+        context.unregister_consumer(id);
+        Some((number, context.channels.get_mut(number)?.consumers.remove(id)?))
+    }
+
+    pub(super) fn deliver(&mut self, context: &mut Context, delivery: &Delivery, timeouts: &mut AckTimeouts) {
+        let Some(number) = self.channel_of(delivery.consumer) else { return };
+        let Some(channel) = context.channels.get_mut(number) else { return };
         let Some(consumer) = channel.consumers.get_mut(delivery.consumer) else { return };
         let ChannelConsumer { target, id, timeout_ms, is_stream, .. } = *consumer;
         // Messages without acknowledgement need no source, because they are never settled.
         let source = (!consumer.no_ack)
             .then(|| channel.unacked.source(DeliverySource { target, consumer: id, timeout_ms }));
-        channel.unacked.set_time(self.now_ms);
+        channel.unacked.set_time(context.now_ms);
         let initial_timeout_ms = Some(consumer.initial_timeout_ms).filter(|_| !consumer.no_ack);
-        let queued_before = self.out.length();
+        let queued_before = context.output.frames.length();
         let (mut bytes, mut redelivered) = (0, 0);
         let mut templates = DeliveryTemplates::default();
         let mut stream_header = Vec::new();
@@ -79,10 +68,10 @@ impl Session {
             if is_first
                 && let Some(((template, after_offset), body, length)) = templates.find(record)
                 && body.len() < LARGE_BODY_BYTES
-                && self.out.copy_delivery(template, tag, body)
+                && context.output.frames.copy_delivery(template, tag, body)
             {
                 if is_stream {
-                    self.out.overwrite_in_header(after_offset, body, entry.seq);
+                    context.output.frames.overwrite_in_header(after_offset, body, entry.seq);
                 }
                 bytes += length as u64;
                 continue;
@@ -103,7 +92,7 @@ impl Session {
             let after_offset = is_stream.then(with_offset).flatten();
             let is_redelivered = entry.redelivered || message.may_be_duplicate;
             let is_large = message.body.len() >= LARGE_BODY_BYTES;
-            let written = self.out.deliver(
+            let written = context.output.frames.deliver(
                 number,
                 &consumer.tag,
                 tag,
@@ -118,7 +107,7 @@ impl Session {
                 if is_large { &[] } else { message.body },
             );
             if is_large {
-                self.out.queue_large_body(number, delivery.data.slice_ref(message.body));
+                context.output.frames.queue_large_body(number, delivery.data.slice_ref(message.body));
                 templates = DeliveryTemplates::default();
             } else if let (true, Some(written), Some(template)) =
                 (is_first && !is_redelivered, written, DeliveryTemplate::new(record, &message))
@@ -128,40 +117,35 @@ impl Session {
             bytes += length as u64;
             redelivered += u64::from(is_redelivered);
         }
-        self.queued_delivery_bytes += self.out.length() - queued_before;
+        context.output.mark_deliveries(queued_before);
         if consumer.uncredited_bytes == 0 {
             self.uncredited.push(consumer.id);
         }
         consumer.uncredited_bytes += bytes;
         let (count, no_ack) = (delivery.entries.len() as u64, consumer.no_ack);
-        self.count_messages(number, |counts| {
+        context.count_messages(number, |counts| {
             *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += count;
             counts.redeliver += redelivered;
         });
         if let Some(initial_timeout_ms) = initial_timeout_ms {
-            self.schedule_delivery_check(initial_timeout_ms);
+            timeouts.schedule_check(initial_timeout_ms, context.now_ms);
         }
     }
 
-    pub(super) fn on_confirmed(&mut self, confirm: &PendingConfirms, accepted: bool) {
-        let Some(channel) = self.channels.get_mut(confirm.channel) else { return };
-        if channel.epoch != confirm.epoch {
-            return;
-        }
-        if let Some(confirms) = &mut channel.confirms {
-            confirms.complete(&confirm.ranges, accepted);
-        }
-        self.write_confirms(confirm.channel);
-    }
-
-    /// The queue was deleted (RabbitMQ: Consumer Cancel Notification).
-    pub(super) fn on_consumer_cancelled(&mut self, id: ConsumerId) {
-        let Some(number) = self.consumers.remove(&id) else { return };
-        self.unregister_consumer(id);
-        let consumer = self.channels.get_mut(number).and_then(|channel| channel.consumers.remove(id));
-        if let Some(consumer) = consumer.filter(|_| self.connection.has_capability("consumer_cancel_notify"))
-        {
-            self.out.cancel(number, &consumer.tag, true);
-        }
+    /// Returns credit to consumers that have used much of their window, now that all output is written.
+    pub(super) fn credit(&mut self, context: &mut Context) {
+        let Context { channels, shared, .. } = context;
+        self.uncredited.retain(|id| {
+            let channel = self.numbers.get(id).and_then(|number| channels.get_mut(*number));
+            let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(*id)) else {
+                return false;
+            };
+            if consumer.uncredited_bytes < consumer.window_bytes / 4 {
+                return true;
+            }
+            let bytes = std::mem::take(&mut consumer.uncredited_bytes);
+            shared.send(consumer.target, QueueRequest::Credit(*id, bytes));
+            false
+        });
     }
 }

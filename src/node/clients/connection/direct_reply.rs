@@ -6,24 +6,20 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use bytes::Bytes;
 
-use super::backpressure::FullReceiver;
+use super::context::Context;
+use super::context::precondition_failed;
 use super::declare::generate_name;
-use super::publish::precondition_failed;
-use super::session::Session;
 use crate::broker::batch;
 use crate::broker::channel::ReplyConsumer;
 use crate::broker::ids::node_of;
 use crate::broker::queue::ConsumerId;
-use crate::node::clients::replies::{
-    REPLY_TO, REPLY_TO_PREFIX, RemoteReply, ReplyRoute, Requester, reply_to_prefix,
-};
+use crate::node::clients::replies::{REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix};
 use crate::node::cluster::manager::admin_requests::AdminRequest;
-use crate::node::cluster::peer::PeerMessage;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
-impl Session {
+impl Context {
     /// `basic.consume` on [`REPLY_TO`]. The tag must be free.
     pub(super) fn consume_replies(
         &mut self,
@@ -40,29 +36,14 @@ impl Session {
         }
         let name = generate_name(&reply_to_prefix(node_of(self.link.id)))?;
         let id = self.shared.next_id();
-        let requester = Requester::new(self.vhost.clone(), Arc::clone(&self.link), number, id);
+        let requester = Requester::new(self.access.vhost().to_owned(), Arc::clone(&self.link), number, id);
         self.shared.replies.add(name.clone(), requester);
-        self.has_reply_consumer = true;
+
         let tag_bytes = Bytes::from(tag.clone());
         self.channel(number)?.reply_consumer = Some(ReplyConsumer { id, tag: tag_bytes, name });
         let ok = basic::AMQPMethod::ConsumeOk(basic::ConsumeOk { consumer_tag: tag.into() });
         self.reply(number, consume.nowait, AMQPClass::Basic(ok));
         Ok(())
-    }
-
-    /// Cancels a channel's reply consumer. Handles replies in the mailbox first, so that none follows the
-    /// cancellation.
-    pub(super) fn cancel_reply_consumer(&mut self, number: u16) {
-        let consumer = self.channels.get(number).and_then(|channel| channel.reply_consumer.as_ref());
-        let Some(consumer) = consumer else { return };
-        self.shared.replies.remove(&consumer.name);
-        self.drain_mailbox();
-        // Repliers no longer wait for this consumer. If another channel has one, the next flush pauses them
-        // again.
-        self.link.mailbox.set_paused(false);
-        if let Some(channel) = self.channels.get_mut(number) {
-            channel.reply_consumer = None;
-        }
     }
 
     /// Delivers a reply.
@@ -76,8 +57,8 @@ impl Session {
             return;
         };
         let tag = channel.unacked.next_tag();
-        let queued_before = self.out.length();
-        self.out.deliver(
+        let queued_before = self.output.frames.length();
+        self.output.frames.deliver(
             number,
             &consumer.tag,
             tag,
@@ -87,7 +68,7 @@ impl Session {
             message.header,
             message.body,
         );
-        self.queued_reply_bytes += self.out.length() - queued_before;
+        self.output.mark_replies(queued_before);
     }
 
     /// Returns the generated name that replaces `reply_to` in a request, or `None` if the request does not
@@ -113,15 +94,17 @@ impl Session {
         names.dedup();
         let Shared { replies, cluster, .. } = &*self.shared;
         let is_reached = |node| cluster.as_ref().is_some_and(|cluster| cluster.peers.is_up(node));
-        names.iter().filter_map(|name| replies.route(&self.vhost, name, is_reached)).collect()
+        names.iter().filter_map(|name| replies.route(self.access.vhost(), name, is_reached)).collect()
     }
 
     /// Whether any node has a reply consumer with this name.
     async fn has_reply_consumer_anywhere(&self, name: &str) -> bool {
         match (self.reply_routes(&[name]).pop(), &self.shared.cluster) {
             (Some(ReplyRoute::Remote(..)), Some(cluster)) => {
-                let request =
-                    AdminRequest::HasReplyConsumer { vhost: self.vhost.clone(), name: name.to_owned() };
+                let request = AdminRequest::HasReplyConsumer {
+                    vhost: self.access.vhost().to_owned(),
+                    name: name.to_owned(),
+                };
                 cluster.any_node_confirms(request).await
             }
             (route, _) => route.is_some(),
@@ -137,7 +120,7 @@ impl Session {
     ) -> Result<(), AmqpError> {
         let name = declare.queue.as_str();
         if name != REPLY_TO && !self.has_reply_consumer_anywhere(name).await {
-            let text = format!("no queue '{name}' in vhost '{}'", self.vhost);
+            let text = format!("no queue '{name}' in vhost '{}'", self.access.vhost());
             return Err(AmqpError::channel(ReplyCode::NotFound, text));
         }
         self.channel(number)?.last_queue = Some(name.to_owned());
@@ -151,35 +134,4 @@ impl Session {
 /// a name.
 pub(super) fn is_reply_name(name: &str) -> bool {
     name.starts_with(REPLY_TO_PREFIX)
-}
-
-/// Sends a reply, encoded by `encode`, to its receivers. Returns a receiver that is full, if any.
-pub(super) fn send_replies(
-    (shared, vhost): (&Shared, &str),
-    routes: &[ReplyRoute],
-    now_ms: u64,
-    encode: impl Fn(&mut Vec<u8>),
-) -> Option<FullReceiver> {
-    let mut full_receiver = None;
-    for route in routes {
-        match route {
-            ReplyRoute::Local(requester) => {
-                requester.reply(now_ms, &encode);
-                if !requester.has_capacity() && requester.may_accept(now_ms) {
-                    full_receiver =
-                        Some(FullReceiver::Requester(Arc::clone(requester), requester.wait_until_ms(now_ms)));
-                }
-            }
-            ReplyRoute::Remote(node, name) => {
-                let mut record = Vec::new();
-                encode(&mut record);
-                let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-                let reply = RemoteReply { vhost: text(vhost), name: text(name), record: record.into() };
-                if let Some(cluster) = &shared.cluster {
-                    cluster.peers.send(*node, PeerMessage::DirectReply(reply));
-                }
-            }
-        }
-    }
-    full_receiver
 }

@@ -1,31 +1,25 @@
-//! Publishes messages for operators through a client session without a socket, so that all checks and routing
-//! apply.
+//! Publishes messages for operators like a connection without a socket, so that all checks and routing apply.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::permissions::UserPermissions;
-use super::session::Session;
+use super::context::Context;
+use super::publisher::Publisher;
 use crate::broker::channel::Channel;
 use crate::broker::channel::confirm::ConfirmTracker;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
+use crate::node::inputs::ClientInput;
 use crate::node::shared::{Shared, shutdown_error};
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
 use crate::protocol::reply_code::ReplyCode;
 
-/// Channel number of the session's only channel.
+/// Channel number of the only channel.
 const CHANNEL: u16 = 1;
 /// Maximum time until a publish is confirmed. Without a majority, a cluster never confirms.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes before class and method ID: frame type, channel and size.
-const FRAME_HEADER_BYTES: usize = 7;
-const METHOD_FRAME: u8 = 1;
-const BASIC_RETURN: [u8; 4] = [0, 60, 0, 50];
-const BASIC_ACK: [u8; 4] = [0, 60, 0, 80];
-const BASIC_NACK: [u8; 4] = [0, 60, 0, 120];
 
 /// Result of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +63,10 @@ pub(crate) async fn publish(
 }
 
 /// A message that was published and is not confirmed yet.
-pub(crate) struct PendingPublish(Session);
+pub(crate) struct PendingPublish {
+    context: Context,
+    publisher: Publisher,
+}
 
 impl PendingPublish {
     /// Publishes a message as this user of a vhost.
@@ -85,90 +82,62 @@ impl PendingPublish {
                 format!("publishers are blocked: {reason}"),
             ));
         }
-        let mut publish = Self(Session::new(Arc::clone(shared), ClientEndpoint::new(peer, None)));
-        let session = &mut publish.0;
-        vhost.clone_into(&mut session.vhost);
-        session.user = identity.name.to_string();
-        session.permissions = UserPermissions::of(identity.clone());
-        session.check_tracing();
+        let context = Context::new(Arc::clone(shared), ClientEndpoint::new(peer, None));
+        let mut pending = Self { context, publisher: Publisher::default() };
+        let Self { context, publisher } = &mut pending;
+        context.access.log_in(identity.clone(), "");
+        context.access.enter(vhost.to_owned());
         let channel = Channel { confirms: Some(ConfirmTracker::default()), ..Channel::new(1) };
-        session.channels.insert(CHANNEL, channel);
-        session.check_declarations();
-        session.publish(&Publish { channel: CHANNEL, mandatory: true, immediate: false, ..*message })?;
-        session.send_pending();
-        Ok(publish)
+        context.channels.insert(CHANNEL, channel);
+        publisher.check_tracing(context);
+        publisher.begin_turn(context);
+        publisher
+            .publish(context, &Publish { channel: CHANNEL, mandatory: true, immediate: false, ..*message })?;
+        publisher.send_pending(context);
+        Ok(pending)
     }
 
     /// Returns the result if there is one.
     pub(crate) fn outcome(&mut self) -> Result<Option<PublishOutcome>, AmqpError> {
-        let session = &mut self.0;
-        session.now_ms = session.shared.clock.now_ms();
-        session.drain_mailbox();
-        session.verify_publishes();
-        match session.forced_close.take() {
-            Some(error) => Err(*error),
-            None => Ok(publish_outcome(&session.out.buf)),
+        let Self { context, publisher } = self;
+        context.read_clock();
+        let mut inputs = Vec::new();
+        context.link.mailbox.take(&mut inputs);
+        for input in inputs {
+            match input {
+                ClientInput::Confirmed(confirm, is_accepted) => {
+                    publisher.on_result(context, &confirm, is_accepted);
+                }
+                ClientInput::Close(error) => return Err(*error),
+                _ => {}
+            }
         }
+        publisher.check_backpressure(context);
+        publisher.verify(context);
+        let is_returned = context.output.has_returned_message();
+        let channel = context.channel(CHANNEL)?;
+        let is_answered = channel.confirms.as_ref().is_some_and(|confirms| confirms.confirmed_up_to() > 0);
+        Ok(is_answered.then_some(match (channel.counts.confirm, is_returned) {
+            (0, _) => PublishOutcome::Rejected,
+            (_, true) => PublishOutcome::Unroutable,
+            (_, false) => PublishOutcome::Routed,
+        }))
     }
 
     /// Waits until there may be a result.
     async fn wait(&self) {
-        let filled = self.0.link.mailbox.wait_until_filled();
-        match self.0.verification_at_ms() {
+        let Context { link, shared, .. } = &self.context;
+        let filled = link.mailbox.wait_until_filled();
+        match self.publisher.check_at_ms(self.context.now_ms) {
             // After the timeout, the declarations are checked again.
-            Some(at_ms) => drop(tokio::time::timeout_at(self.0.shared.clock.instant_of(at_ms), filled).await),
+            Some(at_ms) => drop(tokio::time::timeout_at(shared.clock.instant_of(at_ms), filled).await),
             None => filled.await,
         }
     }
 }
 
 impl Drop for PendingPublish {
-    /// The session has no consumers, deliveries or exclusive queues. Only its link must be removed.
     fn drop(&mut self) {
-        self.0.is_released = true;
-        self.0.shared.clients.remove(&self.0.link.id);
-    }
-}
-
-/// Finds the result of the only publish in the frames that a client would receive.
-fn publish_outcome(mut frames: &[u8]) -> Option<PublishOutcome> {
-    let mut is_returned = false;
-    while let Some((header, rest)) = frames.split_first_chunk::<FRAME_HEADER_BYTES>() {
-        let size = u32::from_be_bytes([header[3], header[4], header[5], header[6]]);
-        let size = usize::try_from(size).ok()?;
-        if header[0] == METHOD_FRAME {
-            match *rest.first_chunk::<4>()? {
-                BASIC_RETURN => is_returned = true,
-                BASIC_ACK if is_returned => return Some(PublishOutcome::Unroutable),
-                BASIC_ACK => return Some(PublishOutcome::Routed),
-                BASIC_NACK => return Some(PublishOutcome::Rejected),
-                _ => {}
-            }
-        }
-        frames = rest.get(size + 1..)?;
-    }
-    None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::protocol::outbound::Outbound;
-
-    #[test]
-    fn publish_outcome_is_found_after_a_returned_message() {
-        let mut out = Outbound::new(4096);
-        assert_eq!(publish_outcome(&out.buf), None);
-        out.ack(1, 1, false);
-        assert_eq!(publish_outcome(&out.buf), Some(PublishOutcome::Routed));
-        let mut out = Outbound::new(4096);
-        let header = [&[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0x27, 0x10][..], &[0, 0]].concat();
-        out.return_message(1, ReplyCode::NoRoute, "NO_ROUTE", b"x", b"k", &header, &[206; 10_000]);
-        assert_eq!(publish_outcome(&out.buf), None);
-        out.ack(1, 1, false);
-        assert_eq!(publish_outcome(&out.buf), Some(PublishOutcome::Unroutable));
-        let mut out = Outbound::new(4096);
-        out.nack(1, 1, false);
-        assert_eq!(publish_outcome(&out.buf), Some(PublishOutcome::Rejected));
+        self.context.shared.clients.remove(&self.context.link.id);
     }
 }

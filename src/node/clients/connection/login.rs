@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, channel};
 
-use super::permissions::UserPermissions;
 use super::session::Session;
 use crate::broker::topology::{UserLimits, VhostLimits};
 use crate::config::CertificateUser;
@@ -24,12 +23,14 @@ const ANONYMOUS: &str = "ANONYMOUS";
 
 impl Session {
     pub(super) async fn login(&mut self, mechanism: &'static str, user: String, password: Vec<u8>) {
-        let source = self.endpoint.login_source();
-        let found = match (self.endpoint.identity.take(), mechanism) {
+        let source = self.context.endpoint.login_source();
+        let found = match (self.context.endpoint.identity.take(), mechanism) {
             (Some(identity), _) => Ok(*identity),
             (None, EXTERNAL) => self.certificate_identity(),
             (None, ANONYMOUS) => self.anonymous_identity(),
-            _ => auth::authenticate(&self.shared, LoginProtocol::Amqp, &user, &password, source).await,
+            _ => {
+                auth::authenticate(&self.context.shared, LoginProtocol::Amqp, &user, &password, source).await
+            }
         };
         self.refresh_time();
         match found {
@@ -37,34 +38,43 @@ impl Session {
                 if let Some(slot) = &self.slot {
                     slot.protect();
                 }
-                self.user = identity.name.to_string();
-                self.permissions = UserPermissions::of(identity);
-                self.connection.login_ok(&mut self.out);
+                self.context.access.log_in(identity, mechanism);
+                self.connection.login_ok(&mut self.context.output.frames);
             }
             Err(reason) => {
                 self.log_refused_login(&user, mechanism, &reason.to_string());
-                self.connection.login_refused(mechanism, &mut self.out, self.now_ms);
+                self.connection.login_refused(
+                    mechanism,
+                    &mut self.context.output.frames,
+                    self.context.now_ms,
+                );
             }
         }
     }
 
     fn log_refused_login(&self, user: &str, mechanism: &str, reason: &str) {
-        let (source, user) = (self.peer.ip(), shorten_user_name(user));
-        if self.shared.login_attempts.should_log(LoginProtocol::Amqp, source, user, reason, self.now_ms) {
-            tracing::warn!(peer = %self.peer, user, mechanism, reason, "login refused");
+        let (source, user) = (self.context.endpoint.peer.ip(), shorten_user_name(user));
+        if self.context.shared.login_attempts.should_log(
+            LoginProtocol::Amqp,
+            source,
+            user,
+            reason,
+            self.context.now_ms,
+        ) {
+            tracing::warn!(peer = %self.context.endpoint.peer, user, mechanism, reason, "login refused");
         }
     }
 
     fn certificate_identity(&self) -> Result<Identity, LoginError> {
         let name = self.certificate_name();
         let name = name.ok_or_else(|| LoginError("the certificate contains no user name".to_owned()))?;
-        auth::authenticate_without_password(&self.shared, &name, self.endpoint.login_source())
+        auth::authenticate_without_password(&self.context.shared, &name, self.context.endpoint.login_source())
     }
 
     fn anonymous_identity(&self) -> Result<Identity, LoginError> {
-        let name = self.shared.config.security.anonymous_user.as_deref();
+        let name = self.context.shared.config.security.anonymous_user.as_deref();
         let name = name.ok_or_else(|| LoginError("anonymous login is disabled".to_owned()))?;
-        auth::authenticate_without_password(&self.shared, name, self.endpoint.login_source())
+        auth::authenticate_without_password(&self.context.shared, name, self.context.endpoint.login_source())
     }
 
     /// Offers the mechanisms that this client may use in addition to user name and password.
@@ -72,15 +82,15 @@ impl Session {
         if self.certificate_name().is_some() {
             self.connection.offer_mechanism(EXTERNAL);
         }
-        if self.shared.config.security.anonymous_user.is_some() {
+        if self.context.shared.config.security.anonymous_user.is_some() {
             self.connection.offer_mechanism(ANONYMOUS);
         }
     }
 
     /// Returns the user name in the client certificate.
     fn certificate_name(&self) -> Option<String> {
-        let certificate = self.endpoint.tls.as_ref()?.certificate.as_ref()?;
-        match self.shared.config.security.certificate_user {
+        let certificate = self.context.endpoint.tls.as_ref()?.certificate.as_ref()?;
+        match self.context.shared.config.security.certificate_user {
             CertificateUser::CommonName => certificate.common_name.clone(),
             CertificateUser::Subject => Some(certificate.subject.clone()),
             CertificateUser::DnsName => certificate.dns_names.first().cloned(),
@@ -91,31 +101,33 @@ impl Session {
     /// `connection.update-secret`: replaces the token of the same user.
     pub(super) async fn update_secret(&mut self, secret: Vec<u8>) {
         // As in RabbitMQ, a new password is accepted without a check.
-        if self.permissions.identity.token.is_some() {
-            let source = self.endpoint.login_source();
-            let found = auth::authenticate_token(&self.shared, LoginProtocol::Amqp, &secret, source).await;
+        if self.context.access.identity().token.is_some() {
+            let source = self.context.endpoint.login_source();
+            let found =
+                auth::authenticate_token(&self.context.shared, LoginProtocol::Amqp, &secret, source).await;
             match found {
-                Ok(identity) if *identity.name == *self.user => {
-                    self.permissions = UserPermissions::of(identity);
+                Ok(identity) if *identity.name == *self.context.access.user() => {
+                    let mechanism = self.context.access.mechanism();
+                    self.context.access.log_in(identity, mechanism);
                 }
                 Ok(_) => return self.reject_secret("the token belongs to another user"),
                 Err(reason) => return self.reject_secret(&reason.to_string()),
             }
-            self.clear_routes();
+            self.publisher.clear_routes(&mut self.context);
         }
-        self.connection.update_secret_ok(&mut self.out);
+        self.connection.update_secret_ok(&mut self.context.output.frames);
         self.cancel_unauthorized_consumers().await;
     }
 
     fn reject_secret(&mut self, reason: &str) {
-        tracing::warn!(peer = %self.peer, user = self.user, reason, "new secret refused");
+        tracing::warn!(peer = %self.context.endpoint.peer, user = self.context.access.user(), reason, "new secret refused");
         let text = "New secret was refused by one of the backends";
         self.close_connection(&AmqpError::connection(ReplyCode::NotAllowed, text), (10, 70));
     }
 
     /// Cancels consumers of queues that the user may no longer read.
     async fn cancel_unauthorized_consumers(&mut self) {
-        let consumers = self.channels.iter().flat_map(|(number, channel)| {
+        let consumers = self.context.channels.iter().flat_map(|(number, channel)| {
             channel
                 .consumers
                 .iter()
@@ -123,12 +135,13 @@ impl Session {
         });
         let consumers: Vec<_> = consumers.collect();
         for (number, id, target, tag) in consumers {
-            let name = self.shared.topology().queue_by_id(target.id).map(|queue| Arc::clone(&queue.name));
+            let name =
+                self.context.shared.topology().queue_by_id(target.id).map(|queue| Arc::clone(&queue.name));
             let Some(name) = name else { continue };
-            if self.check_read(ObjectKind::Queue, &name).is_err() {
-                self.end_consumer(number, id, target).await;
+            if self.context.access.check_read(ObjectKind::Queue, &name).is_err() {
+                self.end_consumer(id, target).await;
                 if self.connection.has_capability("consumer_cancel_notify") {
-                    self.out.cancel(number, &tag, true);
+                    self.context.output.frames.cancel(number, &tag, true);
                 }
             }
         }
@@ -136,17 +149,18 @@ impl Session {
 
     /// Returns the node's time when the user's token expires, in milliseconds.
     pub(super) fn token_expires_at_ms(&self) -> Option<u64> {
-        let expires_ms = self.permissions.identity.expires_ms().filter(|_| self.connection.is_running())?;
-        Some(self.shared.clock.node_ms_of(expires_ms))
+        let expires_ms =
+            self.context.access.identity().expires_ms().filter(|_| self.connection.is_running())?;
+        Some(self.context.shared.clock.node_ms_of(expires_ms))
     }
 
     /// Closes the connection when the user's token has expired.
     pub(super) async fn close_if_token_expired(&mut self) {
-        if self.token_expires_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) {
-            let error = token_expired(&self.user);
+        if self.token_expires_at_ms().is_some_and(|at_ms| at_ms <= self.context.now_ms) {
+            let error = token_expired(self.context.access.user());
             tracing::info!(
-                connection = self.link.id,
-                peer = %self.peer,
+                connection = self.context.link.id,
+                peer = %self.context.endpoint.peer,
                 %error,
                 "connection closed by the broker"
             );
@@ -159,42 +173,46 @@ impl Session {
         match self.enter_vhost(&vhost) {
             Ok(()) => {
                 tracing::debug!(
-                    connection = self.link.id,
-                    peer = %self.peer,
-                    user = self.user,
+                    connection = self.context.link.id,
+                    peer = %self.context.endpoint.peer,
+                    user = self.context.access.user(),
                     vhost,
-                    protocol = self.endpoint.protocol(),
+                    protocol = self.context.endpoint.protocol(),
                     "connection opened"
                 );
-                self.vhost = vhost;
-                self.tracing_version = u64::MAX;
-                self.check_tracing();
+                self.context.access.enter(vhost);
+                self.publisher.check_tracing(&mut self.context);
                 self.was_open = true;
-                self.connection.open_ok(&mut self.out);
-                self.register_connection();
+                self.connection.open_ok(&mut self.context.output.frames);
+                self.context.register_connection(&self.connection);
             }
             Err(error) => {
                 self.log_refused(&vhost, &error.text);
-                self.shared.connection_registry.unregister(self.link.id);
+                self.context.shared.connection_registry.unregister(self.context.link.id);
                 self.close_connection(&error, (10, 40));
             }
         }
     }
 
     fn log_refused(&self, vhost: &str, reason: &str) {
-        let source = self.peer.ip();
-        if self.shared.login_attempts.should_log(LoginProtocol::Amqp, source, &self.user, reason, self.now_ms)
-        {
-            tracing::warn!(peer = %self.peer, user = self.user, vhost, reason, "connection refused");
+        let source = self.context.endpoint.peer.ip();
+        if self.context.shared.login_attempts.should_log(
+            LoginProtocol::Amqp,
+            source,
+            self.context.access.user(),
+            reason,
+            self.context.now_ms,
+        ) {
+            tracing::warn!(peer = %self.context.endpoint.peer, user = self.context.access.user(), vhost, reason, "connection refused");
         }
     }
 
     fn enter_vhost(&self, vhost: &str) -> Result<(), AmqpError> {
         let (vhost_limits, user_limits) = self.connection_limits(vhost)?;
-        self.shared.connection_registry.register(
-            &self.link,
+        self.context.shared.connection_registry.register(
+            &self.context.link,
             (vhost, vhost_limits),
-            (&self.user, user_limits),
+            (self.context.access.user(), user_limits),
         )?;
         // A vhost or user is deleted before its connections are looked up. This second check finds a deletion
         // that missed this connection.
@@ -202,15 +220,20 @@ impl Session {
     }
 
     fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {
-        let topology = self.shared.topology();
+        let topology = self.context.shared.topology();
         let missing = || AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {vhost} not found"));
         let settings = topology.vhost_settings(vhost).ok_or_else(missing)?;
-        let limits = match &self.permissions.identity.token {
+        let limits = match self.context.access.identity().token {
             Some(_) => UserLimits::default(),
-            None => topology.user(&self.user).ok_or_else(|| user_deleted_error(&self.user))?.limits,
+            None => {
+                topology
+                    .user(self.context.access.user())
+                    .ok_or_else(|| user_deleted_error(self.context.access.user()))?
+                    .limits
+            }
         };
-        if !VhostAccess::of(&self.permissions.identity, vhost, &topology).may_access_vhost() {
-            return Err(vhost_access_refused(vhost, &self.user));
+        if !VhostAccess::of(self.context.access.identity(), vhost, &topology).may_access_vhost() {
+            return Err(vhost_access_refused(vhost, self.context.access.user()));
         }
         Ok((settings.limits, limits))
     }
@@ -223,8 +246,14 @@ impl Session {
         if !opens || !self.connection.is_channel_free(*number) {
             return Ok(());
         }
-        let limits = self.shared.topology().user(&self.user).map(|user| user.limits).unwrap_or_default();
-        self.shared.connection_registry.open_channel(self.link.id, limits)
+        let limits = self
+            .context
+            .shared
+            .topology()
+            .user(self.context.access.user())
+            .map(|user| user.limits)
+            .unwrap_or_default();
+        self.context.shared.connection_registry.open_channel(self.context.link.id, limits)
     }
 }
 

@@ -2,50 +2,38 @@
 //! output.
 //!
 //! - `session`: the state of a connection without its socket; dispatch of inputs
-//! - `socket`: a plain TCP socket or a buffered stream such as TLS
+//! - `context`: the parts of it that all methods need
+//! - `socket`: a plain TCP socket or a buffered stream such as TLS; `output`: frames that wait for it
 //! - `login`: authentication, opening a vhost, connection limits
 //! - `permissions`: permission checks
-//! - `publish`, `publish_cache`, `settle`: fast path for input
-//! - `named_publish`: delayed messages with an ID, and transactional messages
-//! - `exchange_dedup`: publishes to exchanges with deduplication
-//! - `large_publish`: publishes whose body is not copied
-//! - `deliver`, `flush`: fast path for output
-//! - `internal_publisher`: publishes without a socket
-//! - `backpressure`: stops reading while a receiver is over its limit
+//! - `declare`: exchanges, queues and bindings
+//! - `publisher`: publishes and transactions; `internal_publisher`: publishes without a socket
 //! - `block`: stops publishers while a resource alarm is on
-//! - `declare`, `consume`: requests that the metadata task or a shard answers
-//! - `transaction`: publishes and settlements that wait for `tx.commit`
-//! - `direct_reply`: direct reply-to
-//! - `counters`: traffic and message counters
-//! - `events`: connection, channel and consumer events
-//! - `consumer_migration`: moves consumers of migrated queues
-//! - `firehose`: message tracing
-//! - `unverified`: publishes while the node may not know all declarations
+//! - `budget`: limits the memory for incomplete messages
+//! - `consume`: starts and ends consumers; `consumer_migration`: moves those of migrated queues
+//! - `deliver`, `settle`: fast path of consumers
 //! - `timeouts`: delivery acknowledgement timeout
+//! - `direct_reply`: direct reply-to
+//! - `counters`, `events`: statistics and events of connections, channels and consumers
 //! - `release`: cleanup when a channel or connection ends
 //!
 //! In these files `number` is the number of a channel.
 
-mod backpressure;
 mod block;
+mod budget;
 mod consume;
 mod consumer_migration;
+mod context;
 mod counters;
 mod declare;
 mod deliver;
 mod direct_reply;
 mod events;
-mod exchange_dedup;
-mod firehose;
-mod flush;
 pub(crate) mod internal_publisher;
-mod large_publish;
 mod login;
-mod named_publish;
+mod output;
 mod permissions;
-mod publish;
-mod publish_cache;
-mod publish_headers;
+mod publisher;
 mod release;
 mod session;
 mod settle;
@@ -53,8 +41,6 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod timeouts;
-mod transaction;
-mod unverified;
 
 use std::future::poll_fn;
 use std::io;
@@ -79,9 +65,6 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 /// After this time, output is written before further requests are handled.
 const HANDLING_TIME_MAX_MS: u64 = 1000;
 
-/// After this number of steps for routing messages, other tasks have their turn. Cached routes take none.
-const ROUTING_STEPS_PER_TURN: usize = 10_000;
-
 /// An idle connection frees its buffers after this time.
 const IDLE_AFTER_MS: u64 = 1000;
 
@@ -99,13 +82,13 @@ pub(crate) async fn run(
     let mut client = Client::new(shared, socket, endpoint);
     client.session.slot = Some(slot);
     let reason = client.serve().await;
-    client.session.leave_budget();
+    client.session.budget.leave(&client.session.context);
     client.session.release().await;
     client.socket.shut_down().await;
     if client.session.was_closed_by_client {
         client.linger().await;
     }
-    tracing::debug!(connection = client.session.link.id, %peer, reason, "connection ended");
+    tracing::debug!(connection = client.session.context.link.id, %peer, reason, "connection ended");
 }
 
 struct Client {
@@ -133,7 +116,7 @@ impl Client {
         let mut session = Session::new(shared, endpoint);
         session.offer_mechanisms();
         let inbound = Inbound::new(&session.limits());
-        let active_ms = session.now_ms;
+        let active_ms = session.context.now_ms;
         Self {
             socket,
             inbound,
@@ -153,10 +136,11 @@ impl Client {
     async fn serve(&mut self) -> String {
         let mut is_stop_sent = false;
         loop {
-            self.session.now_ms = self.session.shared.clock.now_ms();
-            self.session.check_backpressure();
-            self.session.check_alarms();
-            self.session.check_tracing();
+            self.session.context.read_clock();
+            let Session { context, connection, publisher, block, .. } = &mut self.session;
+            publisher.check_backpressure(context);
+            block.check_alarms(context, connection);
+            publisher.check_tracing(context);
             self.update_budget().await;
             self.check_blocked_peer().await;
             if self.session.may_read() {
@@ -168,18 +152,23 @@ impl Client {
             self.session.close_if_forced().await;
             self.session.close_if_token_expired().await;
             self.drop_incomplete_if_closed();
-            self.session.verify_publishes();
+            let Session { context, connection, publisher, block, .. } = &mut self.session;
+            if publisher.verify(context) {
+                block.block_for_missing_majority(context, connection);
+            }
             self.session.check_timeouts();
             self.session.check_deliveries().await;
             self.session.migrate_consumers().await;
             if let Err(error) = self.session.flush(&mut self.socket) {
                 return error.to_string();
             }
-            self.session.report_counters_if_due();
+            if self.session.context.counters.is_report_due(self.session.context.now_ms) {
+                self.session.report_counters();
+            }
             if let Some(reason) = self.session.end_reason(self.is_socket_ended) {
                 return reason;
             }
-            if !is_stop_sent && self.session.shared.is_stopping() {
+            if !is_stop_sent && self.session.context.shared.is_stopping() {
                 is_stop_sent = true;
                 self.session.close_connection(&shutdown_error(), (0, 0));
                 continue;
@@ -201,7 +190,7 @@ impl Client {
     async fn linger(&mut self) {
         tokio::select! {
             _ = tokio::time::timeout(LINGER_TIMEOUT, self.socket.discard_until_closed()) => {}
-            () = self.session.shared.stopped() => {}
+            () = self.session.context.shared.stopped() => {}
         }
     }
 
@@ -221,10 +210,10 @@ impl Client {
                 self.adapt_read_size(count);
                 // The clock must not be older than the input: a delay must not begin before its message
                 // arrived.
-                self.session.now_ms = self.session.shared.clock.now_ms();
+                self.session.context.read_clock();
                 self.note_activity();
                 self.session.note_received();
-                self.session.counters.count_received(count);
+                self.session.context.counters.count_received(count);
                 self.handle_inputs().await;
             }
         }
@@ -256,13 +245,13 @@ impl Client {
     }
 
     fn note_activity(&mut self) {
-        self.active_ms = self.session.now_ms;
+        self.active_ms = self.session.context.now_ms;
         self.has_released_buffers = false;
     }
 
     /// Frees the buffers of an idle connection, except those that hold bytes.
     fn release_buffers(&mut self) {
-        if self.has_released_buffers || self.session.now_ms < self.active_ms + IDLE_AFTER_MS {
+        if self.has_released_buffers || self.session.context.now_ms < self.active_ms + IDLE_AFTER_MS {
             return;
         }
         self.has_released_buffers = true;
@@ -276,29 +265,29 @@ impl Client {
     }
 
     async fn handle_inputs(&mut self) {
-        let respects_alarms = self.session.respects_alarms();
-        self.session.check_declarations();
-        let uses_cache = !respects_alarms && self.session.unverified.version().is_none();
-        let until_ms = self.session.now_ms + HANDLING_TIME_MAX_MS;
-        self.session.routing_steps = 0;
+        let respects_alarms = self.session.block.respects_alarms(&self.session.context.shared);
+        let uses_cache = self.session.publisher.begin_turn(&self.session.context) && !respects_alarms;
+        let until_ms = self.session.context.now_ms + HANDLING_TIME_MAX_MS;
+
         // A few messages may go to thousands of queues, so check the receivers before each step.
         while self.session.wants_input()
-            && !self.session.is_output_full()
-            && self.session.full_receivers.is_empty()
-            && self.session.now_ms < until_ms
-            && self.session.routing_steps < ROUTING_STEPS_PER_TURN
+            && !self.session.context.output.is_full()
+            && !self.session.publisher.is_waiting()
+            && self.session.context.now_ms < until_ms
+            && !self.session.publisher.is_turn_over()
         {
             let is_between = self.inbound.is_between_inputs();
             if is_between && uses_cache {
                 let bytes = self.read.get(self.consumed..).unwrap_or_default();
-                self.consumed += self.session.publish_cached(bytes);
+                self.consumed += self.session.publisher.publish_cached(&mut self.session.context, bytes);
             }
             let Some(bytes) = self.read.get(self.consumed..).filter(|bytes| !bytes.is_empty()) else { break };
             // Commits and rollbacks of transactional messages free space, so they pass.
+            let Session { context, connection, block, .. } = &mut self.session;
             let mut must_wait = || {
                 self.inbound
                     .continues_with_header(bytes, named::is_resolution)
-                    .is_none_or(|passes| !passes && self.session.block())
+                    .is_none_or(|passes| !passes && block.block(context, connection))
             };
             if respects_alarms && self.inbound.continues_with_publish(bytes) && must_wait() {
                 break;
@@ -313,12 +302,16 @@ impl Client {
                                 self.session.close_with_error(channel, &error, cause).await;
                             }
                         }
-                        Some(input) => self.session.handle(input).await,
+                        Some(input) => {
+                            if let Some(frame_max) = self.session.handle(input).await {
+                                self.inbound.set_frame_max(frame_max);
+                            }
+                        }
                         None if consumed == 0 => break,
                         None => {}
                     }
                     let frames = bytes.get(..consumed).filter(|_| is_between);
-                    self.session.publish_cache.learn(|| self.inbound.frame_template(frames?));
+                    self.session.publisher.learn(|| self.inbound.frame_template(frames?));
                     self.consumed += consumed;
                 }
                 Err(error) => {
@@ -326,24 +319,22 @@ impl Client {
                     self.session.release_if_failed().await;
                 }
             }
-            if let Some(frame_max) = self.session.new_frame_max.take() {
-                self.inbound.set_frame_max(frame_max);
-            }
         }
         self.inbound.recycle_content();
-        self.has_unhandled_inputs = self.session.is_output_full()
-            || self.session.now_ms >= until_ms
-            || self.session.routing_steps >= ROUTING_STEPS_PER_TURN;
-        self.session.send_pending();
+        self.has_unhandled_inputs = self.session.context.output.is_full()
+            || self.session.context.now_ms >= until_ms
+            || self.session.publisher.is_turn_over();
+        self.session.publisher.send_pending(&mut self.session.context);
     }
 
     /// Waits for input, socket readiness or a timeout.
     async fn wait(&mut self) -> io::Result<()> {
         let Self { socket, session, timer, .. } = self;
-        let (reads, writes) = (session.may_read() && !self.is_socket_ended, session.wants_to_write());
+        let (reads, writes) =
+            (session.may_read() && !self.is_socket_ended, session.context.output.wants_to_write());
         let idle_at_ms = (!self.has_released_buffers).then_some(self.active_ms + IDLE_AFTER_MS);
         let timeout = session.next_timeout(idle_at_ms);
-        let mut capacity = pin!(session.capacity_available());
+        let mut capacity = pin!(session.publisher.capacity_available(&session.context));
         poll_fn(|cx| {
             if let Err(error) = socket.poll_drain(cx) {
                 return Poll::Ready(Err(error));
@@ -354,7 +345,7 @@ impl Client {
             if writes && let Poll::Ready(result) = socket.poll_write_ready(cx) {
                 return Poll::Ready(result);
             }
-            let is_woken = session.link.mailbox.poll_filled(cx).is_ready()
+            let is_woken = session.context.link.mailbox.poll_filled(cx).is_ready()
                 || timer.poll(timeout, cx).is_ready()
                 || capacity.as_mut().poll(cx).is_ready();
             if is_woken { Poll::Ready(Ok(())) } else { Poll::Pending }

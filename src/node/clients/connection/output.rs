@@ -1,14 +1,18 @@
 //! Writes queued output to the socket. Output that depends on a topology change waits until that change is
 //! synced.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use super::session::Session;
+use super::counters::SessionCounters;
+use crate::broker::batch::Message;
+use crate::config::Config;
+use crate::protocol::connection::Deadline;
+use crate::protocol::outbound::Outbound;
+use crate::protocol::reply_code::ReplyCode;
+
 use super::socket::Socket;
-use crate::node::queues::requests::QueueRequest;
 
 /// An empty output buffer is kept if its capacity is in this range. Smaller buffers are cheap to allocate,
 /// larger ones waste memory.
@@ -18,19 +22,102 @@ const QUEUED_OUTBOXES_MAX: usize = 4;
 /// Written bytes are removed from the front of the buffer when they exceed this limit and the unwritten rest.
 const COMPACT_BYTES_MIN: usize = 1024 * 1024;
 
-impl Session {
+/// Maximum time without progress while the remaining output of a closed connection is written.
+const FLUSH_TIMEOUT_MS: u64 = 5000;
+
+/// Frames that wait for the socket.
+pub(super) struct Output {
+    pub(super) frames: Outbound,
+    /// Written bytes of the first part of `frames`.
+    written: usize,
+    /// Total bytes written to the socket.
+    sent_bytes: u64,
+    queued_bytes_max: usize,
+    /// Queued delivery bytes; excluded when deciding whether to stop reading. They count again when the next
+    /// consumer starts. May include the same number of reply bytes queued behind deliveries that were already
+    /// written.
+    queued_delivery_bytes: usize,
+    /// Queued bytes of direct replies, excluded in the same way.
+    queued_reply_bytes: usize,
+    /// Positions in the output that wait for the log of the topology: (bytes since the connection began, log
+    /// index).
+    barriers: VecDeque<(u64, u64)>,
+    has_returned_message: bool,
+    /// Since when the socket has accepted none of the output that waits for it.
+    unread_since_ms: Option<u64>,
+    /// Limit for that time; 0 means no limit.
+    send_timeout_ms: u64,
+    /// When the socket is closed even if output is left.
+    flush_deadline: Option<Deadline>,
+}
+
+/// Progress of one flush.
+#[derive(Default)]
+pub(super) struct Flushed {
+    pub(super) has_progress: bool,
+    /// The socket has accepted bytes while the output was full.
+    pub(super) was_full: bool,
+    /// Nothing is queued any more.
+    pub(super) is_complete: bool,
+}
+
+impl Output {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            frames: Outbound::new(config.limits.frame_max_bytes),
+            written: 0,
+            sent_bytes: 0,
+            queued_bytes_max: QUEUED_OUTBOXES_MAX * config.limits.outbox_bytes,
+            queued_delivery_bytes: 0,
+            queued_reply_bytes: 0,
+            barriers: VecDeque::new(),
+            has_returned_message: false,
+            unread_since_ms: None,
+            send_timeout_ms: config.limits.send_timeout_ms,
+            flush_deadline: None,
+        }
+    }
+
     /// Holds output written from now on until the log of the topology is synced up to `index`.
     pub(super) fn hold_until_synced(&mut self, index: u64) {
-        if index > self.shared.metadata_synced_index.load(Ordering::SeqCst) {
-            self.barriers.push_back((self.output_end(), index));
-            self.shared.notify_when_metadata_synced(index, Arc::clone(&self.link));
-        }
+        self.barriers.push_back((self.output_end(), index));
+    }
+
+    /// Notes that the frames after this length are deliveries.
+    pub(super) fn mark_deliveries(&mut self, length_before: usize) {
+        self.queued_delivery_bytes += self.frames.length() - length_before;
+    }
+
+    /// The same for direct replies.
+    pub(super) fn mark_replies(&mut self, length_before: usize) {
+        self.queued_reply_bytes += self.frames.length() - length_before;
+    }
+
+    /// Counts queued deliveries as output again, so that a client that starts consumers without reading is stopped.
+    pub(super) fn unmark_deliveries(&mut self) {
+        self.queued_delivery_bytes = 0;
+    }
+
+    /// Returns a mandatory message to its publisher.
+    pub(super) fn return_message(&mut self, number: u16, text: &str, message: &Message<'_>) {
+        let Message { exchange, routing_key, header, body, .. } = *message;
+        self.frames.return_message(number, ReplyCode::NoRoute, text, exchange, routing_key, header, body);
+        self.has_returned_message = true;
+    }
+
+    pub(super) fn has_returned_message(&self) -> bool {
+        self.has_returned_message
+    }
+
+    #[cfg(test)]
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
     }
 
     /// Bytes that are queued and not yet written.
     #[inline]
     fn queued_bytes(&self) -> usize {
-        self.out.length() - self.written
+        self.frames.length() - self.written
     }
 
     /// End of the output, in bytes since the connection began.
@@ -39,7 +126,7 @@ impl Session {
     }
 
     /// Whether output is queued.
-    pub(super) fn has_output(&self) -> bool {
+    fn has_bytes(&self) -> bool {
         self.queued_bytes() > 0
     }
 
@@ -51,60 +138,60 @@ impl Session {
     /// Whether the queued replies exceed the limit for reading further requests. Deliveries and direct
     /// replies do not count: they are limited by consumer windows and by the repliers, and many clients read
     /// them only after all their publishes are written.
-    pub(super) fn is_output_full(&self) -> bool {
-        self.is_output_full_without(self.queued_delivery_bytes + self.queued_reply_bytes)
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full_without(self.queued_delivery_bytes + self.queued_reply_bytes)
     }
 
     /// Whether too much output is queued, not counting `bytes`.
-    fn is_output_full_without(&self, bytes: usize) -> bool {
-        self.queued_bytes() > QUEUED_OUTBOXES_MAX * self.shared.config.limits.outbox_bytes + bytes
-    }
-
-    /// Frees what an idle connection does not need: empty buffers and cached routes.
-    pub(super) fn release_buffers(&mut self) {
-        self.report_counters();
-        if !self.has_output() {
-            self.out.buf = Vec::new();
-        }
-        self.outgoing.release_memory();
-        self.clear_routes();
-        self.inputs = Vec::new();
-        self.link.mailbox.shrink_if_empty();
+    fn is_full_without(&self, bytes: usize) -> bool {
+        self.queued_bytes() > self.queued_bytes_max + bytes
     }
 
     fn write_limit(&self) -> u64 {
         self.barriers.front().map_or_else(|| self.output_end(), |(end, _)| *end)
     }
 
-    /// Writes as much as the socket accepts, without waiting.
-    pub(super) fn flush(&mut self, socket: &mut Socket) -> io::Result<()> {
-        let synced = self.shared.metadata_synced_index.load(Ordering::SeqCst);
+    /// Whether senders of direct replies must wait until the peer reads.
+    pub(super) fn is_full_of_replies(&self) -> bool {
+        self.is_full_without(self.queued_delivery_bytes)
+    }
+
+    pub(super) fn release_buffer(&mut self) {
+        if !self.has_bytes() {
+            self.frames.buf = Vec::new();
+        }
+    }
+
+    /// Writes as much as the socket accepts, without waiting. The log of the topology is synced up to `synced`.
+    pub(super) fn flush(
+        &mut self,
+        socket: &mut Socket,
+        synced: u64,
+        counters: &mut SessionCounters,
+        now_ms: u64,
+    ) -> io::Result<Flushed> {
         while self.barriers.front().is_some_and(|(_, index)| *index <= synced) {
             self.barriers.pop_front();
         }
-        let (limit, sent_before) = (self.write_limit(), self.sent_bytes);
+        let (limit, mut flushed) = (self.write_limit(), Flushed::default());
         while self.sent_bytes < limit {
-            let part = self.out.next_part();
+            let part = self.frames.next_part();
             let length = part.len();
             let allowed = usize::try_from(limit - self.sent_bytes).unwrap_or(usize::MAX);
             let end = length.min(self.written.saturating_add(allowed));
             match socket.try_write(part.get(self.written..end).unwrap_or_default()) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(count) => {
-                    if self.is_output_full_without(0) {
-                        // The peer may be too busy reading to send heartbeats, so accepted output counts as a
-                        // sign of life.
-                        self.connection.on_bytes_received(self.now_ms);
-                    }
+                    flushed.has_progress = true;
+                    flushed.was_full |= self.is_full_without(0);
                     self.written += count;
                     self.sent_bytes += count as u64;
-                    self.counters.count_sent(count);
-                    self.connection.on_bytes_sent(self.now_ms);
+                    counters.count_sent(count);
                     if let Some(deadline) = &mut self.flush_deadline {
-                        deadline.extend(self.now_ms);
+                        deadline.extend(now_ms);
                     }
-                    if self.written == length && self.out.has_parts() {
-                        self.out.finish_part();
+                    if self.written == length && self.frames.has_parts() {
+                        self.frames.finish_part();
                         self.written = 0;
                     }
                 }
@@ -112,32 +199,42 @@ impl Session {
                 Err(error) => return Err(error),
             }
         }
+        flushed.is_complete = !self.frames.has_parts() && self.written == self.frames.buf.len();
         self.compact_output();
-        self.check_send_timeout(self.sent_bytes > sent_before);
-        if self.has_reply_consumer {
-            // Pause repliers while the peer does not read.
-            self.link.mailbox.set_paused(self.is_output_full_without(self.queued_delivery_bytes));
-        }
-        Ok(())
+        Ok(flushed)
     }
 
-    /// Ends the connection of a client that has stopped reading. Its consumers would block their queues, even
-    /// if another thread of the client still sends heartbeats.
-    fn check_send_timeout(&mut self, has_progress: bool) {
+    /// Returns the reason for ending the connection if the client has stopped reading. Its consumers would block their
+    /// queues, even if another thread of the client still sends heartbeats. `is_excused` starts the timeout again.
+    pub(super) fn check_send_timeout(&mut self, is_excused: bool, now_ms: u64) -> Option<String> {
         if !self.wants_to_write() {
             self.unread_since_ms = None;
-        } else if has_progress || self.unread_since_ms.is_none() || self.waits_for_others() {
-            self.unread_since_ms = Some(self.now_ms);
-        } else if self.close_reason.is_none()
-            && self.send_timeout_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms)
-        {
-            let reason = format!("read nothing for {} ms (limits.send_timeout_ms)", self.send_timeout_ms);
-            self.end_unresponsive(reason, self.connection.is_running());
+        } else if is_excused || self.unread_since_ms.is_none() {
+            self.unread_since_ms = Some(now_ms);
+        } else if self.send_timeout_at_ms().is_some_and(|at_ms| at_ms <= now_ms) {
+            return Some(format!("read nothing for {} ms (limits.send_timeout_ms)", self.send_timeout_ms));
         }
+        None
+    }
+
+    /// Gives up the remaining output.
+    pub(super) fn abandon(&mut self, now_ms: u64) {
+        self.flush_deadline = Some(Deadline::at(now_ms));
+    }
+
+    /// For a closed connection: whether the output is written or cannot be.
+    pub(super) fn is_finished(&mut self, now_ms: u64) -> bool {
+        let deadline =
+            *self.flush_deadline.get_or_insert_with(|| Deadline::after_idle(FLUSH_TIMEOUT_MS, now_ms));
+        !self.has_bytes() || deadline.at_ms <= now_ms
+    }
+
+    pub(super) fn next_timeout_ms(&self) -> Option<u64> {
+        self.flush_deadline.map(|deadline| deadline.at_ms).into_iter().chain(self.send_timeout_at_ms()).min()
     }
 
     /// Returns when the connection ends if its client continues not to read.
-    pub(super) fn send_timeout_at_ms(&self) -> Option<u64> {
+    fn send_timeout_at_ms(&self) -> Option<u64> {
         let since_ms = self.unread_since_ms.filter(|_| self.send_timeout_ms > 0)?;
         Some(since_ms.saturating_add(self.send_timeout_ms))
     }
@@ -145,36 +242,18 @@ impl Session {
     fn compact_output(&mut self) {
         self.queued_delivery_bytes = self.queued_delivery_bytes.min(self.queued_bytes());
         self.queued_reply_bytes = self.queued_reply_bytes.min(self.queued_bytes());
-        if self.out.has_parts() {
+        if self.frames.has_parts() {
             return;
         }
-        if self.written == self.out.buf.len() {
+        if self.written == self.frames.buf.len() {
             self.written = 0;
-            self.out.buf.clear();
-            if !KEPT_BUFFER_BYTES.contains(&self.out.buf.capacity()) {
-                self.out.buf = Vec::new();
+            self.frames.buf.clear();
+            if !KEPT_BUFFER_BYTES.contains(&self.frames.buf.capacity()) {
+                self.frames.buf = Vec::new();
             }
-            self.credit_consumers();
-        } else if self.written > COMPACT_BYTES_MIN && self.written * 2 > self.out.buf.len() {
+        } else if self.written > COMPACT_BYTES_MIN && self.written * 2 > self.frames.buf.len() {
             let written = std::mem::take(&mut self.written);
-            self.out.buf.drain(..written);
+            self.frames.buf.drain(..written);
         }
-    }
-
-    /// Returns credit to consumers that have used much of their window, now that all output is written.
-    fn credit_consumers(&mut self) {
-        let Self { uncredited, consumers, channels, shared, .. } = self;
-        uncredited.retain(|id| {
-            let channel = consumers.get(id).and_then(|number| channels.get_mut(*number));
-            let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(*id)) else {
-                return false;
-            };
-            if consumer.uncredited_bytes < consumer.window_bytes / 4 {
-                return true;
-            }
-            let bytes = std::mem::take(&mut consumer.uncredited_bytes);
-            shared.send(consumer.target, QueueRequest::Credit(*id, bytes));
-            false
-        });
     }
 }

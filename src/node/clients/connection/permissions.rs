@@ -1,10 +1,11 @@
 //! Permissions of a connection's user. They are checked when a route is looked up or a method runs, not for
 //! each message.
 
+use std::sync::Arc;
+
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use super::session::Session;
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::rights::Right;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
@@ -18,11 +19,15 @@ const GRANTED_MAX: usize = 12;
 /// Prefix of names that only the broker may create.
 const RESERVED_PREFIX: &str = "amq.";
 
-/// User of a connection and its cached permissions.
+/// The user and the vhost of a connection, and the cached permissions.
 #[derive(Debug)]
-pub(super) struct UserPermissions {
-    pub(super) identity: Identity,
-    /// Access to the open vhost.
+pub(super) struct UserAccess {
+    shared: Arc<Shared>,
+    identity: Identity,
+    /// Mechanism of the login.
+    mechanism: &'static str,
+    /// Empty until a vhost is open.
+    vhost: String,
     access: Option<VhostAccess>,
     /// Topology version of `access`.
     version: u64,
@@ -30,35 +35,50 @@ pub(super) struct UserPermissions {
     granted: Vec<(Right, Box<str>)>,
 }
 
-impl UserPermissions {
-    /// Creates an empty cache for a user. Permissions are looked up when needed.
-    pub(super) fn of(identity: Identity) -> Self {
-        Self { identity, access: None, version: 0, granted: Vec::new() }
+impl UserAccess {
+    /// Creates the access of a client that has not logged in.
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        let (identity, vhost, granted) = (Identity::named(""), String::new(), Vec::new());
+        Self { shared, identity, mechanism: "", vhost, access: None, version: 0, granted }
+    }
+
+    /// Sets the user. Permissions are looked up when needed.
+    pub(super) fn log_in(&mut self, identity: Identity, mechanism: &'static str) {
+        (self.identity, self.mechanism, self.access) = (identity, mechanism, None);
+    }
+
+    pub(super) fn enter(&mut self, vhost: String) {
+        (self.vhost, self.access) = (vhost, None);
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(super) fn mechanism(&self) -> &'static str {
+        self.mechanism
+    }
+
+    pub(super) fn user(&self) -> &str {
+        &self.identity.name
+    }
+
+    pub(super) fn vhost(&self) -> &str {
+        &self.vhost
     }
 
     /// Checks the permission to publish with a routing key, using the access found when the exchange was
     /// checked.
-    pub(super) fn check_write_key(
-        &self,
-        shared: &Shared,
-        exchange: (&str, &str),
-        key: &str,
-    ) -> Result<(), AmqpError> {
-        self.check_topic_key(shared, Right::Write, exchange, key)
+    pub(super) fn check_write_key(&self, exchange: &str, key: &str) -> Result<(), AmqpError> {
+        self.check_topic_key(Right::Write, exchange, key)
     }
 
     /// Checks the permission for a routing key if the exchange is a topic exchange.
-    fn check_topic_key(
-        &self,
-        shared: &Shared,
-        right: Right,
-        (vhost, exchange): (&str, &str),
-        key: &str,
-    ) -> Result<(), AmqpError> {
+    fn check_topic_key(&self, right: Right, exchange: &str, key: &str) -> Result<(), AmqpError> {
         let Some(access) = self.access.as_ref().filter(|access| access.has_topic_restrictions()) else {
             return Ok(());
         };
-        access.check_key(&shared.topology(), right, (vhost, exchange), key, &self.identity.name)
+        access.check_key(&self.shared.topology(), right, (&self.vhost, exchange), key, &self.identity.name)
     }
 
     fn is_granted(&mut self, right: Right, name: &str) -> bool {
@@ -74,9 +94,7 @@ impl UserPermissions {
         }
         is_granted
     }
-}
 
-impl Session {
     /// Skips the check in cases that RabbitMQ rejects before it checks permissions. The topology rejects
     /// them.
     pub(super) fn check_declare_exchange(&mut self, declare: &exchange::Declare) -> Result<(), AmqpError> {
@@ -151,8 +169,8 @@ impl Session {
         let source = without_line_breaks(source);
         self.check_write(kind, &without_line_breaks(destination.name()))?;
         self.check_read(ObjectKind::Exchange, &source)?;
-        let exchange = (self.vhost.as_str(), &*source);
-        self.permissions.check_topic_key(&self.shared, Right::Read, exchange, routing_key)
+
+        self.check_topic_key(Right::Read, &source, routing_key)
     }
 
     pub(super) fn check_configure(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
@@ -179,25 +197,25 @@ impl Session {
 
     fn check_permission(&mut self, right: Right, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
         self.refresh_permissions();
-        if self.permissions.is_granted(right, name) {
+        if self.is_granted(right, name) {
             return Ok(());
         }
-        Err(access_refused(right, kind, name, &self.vhost, &self.permissions.identity.name))
+        Err(access_refused(right, kind, name, &self.vhost, &self.identity.name))
     }
 
     /// Looks the user's access up again if the topology has changed.
     fn refresh_permissions(&mut self) {
         let version = self.shared.topology_version();
-        let permissions = &mut self.permissions;
-        if permissions.access.is_some() && permissions.version == version {
+
+        if self.access.is_some() && self.version == version {
             return;
         }
-        let access = VhostAccess::of(&permissions.identity, &self.vhost, &self.shared.topology());
-        if !permissions.access.as_ref().is_some_and(|previous| previous.is_same(&access)) {
-            permissions.granted.clear();
+        let access = VhostAccess::of(&self.identity, &self.vhost, &self.shared.topology());
+        if !self.access.as_ref().is_some_and(|previous| previous.is_same(&access)) {
+            self.granted.clear();
         }
-        permissions.access = Some(access);
-        permissions.version = version;
+        self.access = Some(access);
+        self.version = version;
     }
 }
 

@@ -1,6 +1,6 @@
 //! `basic.ack`, `basic.nack`, `basic.reject`, `basic.recover`.
 
-use super::session::Session;
+use super::context::Context;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::Settlement;
 use crate::node::inputs::ShardInput;
@@ -9,7 +9,7 @@ use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
-impl Session {
+impl Context {
     pub(super) fn ack(&mut self, number: u16, tag: u64, multiple: bool) -> Result<(), AmqpError> {
         self.settle(number, tag, multiple, Settlement::Ack)
     }
@@ -79,22 +79,6 @@ impl Session {
             }
             resume_consumers(channel, shared);
         }
-    }
-
-    /// Sends earlier settlements before the next publish. Otherwise a client could not acknowledge a message
-    /// and publish its ID again.
-    pub(super) fn send_settled_in_order(&mut self) {
-        if self.channels.iter().any(|(_, channel)| channel.unacked.has_settled()) {
-            self.send_pending();
-        }
-    }
-
-    /// Sends everything collected from earlier inputs: first messages, then settlements.
-    pub(super) fn send_pending(&mut self) {
-        if !self.outgoing.is_empty() {
-            self.send_batches();
-        }
-        self.send_settled();
     }
 }
 

@@ -103,9 +103,9 @@ fn idle_connections_drop_cached_routes() {
     assert_eq!(channel.routes.find(version, b"", b"key"), None);
     channel.routes.insert(Arc::new([]));
     assert!(channel.routes.find(version, b"", b"key").is_some());
-    session.channels.insert(1, channel);
+    session.context.channels.insert(1, channel);
     session.release_buffers();
-    let channel = session.channels.get_mut(1).unwrap();
+    let channel = session.context.channels.get_mut(1).unwrap();
     assert_eq!(channel.routes.find(version, b"", b"key"), None);
 }
 
@@ -113,9 +113,9 @@ fn idle_connections_drop_cached_routes() {
 fn small_changes_of_incomplete_data_are_reported_once_a_second() {
     let mut session = Session::new(node().0, ClientEndpoint::new(([127, 0, 0, 1], 1).into(), None));
     let mut report = |kib: usize, after_ms: u64| {
-        session.now_ms += after_ms;
-        session.report_budget_usage(Usage::new(kib << 10, 0));
-        session.shared.large_message_budget.bytes() >> 10
+        session.context.now_ms += after_ms;
+        session.budget.report(&session.context, Usage::new(kib << 10, 0));
+        session.context.shared.large_message_budget.bytes() >> 10
     };
     // A publisher of messages with 100 KiB.
     assert_eq!([64, 96, 0, 64, 96, 32].map(|kib| report(kib, 1)), [64, 96, 96, 96, 96, 96]);
@@ -190,16 +190,16 @@ async fn await_purged(peer: &mut TcpStream, channel: u16, message_count: u32) {
 async fn slow_reader_receives_all_output_of_a_closed_connection() {
     let (mut peer, socket, origin) = connected().await;
     let Client { mut session, mut socket, .. } = Client::new(node().0, socket, origin);
-    session.out.buf = vec![7; 64 << 20];
+    session.context.output.frames.buf = vec![7; 64 << 20];
     session.close_reason = Some("over".to_owned());
     session.flush(&mut socket).unwrap();
     assert_eq!(session.end_reason(false), None);
     for _ in 0..3 {
-        session.now_ms += 4000;
+        session.context.now_ms += 4000;
         read_some(&mut peer, &mut session, &mut socket).await;
         assert_eq!(session.end_reason(false), None);
     }
-    session.now_ms += 5000;
+    session.context.now_ms += 5000;
     assert_eq!(session.end_reason(false).as_deref(), Some("over"), "the client no longer reads");
 }
 
@@ -209,29 +209,29 @@ async fn slow_reader_of_a_delivery_misses_no_heartbeats() {
     let (mut peer, socket, origin) = connected().await;
     let mut client = Client::new(node().0, socket, origin);
     peer.write_all(&opening(1).buf).await.unwrap();
-    while client.session.channels.get(2).is_none() {
+    while client.session.context.channels.get(2).is_none() {
         poll_fn(|cx| client.socket.poll_read_ready(cx)).await.unwrap();
         client.read_and_handle().await;
     }
     let Client { mut session, mut socket, .. } = client;
-    session.out.buf = vec![7; 64 << 20];
-    session.queued_delivery_bytes = 64 << 20;
+    session.context.output.frames.buf = vec![7; 64 << 20];
+    session.context.output.mark_deliveries(0);
     session.flush(&mut socket).unwrap();
     for _ in 0..3 {
-        session.now_ms += 2000;
+        session.context.now_ms += 2000;
         read_some(&mut peer, &mut session, &mut socket).await;
         session.check_timeouts();
         assert_eq!(session.close_reason, None);
     }
-    session.now_ms += 2500;
+    session.context.now_ms += 2500;
     session.check_timeouts();
     assert!(session.close_reason.is_some(), "the client no longer reads");
 }
 
 /// Reads on the client's side until the session has written more.
 async fn read_some(peer: &mut TcpStream, session: &mut Session, socket: &mut Socket) {
-    let (before, mut taken) = (session.sent_bytes, vec![0; 1 << 20]);
-    while session.sent_bytes == before {
+    let (before, mut taken) = (session.context.output.sent_bytes(), vec![0; 1 << 20]);
+    while session.context.output.sent_bytes() == before {
         tokio::select! {
             count = peer.read(&mut taken) => assert!(count.unwrap() > 0),
             ready = poll_fn(|cx| socket.poll_write_ready(cx)) => ready.unwrap(),

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::session::Session;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::node::clients::replies::Requester;
 use crate::node::shared::Shared;
@@ -92,38 +91,35 @@ impl FullReceivers {
             self.add(FullReceiver::Shard(target));
         }
     }
-}
 
-impl Session {
     /// Removes receivers that have capacity again or whose wait has timed out. Reading continues when none is
     /// left.
-    pub(super) fn check_backpressure(&mut self) {
-        let Self { full_receivers, shared, now_ms, .. } = self;
-        if full_receivers.is_empty() {
+    pub(super) fn check(&mut self, shared: &Shared, now_ms: u64) {
+        if self.is_empty() {
             return;
         }
-        full_receivers.receivers.retain(|receiver| !receiver.has_capacity(shared, *now_ms));
-        if full_receivers.is_empty() {
-            full_receivers.extra_bytes = 0;
+        self.receivers.retain(|receiver| !receiver.has_capacity(shared, now_ms));
+        if self.is_empty() {
+            self.extra_bytes = 0;
         }
     }
 
     /// Waits until the first full receiver has capacity. Pending if there is none.
-    pub(super) async fn capacity_available(&self) {
-        match self.full_receivers.receivers.first() {
-            Some(FullReceiver::Shard(target)) => self.shared.shard(*target).capacity_available().await,
+    pub(super) async fn capacity_available(&self, shared: &Shared) {
+        match self.receivers.first() {
+            Some(FullReceiver::Shard(target)) => shared.shard(*target).capacity_available().await,
             Some(FullReceiver::Requester(requester, _)) => requester.capacity_available().await,
             Some(FullReceiver::Queue(..)) | None => std::future::pending().await,
         }
     }
 
     /// When to check the full receivers again even if none signals capacity.
-    pub(super) fn backpressure_timeout_ms(&self) -> Option<u64> {
+    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
         let until_ms = |receiver: &FullReceiver| match receiver {
             FullReceiver::Requester(_, until_ms) => Some(*until_ms),
-            FullReceiver::Queue(..) => Some(self.now_ms + QUEUE_CHECK_INTERVAL_MS),
+            FullReceiver::Queue(..) => Some(now_ms + QUEUE_CHECK_INTERVAL_MS),
             FullReceiver::Shard(_) => None,
         };
-        self.full_receivers.receivers.iter().filter_map(until_ms).min()
+        self.receivers.iter().filter_map(until_ms).min()
     }
 }

@@ -1,10 +1,10 @@
 //! Cache for publishes that differ from earlier ones only in their body. They are not decoded, checked or
 //! routed again.
 
-use super::publish::OPEN_BATCH_BYTES_MAX;
-use super::session::Session;
+use super::{OPEN_BATCH_BYTES_MAX, Publisher};
 use crate::broker::batch::{Message, RecordTemplate};
 use crate::broker::channel::routes::{Route, RouteIndex};
+use crate::node::clients::connection::context::Context;
 use crate::protocol::frame_templates::{FrameTemplate, FrameTemplates};
 
 /// Cost of caching a publish, measured in cached publishes that it must save.
@@ -84,14 +84,20 @@ impl PublishCache {
     }
 }
 
-impl Session {
+impl Publisher {
     /// Prepares a publish for the cache. Its route must depend only on the exchange and the routing key.
-    pub(super) fn cache_publish(&mut self, number: u16, message: &Message<'_>, index: RouteIndex) {
-        if !self.publish_cache.is_worth_learning() {
+    pub(super) fn cache_publish(
+        &mut self,
+        context: &Context,
+        number: u16,
+        message: &Message<'_>,
+        index: RouteIndex,
+    ) {
+        if !self.cache.is_worth_learning() {
             return;
         }
         // Transactions collect messages elsewhere.
-        let channel = self.channels.get(number).filter(|channel| channel.transaction.is_none());
+        let channel = context.channels.get(number).filter(|channel| channel.transaction.is_none());
         let Some(channel) = channel else { return };
         let Some(route) = channel.routes.get(index).filter(|route| !route.is_empty()) else { return };
         // Settlements must not be overtaken, and the ID usually differs in each message.
@@ -99,54 +105,57 @@ impl Session {
             return;
         }
         let Some(template) = RecordTemplate::new(message) else { return };
-        if self.publish_cache.version != channel.routes.version() {
-            self.publish_cache.clear();
-            self.publish_cache.version = channel.routes.version();
+        if self.cache.version != channel.routes.version() {
+            self.cache.clear();
+            self.cache.version = channel.routes.version();
         }
-        self.publish_cache.pending = Some(Box::new(CachedPublish {
+        self.cache.pending = Some(Box::new(CachedPublish {
             channel: (number, channel.epoch),
             route: route.clone(),
             template,
             persistent: message.persistent,
             confirms: channel.confirms.is_some(),
-            exchange: self.counters.last_exchange_position(),
+            exchange: context.counters.last_exchange_position(),
             batch: 0,
             count: 0,
         }));
     }
 
     /// Publishes all messages at the start of `bytes` that match the cache. Returns their length in bytes.
-    pub(super) fn publish_cached(&mut self, bytes: &[u8]) -> usize {
+    pub(in crate::node::clients::connection) fn publish_cached(
+        &mut self,
+        context: &mut Context,
+        bytes: &[u8],
+    ) -> usize {
         // These bytes were read before this check, so their publisher cannot depend on a later topology
         // change.
-        if self.publish_cache.publishes.is_empty()
-            || self.publish_cache.version != self.shared.topology_version()
-        {
+        if self.cache.publishes.is_empty() || self.cache.version != context.shared.topology_version() {
             return 0;
         }
         let mut rest = bytes;
         while self.full_receivers.is_empty()
-            && let Some(matched) = self.publish_cache.templates.find(rest)
+            && let Some(matched) = self.cache.templates.find(rest)
         {
             rest = rest.get(matched.length..).unwrap_or_default();
-            self.publish_from_cache(matched.index, matched.body);
+            self.publish_from_cache(context, matched.index, matched.body);
             if self.outgoing.bytes() > OPEN_BATCH_BYTES_MAX {
-                self.send_batches();
+                self.send_batches(context);
             }
         }
-        self.count_cached_publishes();
+        self.count_cached_publishes(context);
         bytes.len() - rest.len()
     }
 
     #[inline]
-    fn publish_from_cache(&mut self, index: usize, body: &[u8]) {
-        let Self { publish_cache, outgoing, channels, counters, now_ms, .. } = self;
-        let Some(cached) = publish_cache.publishes.get_mut(index) else { return };
+    fn publish_from_cache(&mut self, context: &mut Context, index: usize, body: &[u8]) {
+        let Self { cache, outgoing, .. } = self;
+        let Context { channels, counters, now_ms, .. } = context;
+        let Some(cached) = cache.publishes.get_mut(index) else { return };
         if cached.count == 0 {
-            publish_cache.uncounted.push(index);
+            cache.uncounted.push(index);
         }
         cached.count += 1;
-        counters.counts.count_size(body.len());
+        counters.count_size(body.len());
         let CachedPublish { channel, route, template, persistent, batch, .. } = cached;
         let mut number = None;
         if cached.confirms {
@@ -160,12 +169,12 @@ impl Session {
         }
     }
 
-    fn count_cached_publishes(&mut self) {
-        let Self { publish_cache, channels, counters, .. } = self;
-        for index in publish_cache.uncounted.drain(..) {
-            let Some(cached) = publish_cache.publishes.get_mut(index) else { continue };
+    fn count_cached_publishes(&mut self, context: &mut Context) {
+        let (cache, Context { channels, counters, .. }) = (&mut self.cache, context);
+        for index in cache.uncounted.drain(..) {
+            let Some(cached) = cache.publishes.get_mut(index) else { continue };
             let count = std::mem::take(&mut cached.count);
-            publish_cache.loss = publish_cache.loss.saturating_sub(u32::try_from(count).unwrap_or(u32::MAX));
+            cache.loss = cache.loss.saturating_sub(u32::try_from(count).unwrap_or(u32::MAX));
             if let Some(channel) = channels.get_mut(cached.channel.0) {
                 counters.count_cached(channel, cached.exchange, cached.route.len(), count);
             }

@@ -3,22 +3,24 @@
 
 use std::sync::Arc;
 
-use super::publish::UncachedRoute;
-use super::session::{Session, channel_not_open};
+use super::Publisher;
+use super::routing::UncachedRoute;
 use crate::broker::batch::{Batch, Message};
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::versions;
+use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{DedupRequest, QueueRequest, ReplyTo};
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
 use crate::protocol::properties;
 
-impl Session {
+impl Publisher {
     /// Sends a message through the internal queue. Messages without an ID take the same path, so that all
     /// keep their order.
     pub(super) fn publish_deduplicated(
         &mut self,
+        context: &mut Context,
         publish: &Publish<'_>,
         message: &Message<'_>,
         delayed: &Message<'_>,
@@ -26,21 +28,21 @@ impl Session {
     ) -> Result<(), AmqpError> {
         let Some(check) = &route.dedup_check else { return Ok(()) };
         let queue = check.internal_queue;
-        if self.shared.cluster.is_some() {
+        if context.shared.cluster.is_some() {
             // The exchange may be from a single node that has created the cluster.
             versions::require(
-                self.shared.topology().cluster_version(),
+                context.shared.topology().cluster_version(),
                 versions::REPLICATED_EXCHANGES,
                 "deduplication",
             )?;
         }
-        let channel = self.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
+        let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let (number, epoch) = (publish.channel, channel.epoch);
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1));
         if let (Some(confirm), Some(_)) = (confirm, self.unverified.version()) {
             // If the message had to be repeated later, it would be dropped as a duplicate.
             channel.confirms.iter_mut().for_each(|confirms| confirms.complete(&[(confirm, 1)], false));
-            self.write_confirms(number);
+            context.write_confirms(number);
             return Ok(());
         }
         let is_returned = publish.mandatory && route.is_unroutable();
@@ -50,26 +52,31 @@ impl Session {
             confirm.map(|confirm| PendingConfirms { channel: number, epoch, ranges: vec![(confirm, 1)] })
         };
         let reply_to =
-            confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&self.link), confirm));
+            confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&context.link), confirm));
         let headers = properties::headers(message.header);
         let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
+        let without_targets = (*message, &[][..]);
         let forms = [(*message, &*route.targets), (*delayed, &*route.delay_queues)];
-        let forms = forms.iter().filter(|(_, targets)| !targets.is_empty());
+        // A message that may be returned stays in memory until the response, so its size must count for back-pressure.
+        let forms = forms
+            .iter()
+            .filter(|(_, targets)| !targets.is_empty())
+            .chain(is_returned.then_some(&without_targets));
         let batch = Batch::of(forms.clone().map(|(message, _)| *message));
         let check = Box::new(DedupRequest {
             id: id.map(|id| id.to_vec()),
-            id_expires_at_ms: check.deduplication.expires_at_ms(Some(headers), self.now_ms),
+            id_expires_at_ms: check.deduplication.expires_at_ms(Some(headers), context.now_ms),
             targets: forms.map(|(_, targets)| targets.iter().map(|target| target.id).collect()).collect(),
             is_returned,
         });
         let bytes = message.length();
-        self.shared.shard(queue).push_counted(
+        context.shared.shard(queue).push_counted(
             ShardInput::Request(queue.id, QueueRequest::Deduplicate { batch, check }, reply_to),
             bytes,
         );
         // The internal queue does not apply back-pressure for its targets, so the publisher must.
         let receivers = route.targets.iter().chain(&route.delay_queues).chain([&queue]);
-        receivers.for_each(|target| self.full_receivers.add_if_full(&self.shared, *target));
+        receivers.for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
         Ok(())
     }
 }

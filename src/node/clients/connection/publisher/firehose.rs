@@ -6,68 +6,84 @@
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 
-use super::session::Session;
+use super::Publisher;
 use crate::broker::batch::{self, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::Delivery;
 use crate::broker::topology::RouteQuery;
 use crate::node::admin::control::MessageProperties;
 use crate::node::admin::events::tracing::TRACE_EXCHANGE;
+use crate::node::clients::connection::context::Context;
+use crate::node::clients::connection::events::connection_name;
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
 
 /// A routing key is a short string.
 const KEY_BYTES_MAX: usize = 255;
 
-impl Session {
+impl Publisher {
     /// Updates the tracing state of the vhost. Called once per read.
     #[inline]
-    pub(super) fn check_tracing(&mut self) {
-        let version = self.shared.tracing.version();
+    pub(in crate::node::clients::connection) fn check_tracing(&mut self, context: &mut Context) {
+        // The vhost is known only after the handshake.
+        let version = Some(context.shared.tracing.version()).filter(|_| !context.access.vhost().is_empty());
         if version != self.tracing_version {
             self.tracing_version = version;
-            self.set_traced(self.shared.tracing.is_on(&self.vhost));
-        }
-    }
-
-    #[cold]
-    fn set_traced(&mut self, is_traced: bool) {
-        if self.is_traced != is_traced {
-            self.is_traced = is_traced;
-            self.clear_routes();
+            let is_traced = context.shared.tracing.is_on(context.access.vhost());
+            if std::mem::replace(&mut self.is_traced, is_traced) != is_traced {
+                self.clear_routes(context);
+            }
         }
     }
 
     /// Publishes a copy of a published message that was routed to these queues.
-    pub(super) fn trace_publish(&mut self, number: u16, message: &Message<'_>, queues: &[TargetQueue]) {
+    pub(super) fn trace_publish(
+        &mut self,
+        context: &Context,
+        number: u16,
+        message: &Message<'_>,
+        queues: &[TargetQueue],
+    ) {
         let names: Vec<_> = {
-            let topology = self.shared.topology();
+            let topology = context.shared.topology();
             let names = queues.iter().filter_map(|target| topology.queue_by_id(target.id));
             names.map(|queue| long_string(queue.name.as_bytes())).collect()
         };
-        let mut fields = self.trace_fields(number, message);
+        let mut fields = trace_fields(context, number, message);
         fields.push(("routed_queues", AMQPValue::FieldArray(FieldArray::from(names))));
         let suffix = String::from_utf8_lossy(message.exchange).into_owned();
-        self.publish_trace(number, &format!("publish.{suffix}"), &fields, message.body);
+        self.publish_trace(context, number, &format!("publish.{suffix}"), &fields, message.body);
     }
 
     /// Publishes copies of messages that were delivered to a consumer.
-    pub(super) fn trace_delivery(&mut self, delivery: &Delivery) {
-        let Some(number) = self.consumers.get(&delivery.consumer).copied() else { return };
-        let consumer = self.channels.get(number).and_then(|channel| channel.consumers.get(delivery.consumer));
+    pub(in crate::node::clients::connection) fn trace_delivery(
+        &mut self,
+        context: &Context,
+        number: u16,
+        delivery: &Delivery,
+    ) {
+        let consumer =
+            context.channels.get(number).and_then(|channel| channel.consumers.get(delivery.consumer));
         let Some(queue) = consumer.map(|consumer| consumer.target.id) else { return };
         for entry in &delivery.entries {
             let record = usize::try_from(entry.offset).ok().and_then(|offset| delivery.data.get(offset..));
             if let Some((message, _)) = record.and_then(batch::read) {
-                self.trace_delivered(number, queue, &message, entry.redelivered || message.may_be_duplicate);
+                self.trace_delivered(
+                    context,
+                    number,
+                    queue,
+                    &message,
+                    entry.redelivered || message.may_be_duplicate,
+                );
             }
         }
-        self.send_batches();
+        self.send_batches(context);
     }
 
     /// Publishes a copy of one delivered message. Trace messages themselves are not traced.
-    pub(super) fn trace_delivered(
+    pub(in crate::node::clients::connection) fn trace_delivered(
         &mut self,
+        context: &Context,
         number: u16,
         queue: QueueId,
         message: &Message<'_>,
@@ -76,46 +92,35 @@ impl Session {
         if message.exchange == TRACE_EXCHANGE.as_bytes() {
             return;
         }
-        let name = self.shared.topology().queue_by_id(queue).map(|queue| queue.name.to_string());
+        let name = context.shared.topology().queue_by_id(queue).map(|queue| queue.name.to_string());
         let Some(name) = name else { return };
-        let mut fields = self.trace_fields(number, message);
+        let mut fields = trace_fields(context, number, message);
         fields.push(("redelivered", AMQPValue::LongInt(redelivered.into())));
-        self.publish_trace(number, &format!("deliver.{name}"), &fields, message.body);
+        self.publish_trace(context, number, &format!("deliver.{name}"), &fields, message.body);
     }
 
-    fn trace_fields(&self, number: u16, message: &Message<'_>) -> Vec<(&'static str, AMQPValue)> {
-        let properties = Properties::parse(message.header).unwrap_or_default();
-        let cc = properties.headers.and_then(|headers| table::find(headers, b"CC"));
-        let cc = cc.iter().flat_map(|cc| cc.items()).filter(|(kind, _)| *kind == b'S');
-        let cc = cc.filter_map(|(_, key)| Some(long_string(key.get(4..)?)));
-        let keys: Vec<_> = std::iter::once(long_string(message.routing_key)).chain(cc).collect();
-        vec![
-            ("exchange_name", long_string(message.exchange)),
-            ("routing_keys", AMQPValue::FieldArray(FieldArray::from(keys))),
-            ("properties", AMQPValue::FieldTable(properties_table(message.header))),
-            ("node", long_string(self.shared.config.node.name.as_bytes())),
-            ("vhost", long_string(self.vhost.as_bytes())),
-            ("connection", long_string(self.connection_name().as_bytes())),
-            ("channel", AMQPValue::LongInt(number.into())),
-            ("user", long_string(self.user.as_bytes())),
-        ]
-    }
-
-    fn publish_trace(&mut self, number: u16, key: &str, fields: &[(&str, AMQPValue)], body: &[u8]) {
+    fn publish_trace(
+        &mut self,
+        context: &Context,
+        number: u16,
+        key: &str,
+        fields: &[(&str, AMQPValue)],
+        body: &[u8],
+    ) {
         let end = (0..=key.len().min(KEY_BYTES_MAX)).rev().find(|end| key.is_char_boundary(*end));
         let key = key.get(..end.unwrap_or(0)).unwrap_or_default();
         let mut targets = Vec::new();
         let query = RouteQuery {
-            vhost: &self.vhost,
+            vhost: context.access.vhost(),
             exchange: TRACE_EXCHANGE,
             keys: &[key],
             properties: None,
             allow_internal: true,
             is_delay_over: false,
-            steps_max: self.shared.config.limits.routing_steps_max,
+            steps_max: context.shared.config.limits.routing_steps_max,
         };
-        let routed = self.shared.topology().route(&query, &mut targets);
-        let epoch = self.channels.get(number).map(|channel| channel.epoch);
+        let routed = context.shared.topology().route(&query, &mut targets);
+        let epoch = context.channels.get(number).map(|channel| channel.epoch);
         let (Ok(_), Some(epoch)) = (routed, epoch) else { return };
         if targets.is_empty() {
             return;
@@ -129,7 +134,7 @@ impl Session {
             routing_key: key.as_bytes(),
             header: &header,
             body,
-            enqueued_ms: self.now_ms,
+            enqueued_ms: context.now_ms,
             ..Message::default()
         };
         for target in targets {
@@ -173,4 +178,31 @@ fn properties_table(header: &[u8]) -> FieldTable {
     put("app_id", text(&properties.app_id));
     put("cluster_id", text(&properties.cluster_id));
     out
+}
+
+fn trace_fields(context: &Context, number: u16, message: &Message<'_>) -> Vec<(&'static str, AMQPValue)> {
+    let properties = Properties::parse(message.header).unwrap_or_default();
+    let cc = properties.headers.and_then(|headers| table::find(headers, b"CC"));
+    let cc = cc.iter().flat_map(|cc| cc.items()).filter(|(kind, _)| *kind == b'S');
+    let cc = cc.filter_map(|(_, key)| Some(long_string(key.get(4..)?)));
+    let keys: Vec<_> = std::iter::once(long_string(message.routing_key)).chain(cc).collect();
+    vec![
+        ("exchange_name", long_string(message.exchange)),
+        ("routing_keys", AMQPValue::FieldArray(FieldArray::from(keys))),
+        ("properties", AMQPValue::FieldTable(properties_table(message.header))),
+        ("node", long_string(context.shared.config.node.name.as_bytes())),
+        ("vhost", long_string(context.access.vhost().as_bytes())),
+        (
+            "connection",
+            long_string(
+                connection_name(
+                    context.endpoint.peer,
+                    context.endpoint.local.unwrap_or(context.endpoint.peer),
+                )
+                .as_bytes(),
+            ),
+        ),
+        ("channel", AMQPValue::LongInt(number.into())),
+        ("user", long_string(context.access.user().as_bytes())),
+    ]
 }

@@ -1,8 +1,8 @@
 //! Headers and properties of a publish that the broker reads or changes.
 
-use super::publish::precondition_failed;
 use crate::broker::arguments::type_name;
 use crate::broker::named;
+use crate::node::clients::connection::context::precondition_failed;
 use crate::protocol::error::AmqpError;
 use crate::protocol::properties::{self, Edit, Properties};
 use crate::protocol::table;

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::publish::{precondition_failed, text};
-use super::session::Session;
+use super::text;
 use crate::broker::arguments::describe_object;
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
@@ -13,6 +12,7 @@ use crate::broker::ids::TargetQueue;
 use crate::broker::named::{self, Failure, InvalidHeader};
 use crate::broker::topology::RouteInfo;
 use crate::broker::{delay, versions};
+use crate::node::clients::connection::context::{Context, precondition_failed};
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
 use crate::protocol::properties::{self, Properties};
@@ -39,6 +39,55 @@ pub(super) enum Waiting {
 impl Waiting {
     pub(super) fn is_only_request(self) -> bool {
         matches!(self, Self::Request(..))
+    }
+
+    /// Reads the headers that name a message.
+    pub(super) fn of(
+        context: &Context,
+        publish: &Publish<'_>,
+        properties: &Properties<'_>,
+        has_action: bool,
+        routed: &RouteInfo,
+    ) -> Result<Self, AmqpError> {
+        let headers = properties.headers.unwrap_or_default();
+        let exchange = || describe_object("exchange", text(publish.exchange), context.access.vhost());
+        let invalid = |InvalidHeader { name, reason }| {
+            precondition_failed(format!("invalid header '{}' for {}: {reason}", text(name), exchange()))
+        };
+        let mut role =
+            if has_action { named::transaction_role(headers).map_err(invalid)? } else { Role::Message };
+        if role == Role::Message && routed.own_delay_queue.is_some() {
+            role = named::delay_role(headers).map_err(invalid)?;
+        }
+        if role == Role::Message {
+            return Ok(Self::Delayed(role));
+        }
+        let is_in_transaction =
+            context.channels.get(publish.channel).is_some_and(|channel| channel.transaction.is_some());
+        if is_in_transaction && (role.is_request() || role == Role::Replacement) {
+            let text = format!("messages in {} cannot be changed on a channel in tx mode", exchange());
+            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
+        }
+        if role.is_transactional() {
+            let missing = || precondition_failed(format!("{} has no transaction-check-queue", exchange()));
+            return Self::transactional(context, text(publish.exchange), role).ok_or_else(missing);
+        }
+        versions::require(context.shared.topology().cluster_version(), versions::QUEUE_TABLES, "x-delay-id")?;
+        Ok(match (role, routed.own_delay_queue) {
+            (Role::Cancel, Some(queue)) => Self::Request(queue, role),
+            (Role::Replacement, _) if routed.delay_queues.is_empty() => Self::UndelayedReplacement,
+            _ => Self::Delayed(role),
+        })
+    }
+
+    fn transactional(context: &Context, exchange: &str, role: Role) -> Option<Self> {
+        let topology = context.shared.topology();
+        let queue = topology.exchange(context.access.vhost(), exchange)?.half_queue.as_ref()?;
+        if role.is_request() {
+            return Some(Self::Request(queue.target(), role));
+        }
+        let settings = queue.settings.features().transactions.as_ref()?;
+        settings.check_queue.is_some().then(|| Self::Half(queue.target(), settings.timeout_ms))
     }
 
     /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.
@@ -135,82 +184,21 @@ impl MandatoryRequests {
         }
         if results.contains(&None) { None } else { self.pending.remove(&number) }
     }
-}
 
-impl Session {
-    /// Reads the headers that name a message.
-    pub(super) fn waiting(
-        &self,
-        publish: &Publish<'_>,
-        properties: &Properties<'_>,
-        has_action: bool,
-        routed: &RouteInfo,
-    ) -> Result<Waiting, AmqpError> {
-        let headers = properties.headers.unwrap_or_default();
-        let exchange = || describe_object("exchange", text(publish.exchange), &self.vhost);
-        let invalid = |InvalidHeader { name, reason }| {
-            precondition_failed(format!("invalid header '{}' for {}: {reason}", text(name), exchange()))
-        };
-        let mut role =
-            if has_action { named::transaction_role(headers).map_err(invalid)? } else { Role::Message };
-        if role == Role::Message && routed.own_delay_queue.is_some() {
-            role = named::delay_role(headers).map_err(invalid)?;
-        }
-        if role == Role::Message {
-            return Ok(Waiting::Delayed(role));
-        }
-        let is_in_transaction =
-            self.channels.get(publish.channel).is_some_and(|channel| channel.transaction.is_some());
-        if is_in_transaction && (role.is_request() || role == Role::Replacement) {
-            let text = format!("messages in {} cannot be changed on a channel in tx mode", exchange());
-            return Err(AmqpError::connection(ReplyCode::NotImplemented, text));
-        }
-        if role.is_transactional() {
-            let missing = || precondition_failed(format!("{} has no transaction-check-queue", exchange()));
-            return self.transactional(text(publish.exchange), role).ok_or_else(missing);
-        }
-        versions::require(self.shared.topology().cluster_version(), versions::QUEUE_TABLES, "x-delay-id")?;
-        Ok(match (role, routed.own_delay_queue) {
-            (Role::Cancel, Some(queue)) => Waiting::Request(queue, role),
-            (Role::Replacement, _) if routed.delay_queues.is_empty() => Waiting::UndelayedReplacement,
-            _ => Waiting::Delayed(role),
-        })
-    }
-
-    fn transactional(&self, exchange: &str, role: Role) -> Option<Waiting> {
-        let topology = self.shared.topology();
-        let queue = topology.exchange(&self.vhost, exchange)?.half_queue.as_ref()?;
-        if role.is_request() {
-            return Some(Waiting::Request(queue.target(), role));
-        }
-        let settings = queue.settings.features().transactions.as_ref()?;
-        settings.check_queue.is_some().then(|| Waiting::Half(queue.target(), settings.timeout_ms))
-    }
-
-    pub(super) fn on_request_result(&mut self, confirm: &PendingConfirms, is_accepted: bool) {
-        let Some(MandatoryRequest { records, confirm, results }) =
-            self.mandatory_requests.complete(confirm, is_accepted)
-        else {
+    pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_accepted: bool) {
+        let Some(MandatoryRequest { records, confirm, results }) = self.complete(confirm, is_accepted) else {
             return;
         };
         let is_open =
-            self.channels.get(confirm.channel).is_some_and(|channel| channel.epoch == confirm.epoch);
+            context.channels.get(confirm.channel).is_some_and(|channel| channel.epoch == confirm.epoch);
         let Some((request, _)) = batch::read(&records).filter(|_| is_open) else { return };
         let is_executed = results[0] == Some(true);
         let failure =
             Failure::ALL.into_iter().find(|failure| is_executed && results[*failure as usize] == Some(false));
         if let Some(failure) = failure {
-            let Message { exchange, routing_key, header, body, role, .. } = request;
-            self.out.return_message(
-                confirm.channel,
-                ReplyCode::NoRoute,
-                failure.reply_text(role),
-                exchange,
-                routing_key,
-                header,
-                body,
-            );
+            context.output.return_message(confirm.channel, failure.reply_text(request.role), &request);
         }
-        self.on_confirmed(&confirm, is_executed && (failure.is_none() || !request.role.is_transactional()));
+        context
+            .on_confirmed(&confirm, is_executed && (failure.is_none() || !request.role.is_transactional()));
     }
 }

@@ -3,15 +3,18 @@
 
 use amq_protocol::protocol::{AMQPClass, tx};
 
-use super::declare::unimplemented;
-use super::direct_reply::send_replies;
-use super::publish::{PublishRoute, RouteParts, precondition_failed};
-use super::session::{Session, channel_not_open};
-use super::settle::resume_consumers;
+use super::routing::{PublishRoute, RouteParts};
+use super::unverified::verify_transaction;
+use super::{Publisher, send_replies};
 use crate::broker::batch::{self, Message};
+use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
+use crate::node::clients::connection::context::{Context, channel_not_open, precondition_failed};
+use crate::node::clients::connection::declare::unimplemented;
+use crate::node::clients::connection::settle::resume_consumers;
 use crate::node::clients::replies::ReplyRoute;
 use crate::node::inputs::Commit;
+use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
 use crate::protocol::reply_code::ReplyCode;
@@ -35,56 +38,47 @@ impl OpenTransactions {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
-
-    /// Returns the topology version that the routes of a transaction must be compared with; `None` if they are
-    /// right.
-    pub(super) fn unverified_version(&self, channel: u16) -> Option<u64> {
-        self.unverified_versions.get(&channel).copied()
-    }
 }
 
-impl Session {
-    pub(super) async fn on_tx(&mut self, number: u16, method: tx::AMQPMethod) -> Result<(), AmqpError> {
+impl Publisher {
+    pub(in crate::node::clients::connection) async fn on_tx(
+        &mut self,
+        context: &mut Context,
+        number: u16,
+        method: tx::AMQPMethod,
+    ) -> Result<(), AmqpError> {
         use tx::AMQPMethod as Tx;
         let ok = match method {
             Tx::Select(_) => {
-                self.begin_transactions(number)?;
+                begin_transactions(context, number)?;
                 Tx::SelectOk(tx::SelectOk {})
             }
             Tx::Commit(_) => {
-                self.commit(number).await?;
+                self.commit(context, number).await?;
                 Tx::CommitOk(tx::CommitOk {})
             }
             Tx::Rollback(_) => {
-                self.rollback(number)?;
+                self.rollback(context, number)?;
                 Tx::RollbackOk(tx::RollbackOk {})
             }
             Tx::SelectOk(_) | Tx::CommitOk(_) | Tx::RollbackOk(_) => {
                 return Err(unimplemented(&AMQPClass::Tx(method)));
             }
         };
-        self.reply(number, false, AMQPClass::Tx(ok));
-        Ok(())
-    }
-
-    fn begin_transactions(&mut self, number: u16) -> Result<(), AmqpError> {
-        let channel = self.channel(number)?;
-        if channel.confirms.is_some() {
-            return Err(precondition_failed("cannot switch from confirm to tx mode".to_owned()));
-        }
-        channel.transaction.get_or_insert_default();
+        context.reply(number, false, AMQPClass::Tx(ok));
         Ok(())
     }
 
     /// Adds a checked and routed publish to the transaction. `delayed` is the form stored in delay queues.
     pub(super) fn add_to_transaction(
         &mut self,
+        context: &mut Context,
         publish: &Publish<'_>,
         message: &Message<'_>,
         delayed: &Message<'_>,
         publish_route: &PublishRoute,
     ) -> Result<(), AmqpError> {
-        let channel = self.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
+        let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let Some(transaction) = channel.transaction.as_deref_mut() else { return Ok(()) };
         let RouteParts { targets, replies, delay_queues, is_unroutable } =
             publish_route.parts(&channel.routes);
@@ -92,7 +86,7 @@ impl Session {
         let copies = targets.len() + replies.len() + usize::from(is_returned);
         let bytes = message.length().saturating_mul(copies);
         let bytes = bytes.saturating_add(delayed.length().saturating_mul(delay_queues.len()));
-        let bytes_max = self.shared.config.limits.transaction_bytes_max;
+        let bytes_max = context.shared.config.limits.transaction_bytes_max;
         if bytes > bytes_max.saturating_sub(self.transactions.bytes) {
             return Err(transaction_too_large(bytes_max));
         }
@@ -123,62 +117,69 @@ impl Session {
 
     /// Commits the transaction. On success, everything is durable and visible; on an error, nothing took
     /// effect.
-    async fn commit(&mut self, number: u16) -> Result<(), AmqpError> {
-        self.verify_transaction(number).await?;
-        let now_ms = self.shared.clock.now_ms();
-        let replies = self.end_transaction(number)?;
-        let channel = self.channel(number)?;
+    async fn commit(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
+        if let Some(version) = self.transactions.unverified_versions.get(&number) {
+            verify_transaction(context, *version).await?;
+        }
+        let now_ms = context.shared.clock.now_ms();
+        let replies = self.end_transaction(context, number)?;
+        let channel = context.channel(number)?;
         let content = channel.transaction.as_deref_mut().map(|transaction| transaction.finish(now_ms));
         let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
-        self.retarget_publishes(&mut content.publishes);
+        retarget_publishes(&context.shared, &mut content.publishes);
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
         if !targets.is_empty() || !settled.is_empty() {
-            self.shared.commit(Commit { publishes: content.publishes, settled }).await?;
+            context.shared.commit(Commit { publishes: content.publishes, settled }).await?;
         }
-        self.return_all_unroutable(number, &content.unroutable);
+        for (message, _) in content.unroutable.iter().filter_map(|record| batch::read(record)) {
+            context.return_unroutable(number, &message);
+        }
         for (record, route) in replies {
-            if let Some(full) = send_replies((&self.shared, &self.vhost), &[route], now_ms, |out| {
-                out.extend_from_slice(&record);
-            }) {
+            if let Some(full) =
+                send_replies(&context.shared, context.access.vhost(), &[route], now_ms, |out| {
+                    out.extend_from_slice(&record);
+                })
+            {
                 self.full_receivers.add(full);
             }
         }
-        targets.iter().for_each(|target| self.full_receivers.add_if_full(&self.shared, *target));
+        targets.iter().for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
         if !served.is_empty()
-            && let Some(channel) = self.channels.get_mut(number)
+            && let Some(channel) = context.channels.get_mut(number)
         {
             served.into_iter().for_each(|consumer| channel.consumers.record_turn(consumer));
             channel.shared_prefetch.release(channel.unacked.take_freed_places());
-            resume_consumers(channel, &self.shared);
+            resume_consumers(channel, &context.shared);
         }
         Ok(())
     }
 
-    /// Returns mandatory messages that matched no queue.
-    fn return_all_unroutable(&mut self, number: u16, unroutable: &[Vec<u8>]) {
-        for (message, _) in unroutable.iter().filter_map(|record| batch::read(record)) {
-            self.return_unroutable(number, &message);
-        }
-    }
-
-    fn rollback(&mut self, number: u16) -> Result<(), AmqpError> {
-        self.end_transaction(number)?;
-        let channel = self.channel(number)?;
+    fn rollback(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
+        self.end_transaction(context, number)?;
+        let channel = context.channel(number)?;
         channel.transaction = Some(Box::default());
         channel.unacked.rollback();
         Ok(())
     }
 
     /// Drops the transaction of a closing channel, if it has one.
-    pub(super) fn drop_transaction(&mut self, number: u16) {
+    pub(in crate::node::clients::connection) fn drop_transaction(
+        &mut self,
+        context: &mut Context,
+        number: u16,
+    ) {
         // An error means that there is no transaction.
-        let _ = self.end_transaction(number);
+        let _ = self.end_transaction(context, number);
     }
 
     /// Ends a transaction and releases its memory. Returns its direct replies.
-    fn end_transaction(&mut self, number: u16) -> Result<Vec<PendingReply>, AmqpError> {
-        let transaction = self.channel(number)?.transaction.as_deref();
+    fn end_transaction(
+        &mut self,
+        context: &mut Context,
+        number: u16,
+    ) -> Result<Vec<PendingReply>, AmqpError> {
+        let transaction = context.channel(number)?.transaction.as_deref();
         let published = transaction.map(|transaction| transaction.bytes());
         let published =
             published.ok_or_else(|| precondition_failed("channel is not transactional".to_owned()))?;
@@ -195,4 +196,23 @@ fn transaction_too_large(bytes_max: usize) -> AmqpError {
         "the open transactions of the connection exceed {bytes_max} bytes (limits.transaction_bytes_max)"
     );
     AmqpError::channel(ReplyCode::PreconditionFailed, text)
+}
+
+/// Transactional publishes are routed when they are published; their queue may have been migrated since.
+fn retarget_publishes(shared: &Shared, publishes: &mut [QueuePublishes]) {
+    let topology = shared.topology();
+    for publishes in publishes {
+        if let Some(successor) = topology.successor_of(publishes.target.id) {
+            publishes.target = successor.target();
+        }
+    }
+}
+
+fn begin_transactions(context: &mut Context, number: u16) -> Result<(), AmqpError> {
+    let channel = context.channel(number)?;
+    if channel.confirms.is_some() {
+        return Err(precondition_failed("cannot switch from confirm to tx mode".to_owned()));
+    }
+    channel.transaction.get_or_insert_default();
+    Ok(())
 }

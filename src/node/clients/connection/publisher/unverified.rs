@@ -7,9 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::publish::precondition_failed;
-use super::session::Session;
 use crate::config::Minority;
+use crate::node::clients::connection::context::{Context, precondition_failed};
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 
@@ -71,71 +70,71 @@ impl Drop for MissingMajority {
     }
 }
 
-impl Session {
+impl UnverifiedPublishes {
     /// Checks whether this node knows all declarations that were confirmed before `now_ms`. Called after the clock
     /// was read, which must be after the messages were received, and before they are routed.
-    pub(super) fn check_declarations(&mut self) {
-        let is_up_to_date = self.shared.is_up_to_date(self.now_ms);
-        self.unverified.version = (!is_up_to_date).then(|| self.shared.topology_version());
+    pub(super) fn check_declarations(&mut self, context: &Context) {
+        let is_up_to_date = context.shared.is_up_to_date(context.now_ms);
+        self.version = (!is_up_to_date).then(|| context.shared.topology_version());
     }
 
     /// Confirms or rejects publishes when this node is up to date again. Until then, publishers are blocked or
-    /// their messages rejected after a timeout, as without a majority for their queues.
-    pub(super) fn verify_publishes(&mut self) {
-        if self.unverified.ranges.is_empty() {
-            return;
+    /// their messages rejected after a timeout, as without a majority for their queues. Returns true when the
+    /// connection must be blocked.
+    pub(super) fn verify(&mut self, context: &mut Context) -> bool {
+        if self.ranges.is_empty() {
+            return false;
         }
-        let is_up_to_date = self.shared.is_up_to_date(self.now_ms);
-        if let (false, Some(cluster)) = (is_up_to_date, &self.shared.cluster) {
-            let Some(config) = &self.shared.config.cluster else { return };
-            if self.now_ms < cluster.up_to_date_until_ms().saturating_add(config.leader_timeout_ms) {
-                return;
+        let is_up_to_date = context.shared.is_up_to_date(context.now_ms);
+        if let (false, Some(cluster)) = (is_up_to_date, &context.shared.cluster) {
+            let Some(config) = &context.shared.config.cluster else { return false };
+            if context.now_ms < cluster.up_to_date_until_ms().saturating_add(config.leader_timeout_ms) {
+                return false;
             }
             if config.minority == Minority::Block {
-                if self.unverified.alarm.is_none() {
-                    self.unverified.alarm = Some(MissingMajority::new(&self.shared));
-                    self.block_for_missing_majority();
-                }
-                return;
+                let is_new = self.alarm.is_none();
+                self.alarm.get_or_insert_with(|| MissingMajority::new(&context.shared));
+                return is_new;
             }
         }
         // Read after the check: declarations that made this node up to date are included.
-        let version = is_up_to_date.then(|| self.shared.topology_version());
-        for range in std::mem::take(&mut self.unverified.ranges) {
+        let version = is_up_to_date.then(|| context.shared.topology_version());
+        for range in std::mem::take(&mut self.ranges) {
             let (number, epoch) = range.channel;
-            let channel = self.channels.get_mut(number).filter(|channel| channel.epoch == epoch);
+            let channel = context.channels.get_mut(number).filter(|channel| channel.epoch == epoch);
             if let Some(confirms) = channel.and_then(|channel| channel.confirms.as_mut()) {
                 confirms.complete(&[(range.first, range.count)], version == Some(range.version));
-                self.write_confirms(number);
+                context.write_confirms(number);
             }
         }
-        self.unverified.alarm = None;
+        self.alarm = None;
+        false
     }
 
-    pub(super) fn verification_at_ms(&self) -> Option<u64> {
-        (!self.unverified.ranges.is_empty()).then_some(self.now_ms + CHECK_INTERVAL_MS)
+    pub(super) fn check_at_ms(&self, now_ms: u64) -> Option<u64> {
+        (!self.ranges.is_empty()).then_some(now_ms + CHECK_INTERVAL_MS)
     }
+}
 
-    /// Waits until this node is up to date, if messages of a transaction were routed while it was not.
-    ///
-    /// # Errors
-    /// If their route may have been wrong, or if the wait takes too long.
-    pub(super) async fn verify_transaction(&self, number: u16) -> Result<(), AmqpError> {
-        let Some(version) = self.transactions.unverified_version(number) else { return Ok(()) };
-        let timeout_ms = self.shared.config.cluster.as_ref().map_or(0, |config| config.leader_timeout_ms);
-        let until_ms = self.now_ms.saturating_add(timeout_ms.saturating_mul(COMMIT_TIMEOUT_FACTOR));
-        loop {
-            let now_ms = self.shared.clock.now_ms();
-            let is_up_to_date = self.shared.is_up_to_date(now_ms);
-            if is_up_to_date && self.shared.topology_version() == version {
-                return Ok(());
-            }
-            if is_up_to_date || now_ms >= until_ms {
-                let text = "cannot commit: this node was disconnected from the cluster and may have missed \
-                            declarations; repeat the transaction";
-                return Err(precondition_failed(text.to_owned()));
-            }
-            tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
+/// Waits until this node is up to date. Messages of a transaction were routed with this topology
+/// version while it was not.
+///
+/// # Errors
+/// If their route may have been wrong, or if the wait takes too long.
+pub(super) async fn verify_transaction(context: &Context, version: u64) -> Result<(), AmqpError> {
+    let timeout_ms = context.shared.config.cluster.as_ref().map_or(0, |config| config.leader_timeout_ms);
+    let until_ms = context.now_ms.saturating_add(timeout_ms.saturating_mul(COMMIT_TIMEOUT_FACTOR));
+    loop {
+        let now_ms = context.shared.clock.now_ms();
+        let is_up_to_date = context.shared.is_up_to_date(now_ms);
+        if is_up_to_date && context.shared.topology_version() == version {
+            return Ok(());
         }
+        if is_up_to_date || now_ms >= until_ms {
+            let text = "cannot commit: this node was disconnected from the cluster and may have missed \
+                        declarations; repeat the transaction";
+            return Err(precondition_failed(text.to_owned()));
+        }
+        tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
     }
 }

@@ -191,7 +191,9 @@ fn settled(home: QueueHome, kind: Settlement, first: u64, count: u64) -> Vec<Str
     let settle = QueueRequest::Settle { consumer: 1, kind, ranges: vec![(first, count)] };
     sessions.receive(RequestBatch { home, ..request_batch(1, 2, 2, vec![settle]) });
     let command = |input| match input {
-        ShardInput::Request(_, command, ReplyTo::None) => format!("{command:?}"),
+        ShardInput::Request(_, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None) => {
+            format!("{:?}", kind.command(consumer, ranges))
+        }
         _ => panic!(),
     };
     take(&mut sessions).into_iter().map(command).collect()

@@ -1,0 +1,133 @@
+//! The parts of a connection that publishing, consuming and declaring all need.
+
+use std::sync::Arc;
+
+use amq_protocol::protocol::AMQPClass;
+
+use super::counters::SessionCounters;
+use super::output::Output;
+use super::permissions::UserAccess;
+use crate::broker::batch::Message;
+use crate::broker::channel::Channel;
+use crate::broker::channel::channels::Channels;
+use crate::broker::channel::confirm::ConfirmReply;
+use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::topology::QueueEntry;
+use crate::node::clients::client_endpoint::ClientEndpoint;
+use crate::node::inputs::ClientLink;
+use crate::node::mailbox::Mailbox;
+use crate::node::shared::Shared;
+use crate::protocol::error::AmqpError;
+use crate::protocol::reply_code::ReplyCode;
+
+pub(super) struct Context {
+    pub(super) shared: Arc<Shared>,
+    pub(super) link: Arc<ClientLink>,
+    /// Address, TLS session and transport of the client.
+    pub(super) endpoint: ClientEndpoint,
+    pub(super) access: UserAccess,
+    pub(super) channels: Channels,
+    pub(super) output: Output,
+    pub(super) counters: SessionCounters,
+    /// The time when the clock was last read.
+    pub(super) now_ms: u64,
+}
+
+impl Context {
+    /// Registers the link of a new client. The owner removes it from [`Shared::clients`] at its end.
+    pub(super) fn new(shared: Arc<Shared>, endpoint: ClientEndpoint) -> Self {
+        let config = shared.live_config.load_full();
+        let link =
+            Arc::new(ClientLink { id: shared.next_id(), mailbox: Mailbox::new(config.limits.outbox_bytes) });
+        shared.clients.insert(link.id, Arc::clone(&link));
+        Self {
+            link,
+            endpoint,
+            access: UserAccess::new(Arc::clone(&shared)),
+            channels: Channels::default(),
+            output: Output::new(&config),
+            counters: SessionCounters::default(),
+            now_ms: shared.clock.now_ms(),
+            shared,
+        }
+    }
+
+    pub(super) fn read_clock(&mut self) {
+        self.now_ms = self.shared.clock.now_ms();
+    }
+
+    /// Returns an unroutable mandatory message to its publisher.
+    pub(super) fn return_unroutable(&mut self, number: u16, message: &Message<'_>) {
+        self.output.return_message(number, ReplyCode::NoRoute.name(), message);
+    }
+
+    /// Returns a channel that the protocol machine knows to be open.
+    pub(super) fn channel(&mut self, number: u16) -> Result<&mut Channel, AmqpError> {
+        self.channels.get_mut(number).ok_or_else(channel_not_open)
+    }
+
+    /// Returns `name`, or the last declared queue of the channel if `name` is empty.
+    pub(super) fn queue_name(&mut self, number: u16, name: &str) -> Result<String, AmqpError> {
+        if !name.is_empty() {
+            return Ok(name.to_owned());
+        }
+        let error = || AmqpError::channel(ReplyCode::NotFound, "no previously declared queue");
+        self.channel(number)?.last_queue.clone().ok_or_else(error)
+    }
+
+    pub(super) fn reply(&mut self, number: u16, nowait: bool, method: AMQPClass) {
+        if !nowait {
+            self.output.frames.method(number, &method);
+        }
+    }
+
+    /// Finds a queue that this connection may access.
+    pub(super) fn find_queue(&self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
+        let found = self.shared.topology().check_queue(self.access.vhost(), name.clone(), self.link.id)?;
+        let text = format!("no queue '{name}' in vhost '{}'", self.access.vhost());
+        found.queue.ok_or_else(|| AmqpError::channel(ReplyCode::NotFound, text))
+    }
+
+    pub(super) fn on_confirmed(&mut self, confirm: &PendingConfirms, accepted: bool) {
+        let Some(channel) = self.channels.get_mut(confirm.channel) else { return };
+        if channel.epoch != confirm.epoch {
+            return;
+        }
+        if let Some(confirms) = &mut channel.confirms {
+            confirms.complete(&confirm.ranges, accepted);
+        }
+        self.write_confirms(confirm.channel);
+    }
+
+    /// Writes all confirms that are ready.
+    pub(super) fn write_confirms(&mut self, number: u16) {
+        let Some(confirms) = self.channels.get_mut(number).and_then(|channel| channel.confirms.as_mut())
+        else {
+            return;
+        };
+        let mut confirmed = 0;
+        let mut answered = confirms.confirmed_up_to();
+        while let Some(reply) = confirms.next_reply() {
+            match reply {
+                ConfirmReply::Ack(last, multiple) => {
+                    confirmed += last - answered;
+                    self.output.frames.ack(number, last, multiple);
+                }
+                ConfirmReply::Nack(last, multiple) => self.output.frames.nack(number, last, multiple),
+            }
+            answered = confirms.confirmed_up_to();
+        }
+        if confirmed > 0 {
+            self.count_messages(number, |counts| counts.confirm += confirmed);
+        }
+    }
+}
+
+/// Error for a channel that is not open.
+pub(super) fn channel_not_open() -> AmqpError {
+    AmqpError::connection(ReplyCode::ChannelError, "expected 'channel.open'")
+}
+
+pub(super) fn precondition_failed(text: String) -> AmqpError {
+    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+}

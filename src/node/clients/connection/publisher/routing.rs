@@ -1,0 +1,217 @@
+//! Finds the targets of a publish, and checks the permissions for them.
+
+use super::headers::RoutingHeaders;
+use super::named::Waiting;
+use super::text;
+use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
+use crate::broker::ids::TargetQueue;
+use crate::broker::topology::{self, DedupCheck, RouteError, RouteQuery, remove_repeated_keys};
+use crate::node::clients::auth::ObjectKind;
+use crate::node::clients::connection::context::{Context, precondition_failed};
+use crate::node::clients::connection::direct_reply::is_reply_name;
+use crate::node::clients::replies::ReplyRoute;
+use crate::protocol::error::AmqpError;
+use crate::protocol::inbound::Publish;
+use crate::protocol::properties::Properties;
+use crate::protocol::reply_code::ReplyCode;
+use std::sync::Arc;
+
+/// Route of a publish.
+pub(super) enum PublishRoute {
+    /// Position in the channel's route cache. Valid for all publishes with this exchange and routing key.
+    Cached(RouteIndex),
+    /// Route of this publish only. Boxed, because it is rare and large.
+    Uncached(Box<UncachedRoute>),
+}
+
+/// Targets of a route.
+pub(super) struct RouteParts<'a> {
+    /// Queues that receive the message.
+    pub(super) targets: &'a [TargetQueue],
+    /// Receivers of a direct reply.
+    pub(super) replies: &'a [ReplyRoute],
+    /// Delay queues that hold the message until its delay has passed.
+    pub(super) delay_queues: &'a [TargetQueue],
+    /// The message reaches no queue and no reply consumer.
+    pub(super) is_unroutable: bool,
+}
+
+impl PublishRoute {
+    pub(super) fn is_only_request(&self) -> bool {
+        matches!(self, Self::Uncached(route) if route.waiting.is_only_request())
+    }
+
+    pub(super) fn parts<'a>(&'a self, routes: &'a RouteCache) -> RouteParts<'a> {
+        match self {
+            Self::Cached(_) => {
+                let targets = self.route(routes).map_or(&[][..], |route| route);
+                RouteParts { targets, replies: &[], delay_queues: &[], is_unroutable: targets.is_empty() }
+            }
+            Self::Uncached(route) => RouteParts {
+                targets: &route.targets,
+                replies: &route.replies,
+                delay_queues: &route.delay_queues,
+                is_unroutable: route.is_unroutable(),
+            },
+        }
+    }
+
+    pub(super) fn route<'a>(&'a self, routes: &'a RouteCache) -> Option<&'a Route> {
+        match self {
+            Self::Cached(index) => routes.get(*index),
+            Self::Uncached(route) => Some(&route.targets),
+        }
+    }
+}
+
+/// Route of a single publish.
+pub(super) struct UncachedRoute {
+    pub(super) targets: Route,
+    /// Receivers, if the message is a direct reply.
+    replies: Vec<ReplyRoute>,
+    /// Delay queues that hold the message until its delay has passed.
+    pub(super) delay_queues: Vec<TargetQueue>,
+    /// Number of targets that only keep the message as exchange history for future bindings.
+    history_queues: usize,
+    /// Deduplication check that the message must pass first.
+    pub(super) dedup_check: Option<DedupCheck>,
+    /// The meaning of the message for its delay queues.
+    pub(super) waiting: Waiting,
+    pub(super) is_traced: bool,
+}
+
+impl UncachedRoute {
+    /// Whether the message reaches no queue and no reply consumer.
+    pub(super) fn is_unroutable(&self) -> bool {
+        self.targets.len() == self.history_queues
+            && self.replies.is_empty()
+            && (self.delay_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Router {
+    /// Reused buffer.
+    targets: Vec<TargetQueue>,
+    /// Steps for routing messages since other tasks last had their turn.
+    steps: usize,
+}
+
+impl Router {
+    pub(super) fn begin_turn(&mut self) {
+        self.steps = 0;
+    }
+
+    pub(super) fn steps(&self) -> usize {
+        self.steps
+    }
+
+    pub(super) fn route(
+        &mut self,
+        context: &mut Context,
+        may_cache: bool,
+        publish: &Publish<'_>,
+        properties: &Properties<'_>,
+        extra_keys: &RoutingHeaders<'_>,
+    ) -> Result<PublishRoute, AmqpError> {
+        if !extra_keys.is_empty() {
+            let (route, _) = self.find_route(context, publish, properties, extra_keys)?;
+            return Ok(PublishRoute::Uncached(Box::new(route)));
+        }
+        let version = context.shared.topology_version();
+        let routes = &mut context.channel(publish.channel)?.routes;
+        if let Some(index) = routes.find(version, publish.exchange, publish.routing_key) {
+            return Ok(PublishRoute::Cached(index));
+        }
+        let (route, cacheable) = self.find_route(context, publish, properties, extra_keys)?;
+        if !cacheable || !may_cache {
+            return Ok(PublishRoute::Uncached(Box::new(route)));
+        }
+        Ok(PublishRoute::Cached(context.channel(publish.channel)?.routes.insert(route.targets)))
+    }
+
+    fn find_route(
+        &mut self,
+        context: &mut Context,
+        publish: &Publish<'_>,
+        properties: &Properties<'_>,
+        extra_keys: &RoutingHeaders<'_>,
+    ) -> Result<(UncachedRoute, bool), AmqpError> {
+        let mut keys = vec![text(publish.routing_key)];
+        keys.extend(extra_keys.cc.iter().chain(&extra_keys.bcc));
+        remove_repeated_keys(&mut keys);
+        context.access.check_write(ObjectKind::Exchange, text(publish.exchange))?;
+        let query = RouteQuery {
+            vhost: context.access.vhost(),
+            exchange: text(publish.exchange),
+            keys: &keys,
+            properties: Some(properties),
+            allow_internal: false,
+            is_delay_over: false,
+            steps_max: context.shared.config.limits.routing_steps_max,
+        };
+        self.targets.clear();
+        let routed = context.shared.topology().route(&query, &mut self.targets);
+        self.steps += routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
+        let mut routed = routed.map_err(|error| route_error(context, error, query.exchange))?;
+        let waiting = Waiting::of(context, publish, properties, extra_keys.has_action, &routed)?;
+        for key in keys.iter().filter(|_| !waiting.is_only_request()) {
+            context.access.check_write_key(query.exchange, key)?;
+        }
+        let is_returned = publish.mandatory
+            && self.targets.len() == routed.history_targets
+            && !self.would_be_routed(context, &query, &routed);
+        waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
+        let mut replies = Vec::new();
+        let mut cacheable = routed.is_cacheable;
+        if publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key)) {
+            replies = context.reply_routes(&keys);
+            // The reply consumer may disappear without a change of the topology.
+            cacheable = false;
+        }
+        let targets = Arc::from(self.targets.as_slice());
+        let topology::RouteInfo { delay_queues, history_targets, dedup_check, is_traced, .. } = routed;
+        Ok((
+            UncachedRoute {
+                targets,
+                replies,
+                delay_queues,
+                history_queues: history_targets,
+                dedup_check,
+                waiting,
+                is_traced,
+            },
+            cacheable,
+        ))
+    }
+
+    /// Whether a delayed mandatory message would reach a queue if it were routed now. The publisher cannot be
+    /// notified after the delay.
+    fn would_be_routed(
+        &self,
+        context: &Context,
+        query: &RouteQuery<'_>,
+        routed: &topology::RouteInfo,
+    ) -> bool {
+        let mut targets = Vec::new();
+        let query = RouteQuery { is_delay_over: true, ..*query };
+        let history_targets = |routed: topology::RouteInfo| routed.history_targets;
+        let found = context.shared.topology().route(&query, &mut targets).map(history_targets);
+        !routed.delay_queues.is_empty() && found.is_ok_and(|history_targets| targets.len() > history_targets)
+    }
+}
+
+fn route_error(context: &Context, error: RouteError, exchange: &str) -> AmqpError {
+    let vhost = context.access.vhost();
+    match error {
+        RouteError::NoExchange => {
+            let text = format!("no exchange '{exchange}' in vhost '{vhost}'");
+            AmqpError::channel(ReplyCode::NotFound, text)
+        }
+        RouteError::InternalExchange => {
+            let text = format!("cannot publish to internal exchange '{exchange}' in vhost '{vhost}'");
+            AmqpError::channel(ReplyCode::AccessRefused, text)
+        }
+        RouteError::TooManySteps => precondition_failed(context.shared.too_many_steps(vhost, exchange)),
+    }
+}
