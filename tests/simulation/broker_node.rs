@@ -376,7 +376,7 @@ impl BrokerNode {
             mailbox.take(&mut inputs);
             for input in inputs {
                 match &input {
-                    QueueClientInput::Leader(node, term) if *node == self.node => {
+                    QueueClientInput::Leader(Some(node), term) if *node == self.node => {
                         self.terms.insert(*group, *term);
                         self.events.push(NodeEvent::BecameLeader(*group, *term));
                     }

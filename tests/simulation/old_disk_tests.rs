@@ -56,7 +56,7 @@ impl DiskSimulation {
         let own = &self.cluster.process(node).unwrap().members[0].group;
         let end = LogEnd { group: 0, term: own.term(), last_index: own.last_index() };
         let group = &self.cluster.process(leader).unwrap().members[0].group;
-        group_status(group, 0, leader, leader).has_lost_entries(node, &[end])
+        group_status(group, 0, leader, Some(leader)).has_lost_entries(node, &[end])
     }
 }
 

@@ -275,7 +275,7 @@ impl RaftSimulation {
             };
             for member in &process.members {
                 text += &format!(
-                    "; node {node} {:?} leader {} members {:?} restoring {} applied {} progress {:?}",
+                    "; node {node} {:?} leader {:?} members {:?} restoring {} applied {} progress {:?}",
                     member.group,
                     member.group.leader(),
                     member.group.members(),

@@ -62,6 +62,10 @@ impl RecoveredEntries {
         self.metas.back().map_or(self.base_term, |meta| meta.term)
     }
 
+    pub(super) fn first_log_index(&self) -> Option<u64> {
+        self.metas.front().map(|meta| meta.log_index)
+    }
+
     /// Adds an entry found at `log_index`. It replaces an entry with the same index and removes those after
     /// it. Entries before the first one may be missing, because they were released. Returns `None` if others
     /// are missing.

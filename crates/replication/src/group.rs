@@ -1,19 +1,22 @@
 //! A member of a Raft group.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::{Config, RawNode, StateRole};
 
+use super::emitter::Emitter;
 use super::entries::Entries;
 use super::lease::{Lease, VotePromise};
+use super::log_writer::LogWriter;
 use super::members::TargetMembers;
 use super::options::GroupOptions;
 use super::persistent_state::PersistentState;
 use super::raft_storage::RaftStorage;
-use super::record::shard_of;
+use super::record::{StateRecord, shard_of};
+use super::removal::Removals;
 use super::snapshot::SnapshotTransfers;
+use super::step::Contacts;
 use warren_core::broker::ids::NodeId;
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
@@ -26,45 +29,23 @@ use warren_storage::log::ReadableLog;
 pub struct Group {
     pub(super) options: GroupOptions,
     pub(super) raw: RawNode<RaftStorage>,
-    pub(super) next_log_index: u64,
-    /// The group's records are synced up to this index of the node's log.
-    pub(super) synced: u64,
-    pub(super) state_records: StateRecordPositions,
-    /// Numbers of the `raft` crate's `Ready`s that are not synced, with the log index up to which each needs
-    /// a sync.
-    pub(super) unsynced_readies: VecDeque<(u64, u64)>,
-    /// Messages that must wait until the log is synced up to an index.
-    pub(super) held_messages: VecDeque<(u64, NodeId, Bytes)>,
+    pub(super) log_writer: LogWriter,
     /// Data of new entries that the `raft` crate has not returned for persisting yet: index, term, data.
     pub(super) incoming_data: Vec<(u64, u64, Bytes)>,
-    /// Index of the last committed entry that was emitted to the host.
-    pub(super) emitted: u64,
-    /// Index of the last committed entry that may be emitted.
-    pub(super) emittable: u64,
+    pub(super) emitter: Emitter,
     pub(super) role: Role,
     /// The role that was last reported to the host.
     pub(super) reported_role: Role,
     pub(super) lease: Lease,
     pub(super) vote_promise: VotePromise,
-    /// The term in which this leader ordered another member to take over.
-    pub(super) transfer_term: u64,
-    pub(super) last_led_term: u64,
     pub(super) restoring: bool,
-    /// Whether the host accepts no committed entries at the moment.
-    pub(super) holds_committed: bool,
     pub(super) snapshots: SnapshotTransfers,
     pub(super) target_members: Option<TargetMembers>,
-    /// Nodes that may believe to be members, to be checked by the leader.
-    pub(super) membership_checks: BTreeSet<NodeId>,
-    /// See `StateRecord::vote_floor`.
-    pub(super) vote_floor: (u64, u64),
-    /// Whether this node has been removed from the group.
-    pub(super) is_removed: bool,
-    /// Nodes whose process has probably ended.
-    pub(super) dead_nodes: BTreeSet<NodeId>,
+    pub(super) removals: Removals,
+    pub(super) contacts: Contacts,
     pub(super) campaign_at_ms: Option<u64>,
     pub(super) is_disk_stalled: bool,
-    pub(super) last_contact_ms: BTreeMap<NodeId, u64>,
+
     pub(super) now_ms: u64,
     pub(super) ticked_ms: u64,
     pub(super) election_timeouts: ElectionTimeouts,
@@ -114,36 +95,6 @@ pub enum GroupError {
     Outdated,
 }
 
-/// Positions of the group's state records in the node's log.
-#[derive(Debug, Default)]
-pub(super) struct StateRecordPositions {
-    /// Whether a new record must be written.
-    pub(super) is_due: bool,
-    /// Whether the next record makes all earlier entries void.
-    pub(super) resets_log: bool,
-    /// Whether all entries must be written again before the next record.
-    pub(super) rewrites_entries: bool,
-    /// Term and vote in the last record.
-    pub(super) written: (u64, u64),
-    /// Index of the last membership change that was written, and the log index of its first record.
-    pub(super) members: (u64, u64),
-    /// The records that are still needed: log index, and log index of the first entry needed with the record.
-    /// Only the first one may be synced.
-    pub(super) records: VecDeque<(u64, u64)>,
-}
-
-impl StateRecordPositions {
-    /// Returns whether the members of this version are in a synced record.
-    pub(super) fn has_synced_members(&self, version: u64, synced: u64) -> bool {
-        self.members.0 == version && self.members.1 <= synced
-    }
-
-    /// Returns the log index of the last record.
-    pub(super) fn last(&self) -> u64 {
-        self.records.back().map_or(0, |(log_index, _)| *log_index)
-    }
-}
-
 /// Election timeouts derived from a seed.
 #[derive(Debug, Default)]
 pub(super) struct ElectionTimeouts {
@@ -188,12 +139,11 @@ impl Group {
         now_ms: u64,
     ) -> Result<Self, StorageError> {
         let shard = shard_of(options.group);
-        let is_new = persisted.state_log_index == 0;
+        let log_writer = LogWriter::new(shard, &persisted);
         let hard_state = persisted.hard_state();
         let (base, last) = (persisted.entries.base_index, persisted.entries.last_index());
         let entries = Entries::new(shard, log, persisted.entries);
-        let first_entry = entries.first_log_index().unwrap_or(u64::MAX);
-        let (vote_floor, members_version) = (persisted.state.vote_floor, persisted.state.members.index);
+
         let storage = RaftStorage::new(entries, hard_state, persisted.state.members);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config(&options, base), storage, &logger).map_err(|error| {
@@ -201,42 +151,27 @@ impl Group {
         })?;
         // After a restart it is unknown whether this member has promised its vote to a leader, and to which
         // one. So it waits.
-        let vote_promise = VotePromise::new(0, now_ms + options.election_ms());
-        let state_records = StateRecordPositions {
-            is_due: is_new && last > 0,
-            written: (persisted.state.term, persisted.state.vote),
-            members: (members_version, 0),
-            records: (!is_new).then_some((persisted.state_log_index, first_entry)).into_iter().collect(),
-            ..StateRecordPositions::default()
-        };
+        let vote_promise = VotePromise::new(None, now_ms + options.election_ms());
         let mut group = Self {
             options,
             raw,
-            next_log_index: persisted.next_log_index.max(1),
-            synced: persisted.next_log_index.saturating_sub(1),
-            state_records,
-            unsynced_readies: VecDeque::new(),
-            held_messages: VecDeque::new(),
+            log_writer,
             incoming_data: Vec::new(),
-            emitted: persisted.applied.clamp(base, last),
-            emittable: base,
+            emitter: Emitter::new(persisted.applied.clamp(base, last), base),
             role: Role::NonMember,
             reported_role: Role::NonMember,
             lease: Lease::default(),
             vote_promise,
-            transfer_term: 0,
-            last_led_term: 0,
+
             restoring: persisted.restoring,
-            holds_committed: false,
+
             snapshots: SnapshotTransfers::default(),
             target_members: None,
-            membership_checks: BTreeSet::new(),
-            vote_floor,
-            is_removed: false,
-            dead_nodes: BTreeSet::new(),
+            removals: Removals::new(persisted.state.vote_floor),
+            contacts: Contacts::default(),
             campaign_at_ms: None,
             is_disk_stalled: false,
-            last_contact_ms: BTreeMap::new(),
+
             now_ms,
             ticked_ms: now_ms,
             election_timeouts: ElectionTimeouts::default(),
@@ -247,6 +182,59 @@ impl Group {
             group.campaign(now_ms);
         }
         Ok(group)
+    }
+
+    /// Resets the group to the state of a node that has never been a member. The host has deleted the node's
+    /// data of the group, and has durably recorded before that it began to do so, as for a snapshot
+    /// ([`begin_restore`](Self::begin_restore)). Term, vote and the position of the last entry are kept:
+    /// members that do not know of the removal yet may still ask for this node's vote, and must not get it
+    /// with a shorter log. When the resulting work is synced, the host deletes its record and calls
+    /// [`finish_removal`](Self::finish_removal).
+    ///
+    /// # Errors
+    /// If the options are invalid.
+    pub fn reset_after_removal(&mut self) -> Result<(), StorageError> {
+        let (raft, entries) = (&self.raw.raft, &self.raw.store().entries);
+        let last = entries.last_index();
+        let vote_floor = self.removals.vote_floor().max((entries.term(last).unwrap_or(0), last));
+        let state = StateRecord { term: raft.term, vote: raft.vote, vote_floor, ..StateRecord::default() };
+        self.reset(PersistentState::after_removal(
+            state,
+            self.log_writer.next_index(),
+            self.log_writer.last_state_index(),
+        ))
+    }
+
+    /// Like [`reset_after_removal`](Self::reset_after_removal), but then creates the group again without data
+    /// and with this node as the only member. An operator orders this after all members were lost for good.
+    ///
+    /// # Errors
+    /// If the options are invalid.
+    pub fn recreate(&mut self) -> Result<(), StorageError> {
+        let (log_index, term) = (self.log_writer.last_state_index(), self.term());
+        self.reset(PersistentState::recreated(
+            self.options.node,
+            term,
+            self.log_writer.next_index(),
+            log_index,
+        ))
+    }
+
+    fn reset(&mut self, persisted: PersistentState) -> Result<(), StorageError> {
+        let log = self.raw.store().entries.log();
+        let mut new = Self::new(self.options.clone(), persisted, Arc::clone(&log), self.now_ms)?;
+        new.log_writer.continue_after(&mut self.log_writer);
+        (new.vote_promise, new.ticked_ms) = (std::mem::take(&mut self.vote_promise), self.ticked_ms);
+        new.contacts = std::mem::take(&mut self.contacts);
+        (new.is_disk_stalled, new.reported_role, new.restoring) =
+            (self.is_disk_stalled, self.reported_role, true);
+        *self = new;
+        Ok(())
+    }
+
+    /// Completes the removal, after the host has deleted its record of it.
+    pub fn finish_removal(&mut self) {
+        self.restoring = false;
     }
 
     /// Appends data to the group's log and returns its index. The data is committed only when it is emitted
@@ -313,10 +301,10 @@ impl Group {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// Returns the leader known to this member; 0 if there is none.
+    /// Returns the leader known to this member.
     #[must_use]
-    pub fn leader(&self) -> NodeId {
-        NodeId::try_from(self.raw.raft.leader_id).unwrap_or(0)
+    pub fn leader(&self) -> Option<NodeId> {
+        NodeId::try_from(self.raw.raft.leader_id).ok().filter(|leader| *leader != 0)
     }
 
     /// Returns the current term.
@@ -346,7 +334,7 @@ impl Group {
     /// Returns the index of the last committed entry that was emitted to the host.
     #[must_use]
     pub fn emitted(&self) -> u64 {
-        self.emitted
+        self.emitter.emitted()
     }
 
     /// Returns the size of the recent entries in memory, in bytes.
@@ -365,7 +353,7 @@ impl Group {
         if self.is_sole_voter() {
             return u64::MAX;
         }
-        if self.transfer_term == self.term() {
+        if self.lease.is_given_up(self.term()) {
             return 0;
         }
         let members = &self.raw.store().members.state;
@@ -377,13 +365,14 @@ impl Group {
 
     /// Emits the entries after `applied` again, for a host that restarts from its persisted state.
     pub fn rewind(&mut self, applied: u64) {
-        self.emitted = applied.clamp(self.first_index() - 1, self.emitted.max(self.first_index() - 1));
+        let base = self.first_index() - 1;
+        self.emitter.continue_after(applied.clamp(base, self.emitted().max(base)));
     }
 
     /// Sets whether the host accepts no committed entries at the moment. While it does not, none are emitted,
     /// and this member cannot become leader if any are pending.
     pub fn hold_committed(&mut self, holds: bool) {
-        self.holds_committed = holds;
+        self.emitter.hold(holds);
     }
 
     /// Returns when the next tick is due; `None` while the passing of time has no effect.
@@ -414,8 +403,7 @@ impl Group {
         if raft.randomized_election_timeout() != timeout {
             raft.set_randomized_election_timeout(timeout);
         }
-        if raft.state == StateRole::Leader && self.last_led_term != raft.term {
-            self.last_led_term = raft.term;
+        if raft.state == StateRole::Leader && self.lease.term() != raft.term {
             self.lease.begin(raft.term);
             // A new leader appends an empty entry to find out what is committed.
             self.incoming_data.push((raft.raft_log.last_index(), raft.term, Bytes::new()));

@@ -17,6 +17,8 @@ const VERSION: u8 = 1;
 pub(super) struct Lease {
     term: u64,
     until_ms: BTreeMap<u64, u64>,
+    /// The term in which this leader ordered another member to take over.
+    transfer_term: u64,
 }
 
 impl Lease {
@@ -24,6 +26,20 @@ impl Lease {
     pub(super) fn begin(&mut self, term: u64) {
         self.term = term;
         self.until_ms.clear();
+    }
+
+    /// Returns the last term in which this member was the leader.
+    pub(super) fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// Ends the lease for the rest of a term, because another member was ordered to take over.
+    pub(super) fn give_up(&mut self, term: u64) {
+        self.transfer_term = term;
+    }
+
+    pub(super) fn is_given_up(&self, term: u64) -> bool {
+        self.transfer_term == term
     }
 
     pub(super) fn on_heartbeat_response(&mut self, node: u64, context: HeartbeatContext) {
@@ -80,33 +96,37 @@ impl HeartbeatContext {
 /// The member's side: its promise to vote for no node other than the leader.
 #[derive(Debug, Default)]
 pub(super) struct VotePromise {
-    leader: NodeId,
+    leader: Option<NodeId>,
     until_ms: u64,
     /// The lease of a former leader may rely on this member until then.
     former_until_ms: u64,
 }
 
 impl VotePromise {
-    /// Creates a promise to a leader; 0 for an unknown leader from before a restart.
-    pub(super) fn new(leader: NodeId, until_ms: u64) -> Self {
+    /// Creates a promise to a leader; `None` for an unknown leader from before a restart.
+    pub(super) fn new(leader: Option<NodeId>, until_ms: u64) -> Self {
         Self { leader, until_ms, former_until_ms: 0 }
     }
 
     /// Renews the promise after a heartbeat.
     pub(super) fn renew(&mut self, leader: NodeId, until_ms: u64) {
-        (self.leader, self.until_ms) = (leader, until_ms);
+        (self.leader, self.until_ms) = (Some(leader), until_ms);
     }
 
     /// Returns whether this member may vote for a node.
     pub(super) fn allows(&self, candidate: NodeId, now_ms: u64) -> bool {
-        now_ms >= self.until_ms || (candidate == self.leader && candidate != 0)
+        self.has_expired(now_ms) || self.leader == Some(candidate)
+    }
+
+    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+        now_ms >= self.until_ms
     }
 
     /// Allows votes for other nodes, because the leader refuses connections. Its process has probably ended,
     /// but a firewall may refuse them too. So the next leader can be elected at once, but gets no lease before
     /// that of this one has expired.
     pub(super) fn release_from(&mut self, leader: NodeId) {
-        if leader != 0 && self.leader == leader {
+        if self.leader == Some(leader) {
             self.former_until_ms = self.former_until_ms.max(self.until_ms);
             self.until_ms = 0;
         }

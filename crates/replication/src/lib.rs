@@ -9,6 +9,7 @@
 //! - `step`: events: ticks, messages, connections; `work`: the resulting work
 //! - `entries`: the group's log on this member; `raft_storage`: the same log for the `raft` crate
 //! - `record`: the group's records in the node's log; `persistent_state`: recovery from them
+//! - `log_writer`: writes these records and waits for their sync; `emitter`: hands committed entries to the host
 //! - `wire`: messages between members
 //! - `lease`: leader leases
 //! - `members`: membership changes; `removal`: nodes that were removed; `snapshot`: log compaction and
@@ -22,12 +23,14 @@
 //! 4. A leader that ordered another member to take over claims no lease in that term any more.
 //! 5. A member that is installing a snapshot neither campaigns nor acknowledges entries.
 
+mod emitter;
 mod entries;
 #[cfg(test)]
 #[path = "../../../tests/golden.rs"]
 mod golden;
 mod group;
 mod lease;
+mod log_writer;
 mod members;
 mod options;
 mod persistent_state;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
-use raft::{Progress, ProgressState};
+use raft::{Progress, ProgressState, StateRole};
 use serde::{Deserialize, Serialize};
 
 use super::group::{Group, GroupError};
@@ -97,8 +97,7 @@ impl Group {
         Members {
             voters: sorted_nodes(&state.voters),
             learners: sorted_nodes(&learners),
-            is_changing: !state.voters_outgoing.is_empty()
-                || !self.state_records.has_synced_members(*index, self.synced),
+            is_changing: !state.voters_outgoing.is_empty() || !self.log_writer.has_synced_members(*index),
             version: *index,
         }
     }
@@ -185,7 +184,7 @@ impl Group {
         let state = self.raw.apply_conf_change(&leave_joint).map_err(|_| GroupError::Invalid)?;
         // Replaces all membership changes in the log, also uncommitted ones.
         self.raw.mut_store().members = Membership { index: last, state };
-        self.state_records.is_due = true;
+        self.log_writer.request_state();
         self.align_timeout();
         self.campaign(self.now_ms);
         Ok(())
@@ -305,6 +304,20 @@ impl Group {
         let state = &self.raw.store().members.state;
         let lists = [&state.voters, &state.learners, &state.voters_outgoing, &state.learners_next];
         lists.iter().any(|list| list.contains(&self.own_id()))
+    }
+
+    /// Notifies a node if it is not a member. Only the leader does so.
+    pub fn check_membership(&mut self, node: NodeId) {
+        if node != self.options.node && self.is_current_leader() {
+            self.removals.check(node);
+        }
+    }
+
+    /// Like [`check_membership`](Self::check_membership), for the sender of a message.
+    pub(super) fn check_sender_membership(&mut self, from: NodeId) {
+        if self.raw.raft.state == StateRole::Leader && self.raw.raft.prs().get(u64::from(from)).is_none() {
+            self.check_membership(from);
+        }
     }
 }
 

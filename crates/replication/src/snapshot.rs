@@ -11,8 +11,7 @@ use raft::StateRole;
 use raft::eraftpb::{Snapshot, SnapshotMetadata};
 
 use super::group::{Group, GroupError};
-use super::record::{EntryHeader, Membership, RAFT_REWRITTEN_ENTRY};
-use super::work::Work;
+use super::record::Membership;
 use warren_core::broker::ids::NodeId;
 
 /// Position and members of a snapshot.
@@ -87,7 +86,7 @@ impl Group {
     #[must_use]
     pub fn snapshot_meta(&self, index: u64) -> Option<SnapshotMeta> {
         let storage = self.raw.store();
-        let term = storage.entries.term(index).filter(|_| index <= self.emitted)?;
+        let term = storage.entries.term(index).filter(|_| index <= self.emitted())?;
         Some(SnapshotMeta { index, term, members: storage.members.encode().into() })
     }
 
@@ -129,7 +128,7 @@ impl Group {
     /// would be unavailable in the meantime. The transfer counts as done.
     #[must_use]
     pub fn needs_snapshot(&self, index: u64) -> bool {
-        self.restoring || index > self.emitted
+        self.restoring || index > self.emitted()
     }
 
     /// Begins to replace this node's state by a snapshot. The host has durably recorded that before. Until
@@ -151,7 +150,7 @@ impl Group {
         }
         self.restoring = true;
         self.snapshots.installation = None;
-        self.held_messages.clear();
+        self.log_writer.discard_messages();
         Ok(())
     }
 
@@ -172,7 +171,7 @@ impl Group {
                 return Err(GroupError::Invalid);
             }
             log.commit_to(meta.index);
-            Some(self.next_log_index - 1)
+            Some(self.log_writer.next_index() - 1)
         } else {
             let mut snapshot = Snapshot::default();
             let mut metadata = SnapshotMetadata::default();
@@ -197,7 +196,7 @@ impl Group {
             return;
         };
         self.restoring = false;
-        self.emitted = installation.index;
+        self.emitter.continue_after(installation.index);
     }
 
     /// Returns whether a snapshot is being installed.
@@ -212,13 +211,12 @@ impl Group {
         let mut delivered = std::mem::take(&mut self.snapshots.delivered);
         delivered.retain(|node, _| !self.has_caught_up(u64::from(*node)));
         self.snapshots.delivered = delivered;
-        let index = index.min(self.emitted).min(self.raw.raft.raft_log.applied);
+        let index = index.min(self.emitted()).min(self.raw.raft.raft_log.applied);
         let compact_to = self.compaction_index(index);
         if compact_to > self.raw.store().entries.base().0 {
             self.raw.mut_store().entries.compact(compact_to);
         }
-        self.state_records.is_due = true;
-        self.state_records.rewrites_entries = self.blocks_log_release();
+        self.log_writer.request_checkpoint(self.blocks_log_release());
     }
 
     fn compaction_index(&self, index: u64) -> u64 {
@@ -247,55 +245,17 @@ impl Group {
     fn blocks_log_release(&self) -> bool {
         let entries = &self.raw.store().entries;
         let (base, last) = (entries.base().0, entries.last_index());
-        let is_old = entries.first_log_index().is_some_and(|log_index| log_index < self.state_records.last());
+        let is_old =
+            entries.first_log_index().is_some_and(|log_index| log_index < self.log_writer.last_state_index());
         // A leader accepts this many uncommitted bytes and one more entry of any size. The same amount may be
         // in flight.
         let bytes_max = 2 * self.options.uncommitted_bytes_max;
         is_old && entries.bytes_between(base, last.saturating_sub(1)) <= bytes_max
     }
 
-    /// Writes all entries to the log again. The node's log can only release its oldest part, so one old entry
-    /// would keep everything that all groups and shards have written after it. Returns whether this was
-    /// possible.
-    ///
-    /// A crash loses no entries, because the rewritten ones become valid all at once with the state record
-    /// after them (`StateRecord::rewrites_entries`):
-    /// - Without that record, recovery uses the original records of the entries and ignores the rewritten
-    ///   ones, however many there are. The original ones are still there, because the log is released only up
-    ///   to what the last *synced* state record needs.
-    /// - With that record, all rewritten entries are there, because the log keeps its order, and the original
-    ///   ones are not needed. Some of them may remain, because only whole segments are released; they are
-    ///   void.
-    /// - Entries that a new leader removes or adds are recorded after either of them and apply to whichever
-    ///   is valid.
-    /// - Rewritten entries begin directly after the base in their state record. Rewritten entries that remain
-    ///   from an earlier crash are before that base, or not contiguous with it.
-    /// - Entries that are known to be synced remain synced: their original records are valid until the
-    ///   rewritten ones are synced.
-    pub(super) fn rewrite_entries(&mut self, out: &mut Work) -> bool {
-        let entries = &self.raw.store().entries;
-        let (base, last) = (entries.base().0, entries.last_index());
-        let mut all = Vec::new();
-        let read = entries.read(base + 1, last, &mut |index, data| {
-            let (term, kind) = (entries.term(index).unwrap_or(0), entries.kind(index));
-            all.push((EntryHeader { index, term, kind }, data));
-        });
-        if let Err(failure) = read {
-            self.failure = Some(failure);
-            return false;
-        }
-        self.raw.mut_store().entries.truncate(base + 1);
-        all.into_iter().for_each(|(head, data)| self.write_entry(RAFT_REWRITTEN_ENTRY, head, data, out));
-        true
-    }
-
     /// Returns the log index before which the group needs no records any more.
     #[must_use]
     pub fn first_needed_log_index(&self) -> u64 {
-        match self.state_records.records.front() {
-            Some((log_index, _)) if *log_index > self.synced => 0,
-            Some((log_index, first_entry)) => (*log_index).min(*first_entry),
-            None => self.next_log_index,
-        }
+        self.log_writer.first_needed_index()
     }
 }

@@ -1,5 +1,7 @@
 //! Events of a member: ticks, messages and changes of connections.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, ProgressState, StateRole};
@@ -16,6 +18,37 @@ const CATCH_UP_TICKS_MAX: u64 = 2;
 /// A message that no member would send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidMessage;
+
+/// Signs of life from other nodes.
+#[derive(Debug, Default)]
+pub(super) struct Contacts {
+    last_message_ms: BTreeMap<NodeId, u64>,
+    /// Nodes whose process has probably ended.
+    dead_nodes: BTreeSet<NodeId>,
+}
+
+impl Contacts {
+    fn message_received(&mut self, from: NodeId, now_ms: u64) {
+        self.last_message_ms.insert(from, now_ms);
+        self.dead_nodes.remove(&from);
+    }
+
+    fn link_changed(&mut self, node: NodeId, link: LinkState) {
+        match link {
+            LinkState::Up => _ = self.dead_nodes.remove(&node),
+            LinkState::Down => {}
+            LinkState::Dead => _ = self.dead_nodes.insert(node),
+        }
+    }
+
+    fn is_dead(&self, node: NodeId) -> bool {
+        self.dead_nodes.contains(&node)
+    }
+
+    fn has_sent_since(&self, node: NodeId, since_ms: u64) -> bool {
+        self.last_message_ms.get(&node).is_some_and(|at_ms| *at_ms >= since_ms)
+    }
+}
 
 impl Group {
     /// Advances the time. Call it about once per tick; more often is harmless.
@@ -54,7 +87,7 @@ impl Group {
         let raft = &self.raw.raft;
         let is_over = raft.state == StateRole::Leader && raft.lead_transferee.is_none();
         // As the only voter it could not be replaced without its own vote.
-        if !is_over || self.is_sole_voter() || (self.transfer_term != raft.term && !self.is_disk_stalled) {
+        if !is_over || self.is_sole_voter() || (!self.lease.is_given_up(raft.term) && !self.is_disk_stalled) {
             return;
         }
         self.step_down_and_campaign();
@@ -88,7 +121,7 @@ impl Group {
     /// Returns whether this member may campaign without an order of the leader, which requires that it
     /// has not promised its vote.
     fn may_start_election(&self) -> bool {
-        (self.is_sole_voter() || self.vote_promise.allows(0, self.now_ms)) && self.may_campaign()
+        (self.is_sole_voter() || self.vote_promise.has_expired(self.now_ms)) && self.may_campaign()
     }
 
     /// Campaigns, unless this member has promised its vote to a leader.
@@ -112,10 +145,9 @@ impl Group {
         if message.from != u64::from(from) || message.to != self.own_id() || message.term == 0 {
             return Err(InvalidMessage);
         }
-        self.last_contact_ms.insert(from, self.now_ms);
-        self.dead_nodes.remove(&from);
+        self.contacts.message_received(from, self.now_ms);
         if received.is_removal_notice {
-            self.on_removal_notice(received.message.term, received.message.index);
+            self.on_removal_notice(message);
             return Ok(());
         }
         self.check_sender_membership(from);
@@ -144,13 +176,24 @@ impl Group {
         Ok(())
     }
 
+    fn on_removal_notice(&mut self, notice: &Message) {
+        if !self.removals.accept_notice(notice, self.raw.store(), self.restoring) {
+            return;
+        }
+        let term = notice.term.max(self.term());
+        if term > self.term() || self.raw.raft.state != StateRole::Follower {
+            self.raw.raft.become_follower(term, 0);
+            self.align_timeout();
+        }
+    }
+
     /// Returns whether to pass a message to the `raft` crate. May adjust the message.
     fn accepts(&mut self, from: NodeId, received: &mut ReceivedMessage) -> bool {
         let message = &mut received.message;
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 let is_transfer = message.context == CAMPAIGN_TRANSFER;
-                if (message.log_term, message.index) < self.vote_floor {
+                if (message.log_term, message.index) < self.removals.vote_floor() {
                     return false;
                 }
                 // While a snapshot is being installed, the log is still complete, so this member can compare
@@ -231,24 +274,15 @@ impl Group {
     /// Handles a change of the connection to a node.
     pub fn on_link_change(&mut self, node: NodeId, link: LinkState, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
-        match link {
-            LinkState::Up => {
-                self.dead_nodes.remove(&node);
-                // Everything sent before is lost, including the beginning of a snapshot.
-                self.snapshots.failed(node, self.now_ms + self.options.election_ms());
-            }
-            LinkState::Down => self.on_unreachable(node),
-            LinkState::Dead => {
-                self.on_unreachable(node);
-                self.dead_nodes.insert(node);
-                self.on_leader_death(node);
-            }
+        self.contacts.link_changed(node, link);
+        if link != LinkState::Up {
+            self.raw.report_unreachable(u64::from(node));
         }
-    }
-
-    fn on_unreachable(&mut self, node: NodeId) {
-        self.raw.report_unreachable(u64::from(node));
-        self.snapshots.failed(node, self.now_ms + self.options.election_ms());
+        // Everything sent before is lost, including the beginning of a snapshot.
+        self.snapshot_failed(node);
+        if link == LinkState::Dead {
+            self.on_leader_death(node);
+        }
     }
 
     /// Starts an election immediately, because the leader's process has probably ended. The voter with the lowest ID
@@ -270,8 +304,7 @@ impl Group {
         if self.campaign_at_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
             return;
         }
-        let leader = self.leader();
-        if leader != 0 && !self.dead_nodes.contains(&leader) {
+        if self.leader().is_some_and(|leader| !self.contacts.is_dead(leader)) {
             self.campaign_at_ms = None;
             return;
         }
@@ -328,7 +361,7 @@ impl Group {
     /// Returns whether a message of this node was received recently.
     pub(super) fn is_active(&self, node: NodeId) -> bool {
         let active_since_ms = self.now_ms.saturating_sub(2 * self.options.election_ms());
-        self.last_contact_ms.get(&node).is_some_and(|contact_ms| *contact_ms >= active_since_ms)
+        self.contacts.has_sent_since(node, active_since_ms)
     }
 
     /// Limits the bytes in flight to each member. A member above the limit receives no further entries until

@@ -79,22 +79,12 @@ impl Work {
 impl Group {
     /// Records that the log has synced the group's records up to this index.
     pub fn synced(&mut self, log_index: u64) {
-        self.synced = self.synced.max(log_index);
-        while self.state_records.records.get(1).is_some_and(|(next, _)| *next <= self.synced) {
-            self.state_records.records.pop_front();
-        }
+        self.log_writer.set_synced(log_index);
         self.report_persisted();
     }
 
     fn report_persisted(&mut self) {
-        let mut number = None;
-        while let Some((next, _)) =
-            self.unsynced_readies.front().filter(|(_, log_index)| *log_index <= self.synced)
-        {
-            number = Some(*next);
-            self.unsynced_readies.pop_front();
-        }
-        if let Some(number) = number {
+        if let Some(number) = self.log_writer.take_synced_ready() {
             self.refill_budget();
             self.raw.on_persist_ready(number);
             self.advance_applied();
@@ -108,16 +98,22 @@ impl Group {
             self.take_ready(out);
         }
         self.incoming_data.clear();
-        if self.state_records.is_due {
+        if self.log_writer.is_state_due() {
             self.write_state(out);
         }
-        self.release_held(out);
-        self.emit_committed(out);
+        self.log_writer.release_messages(out);
+        if !self.restoring
+            && let Err(failure) =
+                self.emitter.emit(&self.raw.store().entries, self.options.committed_bytes_max, out)
+        {
+            self.failure = Some(failure);
+        }
         self.report_role(out);
         self.report_snapshots(out);
-        self.notify_removed_nodes(out);
-        out.removed |= std::mem::take(&mut self.is_removed);
-        let (synced, emitted, memory_max) = (self.synced, self.emitted, self.options.memory_bytes_max);
+        let is_leader = self.is_current_leader();
+        self.removals.report(&self.raw.raft, is_leader, out);
+        let (synced, emitted, memory_max) =
+            (self.log_writer.synced(), self.emitted(), self.options.memory_bytes_max);
         self.raw.mut_store().entries.evict(memory_max, synced, emitted);
         out.failure = self.failure.take();
     }
@@ -133,20 +129,23 @@ impl Group {
         let is_change = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         // Written before the entries, because recovery must not find a membership change without the commit
         // index known at that time.
-        if is_change || self.state_records.is_due || self.state_records.written != (raft.term, raft.vote) {
+        if is_change
+            || self.log_writer.is_state_due()
+            || !self.log_writer.has_written_vote(raft.term, raft.vote)
+        {
             self.write_state(out);
         }
         self.append_entries(entries, out);
-        let last_log_index = self.next_log_index - 1;
+        let last_log_index = self.log_writer.next_index() - 1;
         let immediate = ready.take_messages();
         let after_sync = ready.take_persisted_messages();
         let committed = ready.take_committed_entries();
         let number = ready.number();
         self.raw.advance_append_async(ready);
-        self.unsynced_readies.push_back((number, last_log_index));
+        self.log_writer.add_ready(number);
         for message in self.merge(immediate) {
             // Messages of a new term must wait until the term is persisted.
-            self.send(message, self.state_records.last(), out);
+            self.send(message, self.log_writer.last_state_index(), out);
         }
         for message in after_sync {
             let due = if needs_no_sync(&message) { 0 } else { last_log_index };
@@ -165,13 +164,16 @@ impl Group {
         {
             storage.members = installation.members.clone();
         }
-        self.emittable = index;
-        (self.state_records.is_due, self.state_records.resets_log) = (true, true);
+        self.emitter.set_emittable(index);
+        self.log_writer.request_reset();
     }
 
     fn write_state(&mut self, out: &mut Work) {
-        let rewrites_entries =
-            std::mem::take(&mut self.state_records.rewrites_entries) && self.rewrite_entries(out);
+        let rewritten = self.log_writer.rewrite_entries(&mut self.raw.mut_store().entries, out);
+        let rewrites_entries = rewritten.unwrap_or_else(|failure| {
+            self.failure = Some(failure);
+            false
+        });
         let raft = &self.raw.raft;
         let storage = self.raw.store();
         let (base_index, base_term) = storage.entries.base();
@@ -181,26 +183,15 @@ impl Group {
             commit: raft.raft_log.committed,
             base_index,
             base_term,
-            resets_log: self.state_records.resets_log,
+            resets_log: self.log_writer.resets_log(),
             rewrites_entries,
-            vote_floor: self.vote_floor,
+            vote_floor: self.removals.vote_floor(),
             members: storage.members.clone(),
         };
-        let first_entry = storage.entries.first_log_index().unwrap_or(u64::MAX);
-        let log_index = self.next_log_index;
-        self.next_log_index += 1;
-        out.appends.push(state.append(shard_of(self.options.group), log_index));
-        if let Some(installation) =
-            self.snapshots.installation.as_mut().filter(|_| self.state_records.resets_log)
-        {
+        let log_index = self.log_writer.write_state(&state, &storage.entries, out);
+        if let Some(installation) = self.snapshots.installation.as_mut().filter(|_| state.resets_log) {
             installation.log_index = Some(log_index);
         }
-        self.state_records.written = (state.term, state.vote);
-        if self.state_records.members.0 != state.members.index {
-            self.state_records.members = (state.members.index, log_index);
-        }
-        (self.state_records.is_due, self.state_records.resets_log) = (false, false);
-        self.state_records.records.push_back((log_index, first_entry));
     }
 
     fn append_entries(&mut self, entries: Vec<Entry>, out: &mut Work) {
@@ -215,19 +206,11 @@ impl Group {
             let data = if is_change { Some(Bytes::from(entry.data)) } else { self.take_data(&mut at, head) };
             let Some(data) = data else {
                 let reason = format!("the data of entry {} is missing", head.index);
-                self.failure = Some(StorageError::invalid_entry(shard, self.next_log_index, reason));
+                self.failure = Some(StorageError::invalid_entry(shard, self.log_writer.next_index(), reason));
                 return;
             };
-            self.write_entry(RAFT_ENTRY, head, data, out);
+            self.log_writer.write_entry(RAFT_ENTRY, head, data, &mut self.raw.mut_store().entries, out);
         }
-    }
-
-    /// Appends an entry to the log, with a record of this kind.
-    pub(super) fn write_entry(&mut self, kind: u8, head: EntryHeader, data: Bytes, out: &mut Work) {
-        let log_index = self.next_log_index;
-        self.next_log_index += 1;
-        out.appends.push(head.append(kind, shard_of(self.options.group), log_index, data.clone()));
-        self.raw.mut_store().entries.push(head, log_index, data);
     }
 
     /// Returns the data of an entry. `at` is the position after the previous match, where it usually is.
@@ -259,13 +242,12 @@ impl Group {
                 let context = HeartbeatContext { term: message.term, sent_ms: self.now_ms, promised_ms: 0 };
                 message.context = context.encode();
             }
-            MessageType::MsgTimeoutNow => self.transfer_term = message.term,
+            MessageType::MsgTimeoutNow => self.lease.give_up(message.term),
             _ => {}
         }
         let Ok(to) = NodeId::try_from(message.to) else { return };
         match wire::encode(message, &self.raw.store().entries, self.restoring) {
-            Ok(Some(bytes)) if due <= self.synced => out.messages.push((to, bytes)),
-            Ok(Some(bytes)) => self.held_messages.push_back((due, to, bytes)),
+            Ok(Some(bytes)) => self.log_writer.send_when_synced(due, to, bytes, out),
             Ok(None) => {}
             Err(failure) => self.failure = Some(failure),
         }
@@ -296,16 +278,10 @@ impl Group {
         merged
     }
 
-    fn release_held(&mut self, out: &mut Work) {
-        while self.held_messages.front().is_some_and(|(due, ..)| *due <= self.synced) {
-            out.messages.extend(self.held_messages.pop_front().map(|(_, to, bytes)| (to, bytes)));
-        }
-    }
-
     /// Handles entries that the `raft` crate reports as committed. Membership changes take effect here.
     fn note_committed(&mut self, committed: &[Entry]) {
         for entry in committed {
-            self.emittable = self.emittable.max(entry.index);
+            self.emitter.set_emittable(self.emitter.emittable().max(entry.index));
             if entry.get_entry_type() == EntryType::EntryConfChangeV2
                 && entry.index > self.raw.store().members.index
             {
@@ -322,7 +298,7 @@ impl Group {
     /// host applies them later.
     fn advance_applied(&mut self) {
         let log = &self.raw.raft.raft_log;
-        let applied = self.emittable.min(log.committed).min(log.persisted);
+        let applied = self.emitter.emittable().min(log.committed).min(log.persisted);
         if applied > log.applied {
             self.raw.advance_apply_to(applied);
         }
@@ -345,7 +321,7 @@ impl Group {
             .filter_map(|id| NodeId::try_from(id).ok())
             .for_each(|node| self.check_membership(node));
         self.raw.mut_store().members = Membership { index: entry.index, state };
-        self.state_records.is_due = true;
+        self.log_writer.request_state();
     }
 
     fn removes_own_vote(&self, change: &ConfChangeV2) -> bool {
@@ -355,32 +331,6 @@ impl Group {
         }
         let own_change = change.changes.iter().rfind(|single| single.node_id == self.own_id());
         change.enter_joint().is_none() && own_change.is_some_and(|single| single.change_type != 0)
-    }
-
-    fn emit_committed(&mut self, out: &mut Work) {
-        let up_to = self.emittable;
-        if self.restoring || self.holds_committed || self.emitted >= up_to {
-            return;
-        }
-        let entries = &self.raw.store().entries;
-        let mut last = self.emitted + 1;
-        while last < up_to
-            && entries.bytes_between(self.emitted, last + 1) <= self.options.committed_bytes_max
-        {
-            last += 1;
-        }
-        let read = entries.read(self.emitted + 1, last, &mut |index, data| {
-            let term = entries.term(index).unwrap_or(0);
-            let data = if entries.kind(index) == EntryKind::Members { Bytes::new() } else { data };
-            out.committed.push(CommittedEntry { index, term, data });
-        });
-        match read {
-            Ok(()) => {
-                self.emitted = last;
-                out.has_more = last < up_to;
-            }
-            Err(failure) => self.failure = Some(failure),
-        }
     }
 
     fn report_role(&mut self, out: &mut Work) {
@@ -401,7 +351,7 @@ impl Group {
         let raft = &self.raw.raft;
         let role = Role::Leader { term: raft.term };
         let has_taken_over =
-            self.role == role || (self.emitted >= self.commit() && raft.commit_to_current_term());
+            self.role == role || (self.emitted() >= self.commit() && raft.commit_to_current_term());
         match raft.state {
             StateRole::Leader if has_taken_over => role,
             _ if self.is_member() => Role::Follower,
@@ -421,7 +371,7 @@ impl Group {
         else {
             return;
         };
-        if installation.log_index.is_some_and(|log_index| log_index <= self.synced) {
+        if installation.log_index.is_some_and(|log_index| log_index <= self.log_writer.synced()) {
             installation.is_reported = true;
             out.installed_snapshot = Some(installation.index);
         }

@@ -110,7 +110,7 @@ fn dispatch_leadership(shared: &Shared, cluster: &Cluster, node: NodeId, group: 
     if group == METADATA_GROUP {
         shared.metadata.push(MetadataInput::Peer(node, PeerMessage::Leadership(vec![(group, term)])));
     } else if let Some(queue_client) = cluster.queue_clients.get(&QueueHome::Group(group)) {
-        queue_client.push(QueueClientInput::Leader(node, term));
+        queue_client.push(QueueClientInput::Leader(Some(node), term));
     }
 }
 

@@ -105,8 +105,8 @@ pub(crate) enum ManagerInput {
 #[derive(Debug)]
 pub(crate) enum QueueClientInput {
     Responses(ResponseBatch),
-    /// The group's leader (0 if unknown) and its term.
-    Leader(NodeId, u64),
+    /// The group's leader, if it is known, and the term.
+    Leader(Option<NodeId>, u64),
     Link(NodeId, LinkState),
     /// Waiting requests may be sent; see [`crate::node::cluster::queue_client::request_batching`].
     MaySend,

@@ -171,16 +171,21 @@ impl RaftDriver {
     }
 
     /// Returns the status without the applied index and the number of queues.
-    pub(crate) fn status(&self, leader: NodeId) -> GroupStatus {
+    pub(crate) fn status(&self, leader: Option<NodeId>) -> GroupStatus {
         group_status(&self.group, self.number, self.cluster.own_node(), leader)
     }
 }
 
 /// Returns the status of a group as seen by `node`.
-pub(crate) fn group_status(group: &Group, number: GroupId, node: NodeId, leader: NodeId) -> GroupStatus {
+pub(crate) fn group_status(
+    group: &Group,
+    number: GroupId,
+    node: NodeId,
+    leader: Option<NodeId>,
+) -> GroupStatus {
     GroupStatus {
         group: number,
-        leader: leader_if_known(group, leader, node),
+        leader: leader_if_known(group, leader, node).unwrap_or(0),
         term: group.term(),
         commit_index: group.commit(),
         last_index: group.last_index(),
@@ -190,10 +195,10 @@ pub(crate) fn group_status(group: &Group, number: GroupId, node: NodeId, leader:
     }
 }
 
-/// Returns the known leader, or 0. Before a new leader is active, it does not know the other members. It then
+/// Returns the known leader. Before a new leader is active, it does not know the other members. It then
 /// reports no leader, so that its incomplete list of members is not taken as complete.
-fn leader_if_known(group: &Group, leader: NodeId, node: NodeId) -> NodeId {
-    if leader == node && group.member_progress().is_empty() { 0 } else { leader }
+fn leader_if_known(group: &Group, leader: Option<NodeId>, node: NodeId) -> Option<NodeId> {
+    leader.filter(|leader| *leader != node || !group.member_progress().is_empty())
 }
 
 /// Returns all members if `node` is the leader, otherwise only `node` itself.

@@ -11,6 +11,7 @@ use super::{AffectedConnections, replay_history};
 use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::{Command, Outcome};
 use crate::broker::versions;
+use crate::node::admin::events::members::publish_member_changes;
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::metadata::replicated_state::{EntryEffects, MetadataCommand, MetadataEntry};
 use crate::node::queues::requests::PendingResponse;
@@ -45,7 +46,7 @@ impl MetadataGroup {
             drop(topology);
             return self.raft.fail(&error);
         }
-        self.log_changes(&changes);
+        self.row_log.append(&changes, &self.state);
         if topology.version() != version || steps.iter().any(|(_, step)| changes_anything(step)) {
             self.propagation.set_last_change(index);
         }
@@ -132,6 +133,29 @@ impl MetadataGroup {
         if !self.shared.clients.contains_key(owner) {
             let command = MetadataCommand::Topology(Command::DeleteExclusiveQueues { owner: *owner });
             self.proposals.add(command, ProposalReply::None, true, self.now_ms);
+        }
+    }
+
+    /// Declares this run of the node up.
+    pub(super) fn announce_up(&mut self) {
+        let command = MetadataCommand::NodeUp { node: self.own_run.node, run: self.own_run.run };
+        if !self.proposals.contains(&command) {
+            self.proposals.add(command, ProposalReply::None, true, self.now_ms);
+        }
+    }
+
+    pub(super) fn members_changed(&mut self) {
+        let own = self.state.members.nodes.get(&self.own_run.node);
+        let is_declared_down = own.is_some_and(|own| own.run == self.own_run.run && !own.is_up);
+        if self.raft.group.is_leader() {
+            publish_member_changes(&self.shared, &self.cluster.members(), &self.state.members);
+        }
+        self.cluster.set_members(self.state.members.clone());
+        if is_declared_down {
+            tracing::warn!(
+                "the cluster declared this node down and deleted its transient and exclusive queues"
+            );
+            self.announce_up();
         }
     }
 }

@@ -10,22 +10,20 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use bytes::Bytes;
-use tokio::sync::oneshot;
-
 use super::effects::GroupUpdates;
-use super::log_record_of;
 use super::node_monitor::NodeMonitor;
 use super::propagation::Propagation;
-use super::proposal_sender::RETRY_PAUSE_MS;
+use super::proposal_sender::ProposalSender;
 use super::proposals::{ProposalReply, Proposals};
 use super::queue_checks::QueueChecks;
+use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
 use crate::broker::ids::{METADATA_GROUP, NodeId, RunNumber};
 use crate::broker::topology::{Change, Outcome};
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::cluster::handle::Cluster;
-use crate::node::cluster::peer::PeerMessage;
+use crate::node::cluster::inputs::{GroupControl, GroupStatus};
+use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataState, NodeRun};
@@ -62,32 +60,17 @@ pub(crate) struct MetadataGroup {
     pub(super) cluster: Arc<Cluster>,
     pub(super) own_run: NodeRun,
     pub(super) raft: RaftDriver,
-    log: Arc<dyn ReadableLog>,
-    pub(super) cold: ColdLink,
     pub(super) state: MetadataState,
-    /// Index of the last metadata record, and index up to which the log is synced.
-    pub(super) index: u64,
-    pub(super) synced_index: u64,
-    /// Raft index that the logged rows contain.
-    pub(super) rows_applied: u64,
+    pub(super) row_log: RowLog,
     pub(super) proposals: Proposals,
-    /// Proposals of other nodes: sender, request number, entries.
-    pub(super) forwarded: Vec<(NodeId, u64, Bytes)>,
-    /// No proposals are sent before this time.
-    pub(super) paused_until_ms: u64,
-    /// Leader and term reported by other nodes.
-    pub(super) reported_leader: (NodeId, u64),
-    pub(super) proposal_leader: (NodeId, u64),
+    sender: ProposalSender,
     pub(super) queue_checks: QueueChecks,
     pub(super) group_updates: GroupUpdates,
     /// Metadata index last sent to the groups.
     groups_notified_index: u64,
     pub(super) snapshots: Snapshots,
-    pub(super) node_monitor: NodeMonitor,
+    node_monitor: NodeMonitor,
     pub(super) propagation: Propagation,
-    checkpoints: Vec<(u64, oneshot::Sender<u64>)>,
-    /// Raft index in the last checkpoint.
-    checkpointed: u64,
     inputs: Vec<MetadataInput>,
     pub(super) now_ms: u64,
 }
@@ -112,36 +95,28 @@ impl MetadataGroup {
         params.cluster.set_members(params.state.members.clone());
         params.cluster.set_metadata_index(applied);
         let mut task = Self {
+            sender: ProposalSender::new(Arc::clone(&params.cluster)),
+            propagation: Propagation::new(Arc::clone(&params.cluster), election_ms),
             shared: params.shared,
             cluster: params.cluster,
             own_run,
             raft,
-            log: params.log,
-            cold: params.cold,
+            row_log: RowLog::new(params.log, params.cold, params.index, applied),
             snapshots: Snapshots::default(),
             state: params.state,
-            index: params.index,
-            synced_index: params.index,
-            rows_applied: applied,
             proposals: Proposals::new(own_run),
-            forwarded: Vec::new(),
-            paused_until_ms: 0,
-            reported_leader: (0, 0),
-            proposal_leader: (0, 0),
             queue_checks: QueueChecks::default(),
             group_updates: GroupUpdates::default(),
             groups_notified_index: applied,
             node_monitor: NodeMonitor::default(),
-            propagation: Propagation::new(election_ms),
-            checkpoints: Vec::new(),
-            checkpointed: 0,
+
             inputs: Vec::new(),
             now_ms,
         };
         if params.is_new_cluster {
             let rows = task.shared.topology().rows().into_iter().chain(task.state.rows());
             let changes: Vec<_> = rows.map(Change::Put).collect();
-            task.log_changes(&changes);
+            task.row_log.append(&changes, &task.state);
         }
         task.announce_up();
         Ok(task)
@@ -176,7 +151,7 @@ impl MetadataGroup {
         if self.raft.has_failed() {
             return None;
         }
-        let pause_ms = self.proposals.has_unsent().then_some(self.paused_until_ms);
+        let pause_ms = self.proposals.has_unsent().then_some(self.sender.paused_until_ms());
         let times = [
             self.next_tick_ms(),
             self.proposals.next_due_ms(),
@@ -212,13 +187,15 @@ impl MetadataGroup {
         self.process_queue_checks();
         self.check_nodes();
         self.proposals.check_timeouts(self.now_ms);
-        self.send_proposals();
+        self.sender.send(&mut self.proposals, &mut self.raft.group, self.now_ms);
         self.process_work();
         self.continue_install();
         self.process_work();
         self.notify_groups();
-        self.propagate();
-        self.store_synced_rows();
+        let leader = self.leader();
+        self.propagation.round(&self.raft.group, &self.state, leader, self.now_ms);
+        self.row_log.store_synced();
+        self.raft.release_log();
     }
 
     fn handle(&mut self, input: MetadataInput) {
@@ -233,13 +210,13 @@ impl MetadataGroup {
             }
             MetadataInput::Control(control) => self.handle_control(control),
             MetadataInput::LogSynced(index) => {
-                self.synced_index = self.synced_index.max(index);
+                self.row_log.log_synced(index);
                 self.shared.metadata_sync.advance(index);
             }
             MetadataInput::GroupLogSynced(index) => self.raft.log_synced(index),
-            MetadataInput::Checkpoint(reply) => self.start_checkpoint(reply),
+            MetadataInput::Checkpoint(reply) => self.row_log.start_checkpoint(&self.state, reply),
             MetadataInput::Flushed(reply) => {
-                self.raft.group.checkpointed(self.checkpointed);
+                self.raft.group.checkpointed(self.row_log.checkpointed());
                 // The next round writes the Raft state again. Earlier records can be released after that.
                 self.raft.release_after(self.raft.last_append() + 1, reply);
             }
@@ -250,29 +227,63 @@ impl MetadataGroup {
     fn handle_peer_message(&mut self, from: NodeId, message: PeerMessage) {
         match message {
             PeerMessage::Raft(_, messages) => self.raft.receive(from, &messages, self.now_ms),
-            PeerMessage::Propose(number, entries) => self.forwarded.push((from, number, entries)),
+            PeerMessage::Propose(number, entries) => self.sender.add_forwarded(from, number, entries),
             PeerMessage::ProposalRejected(_, leader) => {
-                if leader != 0 && leader != self.own_run.node {
-                    self.reported_leader.0 = leader;
-                }
-                self.paused_until_ms = self.now_ms + RETRY_PAUSE_MS;
+                self.sender.rejected(leader, self.now_ms);
                 self.proposals.resend_all();
             }
             PeerMessage::Leadership(leaders) => {
                 for (_, term) in leaders {
-                    if term >= self.reported_leader.1 {
-                        self.reported_leader = (from, term);
-                    }
+                    self.sender.leader_announced(from, term);
                 }
             }
             PeerMessage::Snapshot(piece) => self.handle_snapshot_piece(from, piece),
-            PeerMessage::MetadataProgress(progress) => self.handle_progress(from, progress),
+            PeerMessage::MetadataProgress(progress) => {
+                self.propagation.handle_progress(from, progress, &self.raft.group, &self.state, self.now_ms);
+            }
             PeerMessage::Requests(_)
             | PeerMessage::Responses(_)
             | PeerMessage::AdminRequest(..)
             | PeerMessage::AdminResponse(..)
             | PeerMessage::DiskAlarm(_)
             | PeerMessage::DirectReply(_) => {}
+        }
+    }
+
+    fn link_changed(&mut self, node: NodeId, state: LinkState) {
+        self.raft.group.on_link_change(node, state, self.now_ms);
+        self.node_monitor.link_changed(node, state, self.now_ms);
+        if state != LinkState::Up {
+            return self.snapshots.transfers.abort_with(&mut self.raft, node);
+        }
+        self.propagation.link_restored(node, self.raft.group.is_leader());
+        if let Role::Leader { term } = self.raft.group.role() {
+            self.cluster.peers.send(node, PeerMessage::Leadership(vec![(METADATA_GROUP, term)]));
+        }
+        if self.leader() == Some(node) {
+            self.proposals.resend_all();
+        }
+    }
+
+    fn handle_control(&mut self, control: GroupControl) {
+        match control {
+            GroupControl::Status(reply) => {
+                let status = self.raft.status(self.leader());
+                // The caller may have disappeared.
+                let _ = reply.send(GroupStatus { applied_index: self.state.applied_index(), ..status });
+            }
+            control => self.raft.apply_control(control),
+        }
+    }
+
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.sender.leader(&self.raft.group)
+    }
+
+    fn check_nodes(&mut self) {
+        let is_leader = self.raft.group.is_leader();
+        for command in self.node_monitor.check(is_leader, &self.state.members, &self.cluster, self.now_ms) {
+            self.proposals.add(command, ProposalReply::None, false, self.now_ms);
         }
     }
 
@@ -309,34 +320,6 @@ impl MetadataGroup {
         }
     }
 
-    /// Logs changed rows as one record. They are written to the cold store after the log is synced.
-    pub(super) fn log_changes(&mut self, changes: &[Change]) {
-        self.index += 1;
-        self.rows_applied = self.state.applied_index();
-        self.log.append(vec![log_record_of(changes, self.index, &mut self.cold)]);
-        self.cold.hold_until_committed(self.index);
-    }
-
-    /// The store must never be ahead of the log, otherwise a crash could leave a change partly applied.
-    fn store_synced_rows(&mut self) {
-        self.cold.send_committed(self.synced_index);
-        let synced = self.synced_index;
-        for (index, reply) in self.checkpoints.extract_if(.., |(index, _)| *index <= synced) {
-            let _ = reply.send(index);
-        }
-        self.raft.release_log();
-    }
-
-    fn start_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
-        if self.rows_applied != self.state.applied_index() {
-            // Raft's own entries change no rows, but the log must not begin after the index that the rows
-            // contain.
-            self.log_changes(&[Change::Put(self.state.applied_row())]);
-        }
-        self.checkpointed = self.state.applied_index();
-        self.checkpoints.push((self.index, reply));
-    }
-
     pub(super) fn notify_groups(&mut self) {
         let applied = self.state.applied_index();
         // Policies change queues after their entry was applied.
@@ -361,7 +344,7 @@ impl MetadataGroup {
         }
         match replayed {
             Some(done) => self.queue_checks.add_binding(done, reply, outcome, self.now_ms),
-            None => self.reply_when_propagated(reply, answer, outcome),
+            None => self.propagation.reply_when_known(reply, answer, outcome, self.now_ms),
         }
         true
     }

@@ -10,6 +10,7 @@
 //! - `proposals`, `proposal_sender`: pending proposals, and sending them to the leader
 //! - `queue_checks`: answers of queues that requests wait for
 //! - `requests`: requests of clients and shards
+//! - `row_log`: stores changed rows
 //! - `snapshot_transfer`: snapshots for members that are too far behind
 //!
 //! Both report through `sync` how far their log is synced.
@@ -24,6 +25,7 @@ mod proposals;
 mod queue_checks;
 pub(crate) mod replicated_state;
 mod requests;
+mod row_log;
 mod snapshot_transfer;
 pub(crate) mod sync;
 #[cfg(test)]

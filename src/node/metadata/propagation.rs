@@ -12,14 +12,16 @@
 //! if it refuses connections.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use super::group::MetadataGroup;
 use super::proposals::ProposalReply;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::Outcome;
-use crate::node::cluster::peer::{LinkState, MetadataProgress, PeerMessage};
-use crate::node::metadata::replicated_state::MetadataReply;
+use crate::node::cluster::handle::Cluster;
+use crate::node::cluster::peer::{MetadataProgress, PeerMessage};
+use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
 use crate::protocol::error::AmqpError;
+use crate::replication::Group;
 
 /// Time for which a node is up to date after its question to the leader. Long enough to elect another leader
 /// in the meantime.
@@ -31,12 +33,12 @@ const REFRESH_INTERVAL_MS: u64 = 200;
 const RETRY_INTERVAL_MS: u64 = 50;
 
 /// Progress of all nodes, and the answers that wait for it.
-#[derive(Debug, Default)]
 pub(super) struct Propagation {
+    cluster: Arc<Cluster>,
     /// All nodes that may be up to date have applied the log up to this index.
     known_index: u64,
     /// Leader and applied index of the last report.
-    reported: (NodeId, u64),
+    reported: Option<(NodeId, u64)>,
     /// Index of the last change with a visible effect.
     last_change_index: u64,
     /// Waiting answers, sorted by index.
@@ -89,8 +91,20 @@ struct PendingReply {
 impl Propagation {
     /// Without a leader, an answer waits until no node can be up to date without the change. A former leader
     /// may still answer questions for the time of an election timeout.
-    pub(super) fn new(election_ms: u64) -> Self {
-        Self { reply_timeout_ms: election_ms + EXPIRY_MS, ..Self::default() }
+    pub(super) fn new(cluster: Arc<Cluster>, election_ms: u64) -> Self {
+        Self {
+            cluster,
+            known_index: 0,
+            reported: None,
+            last_change_index: 0,
+            pending_replies: VecDeque::new(),
+            reply_timeout_ms: election_ms + EXPIRY_MS,
+            requested_at_ms: 0,
+            answered_at_ms: 0,
+            was_sole_voter: false,
+            leader_answers: VecDeque::new(),
+            nodes: NodeProgress::default(),
+        }
     }
 
     /// Records a change with a visible effect.
@@ -104,47 +118,42 @@ impl Propagation {
         let former_until_ms = Some(self.nodes.former_until_ms).filter(|until_ms| *until_ms > 0);
         self.nodes.until_ms.values().copied().chain(former_until_ms).chain([first.deadline_ms]).min()
     }
-}
 
-impl MetadataGroup {
-    pub(super) fn propagation_link_changed(&mut self, node: NodeId, state: LinkState) {
-        if state != LinkState::Up {
-            return;
-        }
+    pub(super) fn link_restored(&mut self, node: NodeId, is_leader: bool) {
         // Earlier messages may be lost.
-        self.propagation.reported = (0, 0);
-        self.propagation.requested_at_ms = 0;
-        if self.raft.group.is_leader() {
-            self.send_progress(node, MetadataProgress::Known(self.propagation.known_index));
+        self.reported = None;
+        self.requested_at_ms = 0;
+        if is_leader {
+            self.send_progress(node, MetadataProgress::Known(self.known_index));
         }
+    }
+
+    /// Answers a request when all nodes know the latest change.
+    pub(super) fn reply_when_known(
+        &mut self,
+        reply: ProposalReply,
+        answer: Result<MetadataReply, AmqpError>,
+        outcome: Outcome,
+        now_ms: u64,
+    ) {
+        let (index, deadline_ms) = (self.last_change_index, now_ms + self.reply_timeout_ms);
+        self.pending_replies.push_back(PendingReply { index, deadline_ms, reply, answer, outcome });
     }
 
     fn send_progress(&self, to: NodeId, progress: MetadataProgress) {
         self.cluster.peers.send(to, PeerMessage::MetadataProgress(progress));
     }
 
-    /// Answers a request when all nodes know the latest change.
-    pub(super) fn reply_when_propagated(
-        &mut self,
-        reply: ProposalReply,
-        answer: Result<MetadataReply, AmqpError>,
-        outcome: Outcome,
-    ) {
-        let index = self.propagation.last_change_index;
-        let deadline_ms = self.now_ms + self.propagation.reply_timeout_ms;
-        self.propagation.pending_replies.push_back(PendingReply {
-            index,
-            deadline_ms,
-            reply,
-            answer,
-            outcome,
-        });
-    }
-
     /// Handles a progress message of another node.
-    pub(super) fn handle_progress(&mut self, from: NodeId, message: MetadataProgress) {
-        let now_ms = self.now_ms;
-        let Propagation { known_index, leader_answers, answered_at_ms, nodes, .. } = &mut self.propagation;
+    pub(super) fn handle_progress(
+        &mut self,
+        from: NodeId,
+        message: MetadataProgress,
+        group: &Group,
+        state: &MetadataState,
+        now_ms: u64,
+    ) {
+        let Self { known_index, leader_answers, answered_at_ms, nodes, .. } = self;
         match message {
             MetadataProgress::Applied(applied) => {
                 let known = nodes.applied.entry(from).or_default();
@@ -152,13 +161,10 @@ impl MetadataGroup {
             }
             MetadataProgress::Query(queried_at_ms) => {
                 // The next leader must know that this node may be up to date.
-                let has_started = self.state.members.nodes.get(&from).is_some_and(|member| member.run > 0);
-                if has_started && self.raft.group.lease_until_ms(now_ms) > now_ms {
+                let has_started = state.members.nodes.get(&from).is_some_and(|member| member.run > 0);
+                if has_started && group.lease_until_ms(now_ms) > now_ms {
                     nodes.until_ms.insert(from, now_ms + EXPIRY_MS);
-                    self.send_progress(
-                        from,
-                        MetadataProgress::Committed(queried_at_ms, self.raft.group.commit()),
-                    );
+                    self.send_progress(from, MetadataProgress::Committed(queried_at_ms, group.commit()));
                 }
             }
             MetadataProgress::Committed(queried_at_ms, commit) => {
@@ -170,86 +176,89 @@ impl MetadataGroup {
     }
 
     /// Exchanges the nodes' progress, and answers requests that all nodes know.
-    pub(super) fn propagate(&mut self) {
-        self.propagation.nodes.remove_expired(self.now_ms);
-        if self.raft.group.is_leader() {
-            self.announce_known_index();
-        } else {
-            self.report_progress();
+    pub(super) fn round(
+        &mut self,
+        group: &Group,
+        state: &MetadataState,
+        leader: Option<NodeId>,
+        now_ms: u64,
+    ) {
+        self.nodes.remove_expired(now_ms);
+        if group.is_leader() {
+            self.announce_known_index(group, state, now_ms);
+        } else if let Some(leader) = leader {
+            self.report_progress(leader, state.applied_index());
         }
-        self.stay_up_to_date();
-        self.send_due_replies();
+        self.stay_up_to_date(group, state.applied_index(), leader, now_ms);
+        self.send_due_replies(now_ms);
     }
 
-    fn report_progress(&mut self) {
-        let report = (self.leader(), self.state.applied_index());
-        if report != self.propagation.reported && self.cluster.peers.is_up(report.0) {
-            self.propagation.reported = report;
-            self.send_progress(report.0, MetadataProgress::Applied(report.1));
+    fn report_progress(&mut self, leader: NodeId, applied: u64) {
+        if self.reported != Some((leader, applied)) && self.cluster.peers.is_up(leader) {
+            self.reported = Some((leader, applied));
+            self.send_progress(leader, MetadataProgress::Applied(applied));
         }
     }
 
-    fn announce_known_index(&mut self) {
-        let (now_ms, term, applied) = (self.now_ms, self.raft.group.term(), self.state.applied_index());
-        let nodes = &mut self.propagation.nodes;
-        if nodes.term != term && self.raft.group.lease_until_ms(now_ms) > now_ms {
+    fn announce_known_index(&mut self, group: &Group, state: &MetadataState, now_ms: u64) {
+        let (term, applied) = (group.term(), state.applied_index());
+        let nodes = &mut self.nodes;
+        if nodes.term != term && group.lease_until_ms(now_ms) > now_ms {
             // No earlier leader can answer questions any more.
             (nodes.term, nodes.former_until_ms) = (term, now_ms + EXPIRY_MS);
         }
         let is_any_possible = nodes.term != term || nodes.former_until_ms > 0;
-        let members = self.state.members.nodes.iter().filter(|(_, member)| is_any_possible && member.run > 0);
+        let members = state.members.nodes.iter().filter(|(_, member)| is_any_possible && member.run > 0);
         let others = members
             .map(|(node, _)| node)
             .chain(nodes.until_ms.keys())
-            .filter(|node| **node != self.own_run.node);
+            .filter(|node| **node != self.cluster.own_node());
         let applied_by = others.map(|node| nodes.applied.get(node).copied().unwrap_or(0));
-        let known_index = applied_by.min().unwrap_or(applied).min(applied).max(self.propagation.known_index);
-        self.propagation.known_index = known_index;
+        let known_index = applied_by.min().unwrap_or(applied).min(applied).max(self.known_index);
+        self.known_index = known_index;
         if std::mem::replace(&mut nodes.announced, (term, known_index)) != (term, known_index) {
-            for node in self.state.members.nodes.keys().filter(|node| self.cluster.peers.is_up(**node)) {
+            for node in state.members.nodes.keys().filter(|node| self.cluster.peers.is_up(**node)) {
                 self.send_progress(*node, MetadataProgress::Known(known_index));
             }
         }
     }
 
-    fn stay_up_to_date(&mut self) {
-        let is_leader = self.raft.group.lease_until_ms(self.now_ms) > self.now_ms;
-        let is_sole_voter = is_leader && self.raft.group.is_sole_voter();
+    fn stay_up_to_date(&mut self, group: &Group, applied: u64, leader: Option<NodeId>, now_ms: u64) {
+        let is_leader = group.lease_until_ms(now_ms) > now_ms;
+        let is_sole_voter = is_leader && group.is_sole_voter();
         // Until now, no change could happen without this node. From now on, the others can commit without it.
-        let was_sole_voter = std::mem::replace(&mut self.propagation.was_sole_voter, is_sole_voter);
+        let was_sole_voter = std::mem::replace(&mut self.was_sole_voter, is_sole_voter);
         if is_sole_voter {
             self.cluster.set_up_to_date_until_ms(u64::MAX);
-        } else if is_leader && self.state.applied_index() >= self.raft.group.commit() || was_sole_voter {
+        } else if is_leader && applied >= group.commit() || was_sole_voter {
             // The others can commit changes that a leader with a stalled disk has not applied.
-            self.cluster.set_up_to_date_until_ms(self.now_ms + UP_TO_DATE_MS);
+            self.cluster.set_up_to_date_until_ms(now_ms + UP_TO_DATE_MS);
         }
         if is_leader {
             return;
         }
-        self.query_leader();
-        let applied = self.state.applied_index();
+        if let Some(leader) = leader {
+            self.query_leader(leader, now_ms);
+        }
         while let Some((queried_at_ms, _)) =
-            self.propagation.leader_answers.front().filter(|(_, commit)| *commit <= applied)
+            self.leader_answers.front().filter(|(_, commit)| *commit <= applied)
         {
             self.cluster.set_up_to_date_until_ms(queried_at_ms + UP_TO_DATE_MS);
-            self.propagation.leader_answers.pop_front();
+            self.leader_answers.pop_front();
         }
     }
 
-    fn query_leader(&mut self) {
-        let leader = self.leader();
-        let Propagation { requested_at_ms, answered_at_ms, .. } = &mut self.propagation;
-        let is_answered = answered_at_ms == requested_at_ms;
+    fn query_leader(&mut self, leader: NodeId, now_ms: u64) {
+        let is_answered = self.answered_at_ms == self.requested_at_ms;
         let interval_ms = if is_answered { REFRESH_INTERVAL_MS } else { RETRY_INTERVAL_MS };
-        if self.now_ms >= *requested_at_ms + interval_ms && self.cluster.peers.is_up(leader) {
-            *requested_at_ms = self.now_ms;
-            self.send_progress(leader, MetadataProgress::Query(self.now_ms));
+        if now_ms >= self.requested_at_ms + interval_ms && self.cluster.peers.is_up(leader) {
+            self.requested_at_ms = now_ms;
+            self.send_progress(leader, MetadataProgress::Query(now_ms));
         }
     }
 
-    fn send_due_replies(&mut self) {
-        let now_ms = self.now_ms;
-        let Propagation { pending_replies, known_index, .. } = &mut self.propagation;
+    fn send_due_replies(&mut self, now_ms: u64) {
+        let Self { pending_replies, known_index, .. } = self;
         let is_due = |pending: &PendingReply| pending.index <= *known_index || pending.deadline_ms <= now_ms;
         while pending_replies.front().is_some_and(is_due)
             && let Some(PendingReply { reply, answer, outcome, .. }) = pending_replies.pop_front()

@@ -1,9 +1,12 @@
 //! Sends proposals to the leader or, on the leader, adds them to the log.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use super::group::MetadataGroup;
+use super::proposals::Proposals;
 use crate::broker::ids::NodeId;
+use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::metadata::replicated_state::MetadataEntry;
 use crate::replication::{Group, GroupError};
@@ -11,57 +14,97 @@ use crate::replication::{Group, GroupError};
 /// Maximum size of a log entry with several commands.
 const ENTRY_BYTES: usize = 256 * 1024;
 /// Pause after a rejected proposal.
-pub(super) const RETRY_PAUSE_MS: u64 = 20;
+const RETRY_PAUSE_MS: u64 = 20;
 
-impl MetadataGroup {
-    /// Returns the leader of the metadata group; 0 if unknown.
-    pub(super) fn leader(&self) -> NodeId {
-        let raft_leader = self.raft.group.leader();
-        if self.raft.group.is_leader() {
-            self.own_run.node
-        } else if raft_leader != 0 && raft_leader != self.own_run.node {
-            raft_leader
-        } else if self.reported_leader.1 >= self.raft.group.term()
-            && self.reported_leader.0 != self.own_run.node
-        {
-            self.reported_leader.0
-        } else {
-            0
+pub(super) struct ProposalSender {
+    cluster: Arc<Cluster>,
+    /// Proposals of other nodes: sender, request number, entries.
+    forwarded: Vec<(NodeId, u64, Bytes)>,
+    /// No proposals are sent before this time.
+    paused_until_ms: u64,
+    /// Leader and term reported by other nodes.
+    reported_leader: (Option<NodeId>, u64),
+    /// Leader and term to which the proposals were sent.
+    proposal_leader: (Option<NodeId>, u64),
+}
+
+impl ProposalSender {
+    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+        Self {
+            cluster,
+            forwarded: Vec::new(),
+            paused_until_ms: 0,
+            reported_leader: (None, 0),
+            proposal_leader: (None, 0),
         }
     }
 
-    pub(super) fn send_proposals(&mut self) {
-        let leader = (self.leader(), self.raft.group.term());
-        if leader != self.proposal_leader {
-            self.proposal_leader = leader;
-            self.paused_until_ms = 0;
-            self.proposals.resend_all();
+    /// Returns the leader of the metadata group, if it is known.
+    pub(super) fn leader(&self, group: &Group) -> Option<NodeId> {
+        let own = self.cluster.own_node();
+        if group.is_leader() {
+            return Some(own);
         }
-        if self.raft.group.is_leader() {
-            return self.propose();
+        let (reported, term) = self.reported_leader;
+        let reported = reported.filter(|_| term >= group.term());
+        [group.leader(), reported].into_iter().flatten().find(|leader| *leader != own)
+    }
+
+    pub(super) fn paused_until_ms(&self) -> u64 {
+        self.paused_until_ms
+    }
+
+    pub(super) fn leader_announced(&mut self, leader: NodeId, term: u64) {
+        if term >= self.reported_leader.1 {
+            self.reported_leader = (Some(leader), term);
+        }
+    }
+
+    /// Handles [`PeerMessage::ProposalRejected`], in which 0 stands for an unknown leader.
+    pub(super) fn rejected(&mut self, leader: NodeId, now_ms: u64) {
+        if leader != 0 && leader != self.cluster.own_node() {
+            self.reported_leader.0 = Some(leader);
+        }
+        self.paused_until_ms = now_ms + RETRY_PAUSE_MS;
+    }
+
+    pub(super) fn add_forwarded(&mut self, from: NodeId, number: u64, entries: Bytes) {
+        self.forwarded.push((from, number, entries));
+    }
+
+    pub(super) fn send(&mut self, proposals: &mut Proposals, group: &mut Group, now_ms: u64) {
+        let leader = self.leader(group);
+        if (leader, group.term()) != self.proposal_leader {
+            self.proposal_leader = (leader, group.term());
+            self.paused_until_ms = 0;
+            proposals.resend_all();
+        }
+        if group.is_leader() {
+            return self.propose(proposals, group, now_ms);
         }
         for (from, number, _) in std::mem::take(&mut self.forwarded) {
-            self.cluster.peers.send(from, PeerMessage::ProposalRejected(number, leader.0));
+            self.cluster.peers.send(from, PeerMessage::ProposalRejected(number, leader.unwrap_or(0)));
         }
-        if leader.0 == 0 || self.now_ms < self.paused_until_ms || !self.cluster.peers.is_up(leader.0) {
+        let Some(leader) = leader else { return };
+        if now_ms < self.paused_until_ms || !self.cluster.peers.is_up(leader) {
             return;
         }
-        while let Some(batch) = self.proposals.next_batch(self.now_ms) {
+        while let Some(batch) = proposals.next_batch(now_ms) {
             // There is no answer; the command is applied after its commit.
-            self.cluster.peers.send(leader.0, PeerMessage::Propose(0, Bytes::from(batch)));
+            self.cluster.peers.send(leader, PeerMessage::Propose(0, Bytes::from(batch)));
         }
     }
 
     /// Combines all proposals into as few log entries as possible. Called on the leader.
-    fn propose(&mut self) {
+    fn propose(&mut self, proposals: &mut Proposals, group: &mut Group, now_ms: u64) {
         let mut entry: Vec<u8> = Vec::new();
         let mut rejection = None;
-        if self.now_ms >= self.paused_until_ms {
+        if now_ms >= self.paused_until_ms {
             while rejection.is_none()
-                && self.raft.group.can_propose().is_ok()
-                && let Some(batch) = self.proposals.next_batch(self.now_ms)
+                && group.can_propose().is_ok()
+                && let Some(batch) = proposals.next_batch(now_ms)
             {
-                rejection = append_commands(&mut self.raft.group, &mut entry, &batch).err();
+                rejection = append_commands(group, &mut entry, &batch).err();
             }
         }
         for (from, number, entries) in std::mem::take(&mut self.forwarded) {
@@ -70,20 +113,20 @@ impl MetadataGroup {
                 continue;
             }
             let result = match rejection {
-                None => self.raft.group.can_propose(),
+                None => group.can_propose(),
                 Some(reason) => Err(reason),
             };
-            match result.and_then(|()| append_commands(&mut self.raft.group, &mut entry, &entries)) {
+            match result.and_then(|()| append_commands(group, &mut entry, &entries)) {
                 Ok(()) => {}
                 Err(_) => self.cluster.peers.send(from, PeerMessage::ProposalRejected(number, 0)),
             }
         }
-        if !entry.is_empty() && self.raft.group.propose(entry).is_err() {
+        if !entry.is_empty() && group.propose(entry).is_err() {
             rejection = Some(GroupError::NotLeader);
         }
         if rejection.is_some() {
-            self.paused_until_ms = self.now_ms + RETRY_PAUSE_MS;
-            self.proposals.resend_all();
+            self.paused_until_ms = now_ms + RETRY_PAUSE_MS;
+            proposals.resend_all();
         }
     }
 }

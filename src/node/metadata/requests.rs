@@ -110,7 +110,7 @@ impl MetadataGroup {
     /// affected.
     pub(super) fn process_queue_checks(&mut self) {
         for (reply, outcome) in self.queue_checks.take_finished_bindings(self.now_ms) {
-            self.reply_when_propagated(reply, Ok(MetadataReply::default()), outcome);
+            self.propagation.reply_when_known(reply, Ok(MetadataReply::default()), outcome, self.now_ms);
         }
         for (DeleteCheck { queue, requester, .. }, answer) in self.queue_checks.take_answered_deletes() {
             let command = MetadataCommand::Topology(Command::DeleteQueueById { id: queue.id });

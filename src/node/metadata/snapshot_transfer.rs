@@ -4,19 +4,16 @@
 //! the cold store, and takes effect when that is durable. Until then, a durable marker records that the
 //! group's log does not match the metadata.
 
-use std::collections::BTreeSet;
-
 use super::effects::Effects;
 use super::group::MetadataGroup;
 use crate::broker::ids::NodeId;
-use crate::broker::topology::{Change, Outcome, Row, RowKey};
+use crate::broker::topology::{Change, Outcome, Row};
 use crate::node::cluster::peer::SnapshotPiece;
 use crate::node::cluster::snapshot_transfer::{
     IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
 };
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
-use crate::node::shared::METADATA_SHARD;
 use crate::node::upgrade;
 
 #[derive(Default)]
@@ -80,7 +77,7 @@ impl MetadataGroup {
     pub(super) fn continue_install(&mut self) {
         let Some(received) = &mut self.snapshots.received else { return };
         match &mut received.awaits {
-            AwaitedStep::Log(rows) if self.synced_index >= self.index => {
+            AwaitedStep::Log(rows) if self.row_log.is_all_synced() => {
                 let rows = std::mem::take(rows);
                 let id = received.snapshot.id;
                 received.awaits = AwaitedStep::Store;
@@ -88,7 +85,7 @@ impl MetadataGroup {
                     self.finish_snapshot(false);
                 }
             }
-            AwaitedStep::MarkerRemoval(index) if self.synced_index >= *index => {
+            AwaitedStep::MarkerRemoval(index) if self.row_log.is_synced(*index) => {
                 self.raft.group.finish_restore();
                 self.finish_snapshot(true);
             }
@@ -99,7 +96,6 @@ impl MetadataGroup {
 
     /// Replaces this node's metadata by the snapshot. Returns false if the snapshot is invalid.
     fn replace_metadata(&mut self, rows: Vec<Row>, id: u64) -> bool {
-        let kept_keys: BTreeSet<RowKey> = rows.iter().map(Row::key).collect();
         let Ok((state, mut after)) = MetadataState::from_rows(self.cluster.layout, rows.clone()) else {
             return false;
         };
@@ -107,28 +103,16 @@ impl MetadataGroup {
             self.raft.fail(&error);
             return false;
         }
-        self.cold.send_committed(self.index);
         let shared = self.shared.clone();
         let mut topology = shared.topology_mut();
-        let deleted = topology.rows().into_iter().chain(self.state.rows());
-        deleted.map(|row| row.key()).filter(|key| !kept_keys.contains(key)).for_each(|key| {
-            self.cold.batch().delete_metadata(&key.0);
-        });
-        for row in rows.iter().chain([&MetadataState::restoring_row()]) {
-            self.cold.batch().put_metadata(&row.key().0, &row.value());
-        }
-        // Rows in the log are older than the snapshot.
-        self.cold.batch().put_applied(METADATA_SHARD, self.index);
-        self.cold.send();
+        let old_rows = topology.rows().into_iter().chain(self.state.rows());
         let notifier = self.shared.clone();
-        self.cold.flush(move || notifier.metadata.push(MetadataInput::SnapshotInstalled(id)));
+        let on_durable = move || notifier.metadata.push(MetadataInput::SnapshotInstalled(id));
+        self.row_log.replace(old_rows, &rows, state.applied_index(), on_durable);
         after.supersede(&topology);
         let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
         effects.replace_topology(&topology, &after);
         self.state = state;
-        // Do not log the index before the store has the snapshot: after a crash, the node would find old
-        // metadata without a marker.
-        self.rows_applied = self.state.applied_index();
         self.propagation.set_last_change(self.state.applied_index());
         self.notify_groups();
         shared.set_topology_version(after.version());
@@ -163,9 +147,10 @@ impl MetadataGroup {
 
     /// Removes the marker after the group's log begins after the snapshot.
     pub(super) fn snapshot_installed(&mut self) {
-        self.log_changes(&[Change::Delete(MetadataState::restoring_row().key())]);
+        let removal = Change::Delete(MetadataState::restoring_row().key());
+        let index = self.row_log.append(&[removal], &self.state);
         if let Some(received) = &mut self.snapshots.received {
-            received.awaits = AwaitedStep::MarkerRemoval(self.index);
+            received.awaits = AwaitedStep::MarkerRemoval(index);
         }
     }
 

@@ -24,7 +24,7 @@ use crate::node::cluster::inputs::{GroupInput, ManagerInput};
 use crate::node::cluster::manager;
 use crate::node::cluster::manager::admin_requests::LogEnd;
 use crate::node::cluster::manager::planner::PlanOptions;
-use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
+use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment, NodeEnvironmentParams};
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_migration;
 use crate::node::cluster::queue_server::QueueServer;
@@ -262,18 +262,16 @@ impl Node {
 
     fn start_manager(&self, cluster_member: &ClusterMember) {
         let Some(config) = &self.shared.config.cluster else { return };
-        let environment = NodeEnvironment::new(
-            Arc::clone(&self.shared),
-            Arc::clone(&cluster_member.cluster),
-            Arc::clone(&cluster_member.links),
-            cluster_member.options.clone(),
-            (
-                cluster_member.identity.clone(),
-                Membership { has_log: true, ..cluster_member.membership.clone() },
-            ),
-            self.shared.config.node.data_dir.clone(),
-            self.fail_node(),
-        );
+        let environment = NodeEnvironment::new(NodeEnvironmentParams {
+            shared: Arc::clone(&self.shared),
+            cluster: Arc::clone(&cluster_member.cluster),
+            links: Arc::clone(&cluster_member.links),
+            options: cluster_member.options.clone(),
+            identity: cluster_member.identity.clone(),
+            membership: Membership { has_log: true, ..cluster_member.membership.clone() },
+            data_dir: self.shared.config.node.data_dir.clone(),
+            fail: self.fail_node(),
+        });
         let options = ManagerOptions {
             plan: PlanOptions {
                 replicas: usize::from(config.replicas),

@@ -347,6 +347,6 @@ impl Cluster {
             .then_some((group.commit(), group.leader(), group.term()))
         });
         let first = at.next().flatten();
-        first.is_some_and(|(.., leader, _)| leader != 0) && at.all(|other| other == first)
+        first.is_some_and(|(.., leader, _)| leader.is_some()) && at.all(|other| other == first)
     }
 }

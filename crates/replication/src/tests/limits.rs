@@ -30,7 +30,7 @@ fn make_first_node_leader(cluster: &mut Cluster) {
         if first.is_leader() && first.lease_until_ms(0) != 0 {
             return;
         }
-        if first.leader() > 1 {
+        if first.leader().is_some_and(|leader| leader > 1) {
             let _ = cluster
                 .members
                 .iter_mut()
@@ -368,14 +368,14 @@ fn a_leader_with_a_longer_election_timeout_has_no_lease_after_its_successor_is_e
 
 #[test]
 fn a_vote_promise_expires_and_does_not_exclude_the_leader() {
-    let mut promise = VotePromise::new(2, 1000);
+    let mut promise = VotePromise::new(Some(2), 1000);
     assert!(promise.allows(2, 10) && !promise.allows(3, 999) && promise.allows(3, 1000));
     promise.release_from(3);
     assert!(!promise.allows(3, 10));
     promise.release_from(2);
     assert!(promise.allows(3, 10));
     assert!(
-        !VotePromise::new(0, 1000).allows(0, 10),
+        !VotePromise::new(None, 1000).allows(0, 10),
         "after a restart it is unknown to which leader it was given"
     );
 }

@@ -6,8 +6,10 @@
 
 use tokio::sync::oneshot;
 
+use super::Stage;
 use super::row::{GroupRow, STATE_ROW};
-use super::{GroupTask, Stage};
+use crate::node::cluster::raft_driver::RaftDriver;
+use crate::node::queues::cold::ColdLink;
 
 /// Requested and running checkpoints.
 #[derive(Default)]
@@ -33,15 +35,46 @@ impl Checkpoints {
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty() && self.running.is_none()
     }
-}
 
-impl GroupTask {
-    pub(super) fn continue_checkpoint(&mut self) {
-        self.start_checkpoint();
-        if self.checkpoints.running.is_none() {
+    /// Starts a checkpoint, unless one is running.
+    pub(super) fn start(
+        &mut self,
+        stage: &mut Stage,
+        raft: &mut RaftDriver,
+        metadata_index: u64,
+        now_ms: u64,
+    ) {
+        if self.running.is_some() {
             return;
         }
-        let done = match &mut self.stage {
+        let has_begun = match stage {
+            // The store already contains everything.
+            Stage::AwaitsMetadata(_) | Stage::Loading => {
+                let released = raft.released_index();
+                self.waiting.drain(..).for_each(|reply| _ = reply.send(released));
+                false
+            }
+            Stage::Replica(replica) => {
+                replica.start_checkpoint();
+                true
+            }
+            Stage::Leader(leader) => leader.start_checkpoint(&mut raft.group, metadata_index, now_ms),
+        };
+        if has_begun {
+            self.running = Some(std::mem::take(&mut self.waiting));
+        }
+    }
+
+    /// Continues the running checkpoint. Returns the group's row when everything was sent to the cold store.
+    pub(super) fn advance(
+        &mut self,
+        stage: &mut Stage,
+        raft: &RaftDriver,
+        cold: &mut ColdLink,
+        metadata_index: u64,
+    ) -> Option<GroupRow> {
+        self.running.as_ref()?;
+        let mut row = match stage {
             Stage::AwaitsMetadata(_) | Stage::Loading => None,
             Stage::Replica(replica) => {
                 let done = replica.continue_checkpoint();
@@ -49,62 +82,26 @@ impl GroupTask {
                 done
             }
             Stage::Leader(leader) => leader.continue_checkpoint(),
-        };
-        if let Some(mut row) = done {
-            // The store may contain queues declared since the checkpoint began, so a reader must know their
-            // declarations.
-            row.metadata_index = row.metadata_index.max(self.metadata_index);
-            self.finish_checkpoint(&row);
-        }
-    }
-
-    fn start_checkpoint(&mut self) {
-        let is_wanted = !self.checkpoints.waiting.is_empty() || self.snapshots.has_requests();
-        if !is_wanted || self.checkpoints.running.is_some() {
-            return;
-        }
-        let has_begun = match &mut self.stage {
-            // The store already contains everything.
-            Stage::AwaitsMetadata(_) | Stage::Loading => {
-                let released = self.raft.released_index();
-                self.checkpoints.waiting.drain(..).for_each(|reply| _ = reply.send(released));
-                false
-            }
-            Stage::Replica(replica) => {
-                replica.start_checkpoint();
-                true
-            }
-            Stage::Leader(leader) => {
-                leader.start_checkpoint(&mut self.raft.group, self.metadata_index, self.now_ms)
-            }
-        };
-        if has_begun {
-            self.checkpoints.running = Some(std::mem::take(&mut self.checkpoints.waiting));
-        }
-    }
-
-    fn finish_checkpoint(&mut self, row: &GroupRow) {
-        self.cold.batch().put_group(self.raft.number(), STATE_ROW, &row.encode());
-        self.cold.send();
-        let replies = self.checkpoints.running.take().unwrap_or_default();
+        }?;
+        // The store may contain queues declared since the checkpoint began, so a reader must know their
+        // declarations.
+        row.metadata_index = row.metadata_index.max(metadata_index);
+        cold.batch().put_group(raft.number(), STATE_ROW, &row.encode());
+        cold.send();
+        let replies = self.running.take().unwrap_or_default();
         if !replies.is_empty() {
-            self.checkpoints.handed_over_index = Some(row.applied);
+            self.handed_over_index = Some(row.applied);
         }
-        let released = self.raft.released_index();
+        let released = raft.released_index();
         replies.into_iter().for_each(|reply| _ = reply.send(released));
-        self.start_snapshots(row);
+        Some(row)
     }
 
-    /// Handles the flush of the last checkpoint. Replies with the index up to which the group's log records
-    /// can be released.
-    pub(super) fn checkpoint_flushed(&mut self, reply: oneshot::Sender<u64>) {
+    /// Truncates the group's log after the flush of the last checkpoint.
+    pub(super) fn flushed(&mut self, raft: &mut RaftDriver) {
         // Without a checkpoint nothing is new in the store, but truncating the group's log still releases
         // node log records.
-        let applied =
-            self.checkpoints.handed_over_index.take().unwrap_or_else(|| self.raft.group.first_index() - 1);
-        self.raft.group.checkpointed(applied);
-        self.process_work();
-        self.raft.release_after(self.raft.last_append(), reply);
-        self.raft.release_log();
+        let applied = self.handed_over_index.take().unwrap_or_else(|| raft.group.first_index() - 1);
+        raft.group.checkpointed(applied);
     }
 }

@@ -31,7 +31,12 @@ impl GroupTask {
                 deleted.into_iter().for_each(|id| self.delete_queue(id));
             }
             GroupInput::Checkpoint(reply) => self.checkpoints.request(reply),
-            GroupInput::Flushed(reply) => self.checkpoint_flushed(reply),
+            GroupInput::Flushed(reply) => {
+                self.checkpoints.flushed(&mut self.raft);
+                self.process_work();
+                self.raft.release_after(self.raft.last_append(), reply);
+                self.raft.release_log();
+            }
             GroupInput::ColdStoreRead(replica) => self.replica_loaded(*replica),
             GroupInput::SnapshotStored(event) => self.handle_snapshot_event(event),
             GroupInput::Control(control) => self.handle_control(control),

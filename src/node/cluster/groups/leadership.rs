@@ -6,7 +6,7 @@ use super::consumer_recovery::ConsumerRecovery;
 use super::leader::Leader;
 use super::replica::Replica;
 use super::row::{GroupRow, STATE_ROW};
-use super::{GroupTask, LoadedReplica, Stage, notify_queue_client, shard_links};
+use super::{GroupTask, LoadedReplica, Stage, notify_queue_client};
 use crate::broker::ids::{NODES_MAX, NodeId, QueueId};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
@@ -18,7 +18,7 @@ impl GroupTask {
     /// Moves to the stage that matches the node's role and the applied metadata.
     pub(super) fn update_stage(&mut self, metadata_index: u64) {
         match &self.stage {
-            Stage::AwaitsMetadata(needed) if *needed <= metadata_index && !self.is_restoring() => {
+            Stage::AwaitsMetadata(needed) if *needed <= metadata_index && !self.raft.group.is_restoring() => {
                 self.load_replica();
             }
             Stage::AwaitsMetadata(_) | Stage::Loading => {}
@@ -56,7 +56,7 @@ impl GroupTask {
         self.stage = Stage::Leader(Box::new(leader));
         self.checkpoints.restart();
         tracing::info!(group = self.raft.number(), term, queues = self.queues.len(), "became leader");
-        self.announce_leader(self.cluster.own_node(), term);
+        self.announce_leader(Some(self.cluster.own_node()), term);
         others.into_iter().for_each(|node| self.announce_leadership_to(node));
     }
 
@@ -84,11 +84,11 @@ impl GroupTask {
         leader.step_down(&mut self.responses);
         self.send_responses();
         self.checkpoints.restart();
-        self.announce_leader(0, self.raft.group.term());
+        self.announce_leader(None, self.raft.group.term());
         self.load_replica();
     }
 
-    fn announce_leader(&self, leader: NodeId, term: u64) {
+    fn announce_leader(&self, leader: Option<NodeId>, term: u64) {
         notify_queue_client(&self.cluster, self.raft.number(), QueueClientInput::Leader(leader, term));
     }
 
@@ -138,8 +138,7 @@ impl GroupTask {
             return self.raft.fail(&missing_entries(self.raft.number(), row.applied));
         }
         self.raft.group.rewind(row.applied);
-        let replica =
-            Replica::new(row, queues, shard_links(&self.cold), self.shared.memory_per_shard_bytes());
+        let replica = Replica::new(row, queues, &self.cold, self.shared.memory_per_shard_bytes());
         self.stage = Stage::Replica(Box::new(replica));
     }
 }

@@ -54,7 +54,6 @@ use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
-use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::shared::Shared;
@@ -262,6 +261,16 @@ impl GroupTask {
         }
     }
 
+    fn continue_checkpoint(&mut self) {
+        let Self { checkpoints, stage, raft, cold, .. } = self;
+        if checkpoints.has_waiting() || self.snapshots.has_requests() {
+            checkpoints.start(stage, raft, self.metadata_index, self.now_ms);
+        }
+        if let Some(row) = checkpoints.advance(stage, raft, cold, self.metadata_index) {
+            self.start_snapshots(&row);
+        }
+    }
+
     /// Executes the group's pending work and applies committed entries.
     fn process_work(&mut self) {
         loop {
@@ -336,7 +345,7 @@ impl GroupTask {
         // Aligned, so that all groups send their messages together.
         let tick = self.raft.group.next_tick_ms().map(|due_ms| due_ms.next_multiple_of(self.raft.tick_ms()));
         let is_behind = match &self.stage {
-            Stage::AwaitsMetadata(_) => !self.is_restoring(),
+            Stage::AwaitsMetadata(_) => !self.raft.group.is_restoring(),
             Stage::Loading => false,
             Stage::Replica(replica) => replica.has_pending_entries(),
             Stage::Leader(_) => self.forwarded_metadata_index > self.cluster.metadata_index(),
@@ -376,11 +385,4 @@ fn notify_queue_client(cluster: &Cluster, group: GroupId, input: QueueClientInpu
 
 fn no_such_group(group: GroupId) -> StorageError {
     StorageError::Cold { action: "start a group", reason: format!("group {group} does not exist") }
-}
-
-/// Returns a new mailbox for a shard, and a link to the cold store that reports to it.
-fn shard_links(cold: &ColdLink) -> (Arc<Mailbox<ShardInput>>, ColdLink) {
-    let mailbox = Arc::new(Mailbox::new(usize::MAX));
-    let link = cold.for_mailbox(Arc::clone(&mailbox));
-    (mailbox, link)
 }

@@ -70,13 +70,15 @@ pub(super) struct HandedOverReplica {
 }
 
 impl Replica {
-    /// Creates a replica from the contents of the cold store. `cold` reports to `mailbox`.
+    /// Creates a replica from the contents of the cold store. It gets its own link to the store.
     pub(super) fn new(
         row: GroupRow,
         queues: Vec<(QueueId, Queue)>,
-        (mailbox, cold): (Arc<Mailbox<ShardInput>>, ColdLink),
+        cold: &ColdLink,
         share_bytes: usize,
     ) -> Self {
+        let mailbox = Arc::new(Mailbox::new(usize::MAX));
+        let cold = cold.for_mailbox(Arc::clone(&mailbox));
         let mut replica = Self {
             row,
             mailbox,

@@ -70,7 +70,7 @@ impl GroupTask {
     /// its majority; those are made from the replica.
     pub(super) fn process_snapshot_work(&mut self, work: &mut Work) {
         self.snapshots.requested.append(&mut work.needs_snapshot);
-        if self.raft.group.leader() != self.cluster.own_node() {
+        if self.raft.group.leader() != Some(self.cluster.own_node()) {
             self.snapshots.requested.clear();
             self.snapshots.transfers.stop_sending(&mut self.raft);
         }
@@ -79,11 +79,6 @@ impl GroupTask {
             self.cold.batch().delete_group(self.raft.number(), RESTORING_ROW);
             self.report_when_durable(SnapshotEvent::MarkerDeleted(id));
         }
-    }
-
-    /// Returns whether the local replica is incomplete.
-    pub(super) fn is_restoring(&self) -> bool {
-        self.raft.group.is_restoring()
     }
 
     /// Starts the requested snapshots. The store now contains everything up to `row`.
@@ -180,7 +175,7 @@ impl GroupTask {
             SnapshotEvent::MarkerDeleted(id) => {
                 self.raft.group.finish_restore();
                 self.finish_snapshot(id, true);
-                if !self.is_restoring() {
+                if !self.raft.group.is_restoring() {
                     self.load_replica();
                 }
             }

@@ -7,18 +7,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::reports::Reports;
-use super::{Environment, Manager};
+
 use crate::broker::ids::NodeId;
 use crate::node::cluster::manager::cluster_status::NodeReport;
 
 /// Nodes detect the end of another node at slightly different times. A shorter difference in connectivity is
 /// ignored.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(400);
-/// Interval for checking which nodes are responsive.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time without leadership, so that an unstable link does not cause constant transfers.
 const HOLD_TIME: Duration = Duration::from_secs(10);
 
@@ -46,59 +44,33 @@ impl Connectivity {
         }
     }
 
-    fn yields(&self) -> bool {
-        self.yields_until.is_some_and(|deadline| Instant::now() < deadline)
-    }
-}
-
-impl<E: Environment> Manager<E> {
     /// Returns whether this node must not lead, because other nodes are better connected.
     pub(super) fn yields(&self) -> bool {
-        self.connectivity().yields()
+        self.yields_until.is_some_and(|deadline| Instant::now() < deadline)
     }
 
     /// Returns whether a node can take over groups of this one.
     pub(super) fn may_lead(&self, node: NodeId) -> bool {
-        let connectivity = self.connectivity();
-        !connectivity.yields() || connectivity.better_connected.contains(&node)
-    }
-
-    /// Returns all members that this node can reach, including itself.
-    pub(super) fn reachable_nodes(&self) -> BTreeSet<NodeId> {
-        let members = self.environment.members().into_keys();
-        members.filter(|node| *node == self.own.node || self.environment.is_responsive(*node)).collect()
-    }
-
-    /// Waits until there may be work, or `at_most` has passed.
-    pub(super) async fn wait_for_work(&self, at_most: Duration) {
-        let (deadline, reachable) = (Instant::now() + at_most, self.reachable_nodes());
-        while Instant::now() < deadline && self.reachable_nodes() == reachable {
-            let next = deadline.min(Instant::now() + POLL_INTERVAL);
-            if timeout_at(next, self.wake_up.notified()).await.is_ok() {
-                return;
-            }
-        }
-    }
-
-    pub(super) fn reaches_all(&self) -> bool {
-        self.reachable_nodes().len() == self.environment.members().len()
+        !self.yields() || self.better_connected.contains(&node)
     }
 
     /// Compares connectivity with the other nodes. Returns true if another node is better connected, so that
     /// the next comparison is due soon.
-    pub(super) fn compare_connectivity(&self, reports: &Reports) -> bool {
-        let reachable = self.reachable_nodes();
-        let better_connected = better_connected_nodes(&reachable, reports);
+    pub(super) fn compare(
+        &mut self,
+        reachable: &BTreeSet<NodeId>,
+        reaches_all: bool,
+        reports: &Reports,
+    ) -> bool {
+        let better_connected = better_connected_nodes(reachable, reports);
         let is_outdone = !better_connected.is_empty();
         let yielded_before = self.yields();
-        let reaches_all = self.reaches_all();
-        let mut connectivity = self.connectivity();
-        connectivity.has_reached_all |= reaches_all;
-        connectivity.update(better_connected);
-        if yielded_before || !connectivity.yields() {
+        self.has_reached_all |= reaches_all;
+        self.update(better_connected);
+        if yielded_before || !self.yields() {
             return is_outdone;
         }
-        if connectivity.has_reached_all {
+        if self.has_reached_all {
             tracing::warn!(
                 ?reachable,
                 "lost connections to other nodes: transferring leadership to better connected ones"

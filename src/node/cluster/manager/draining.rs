@@ -1,12 +1,16 @@
 //! Transfers leadership to other nodes, so that this one can stop without a gap in service.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Environment, Manager};
+use super::Environment;
+use super::connectivity::Connectivity;
+use super::local_node::LocalNode;
+use super::reports::Reports;
 use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::inputs::GroupStatus;
 
@@ -14,18 +18,49 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time after which a transfer is requested again.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<E: Environment> Manager<E> {
+/// Gives up this node's leadership while it is drained or other nodes are better connected.
+#[derive(Debug)]
+pub(super) struct Handover<E> {
+    local: Arc<LocalNode<E>>,
+    is_draining: AtomicBool,
+    connectivity: Mutex<Connectivity>,
+}
+
+impl<E: Environment> Handover<E> {
+    pub(super) fn new(local: Arc<LocalNode<E>>) -> Self {
+        Self { local, is_draining: AtomicBool::new(false), connectivity: Mutex::default() }
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
+    }
+
+    fn connectivity(&self) -> MutexGuard<'_, Connectivity> {
+        self.connectivity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Connectivity::yields`].
+    pub(super) fn yields(&self) -> bool {
+        self.connectivity().yields()
+    }
+
+    /// See [`Connectivity::compare`].
+    pub(super) fn compare_connectivity(&self, reports: &Reports) -> bool {
+        let (reachable, reaches_all) = (self.local.reachable_nodes(), self.local.reaches_all());
+        self.connectivity().compare(&reachable, reaches_all, reports)
+    }
+
     /// Transfers leadership of all groups and accepts none. Waits up to `at_most`; returns the number of
     /// groups that this node still leads.
-    pub(crate) async fn drain(&self, at_most: Duration) -> usize {
+    pub(super) async fn drain(&self, at_most: Duration) -> usize {
         if !self.is_draining.swap(true, Ordering::AcqRel) {
             tracing::info!("draining: transferring leadership to other nodes");
         }
         let deadline = Instant::now() + at_most;
         let mut requested = BTreeMap::new();
         loop {
-            let groups = self.environment.groups().await;
-            let remaining = groups.iter().filter(|group| group.leader == self.own.node).count();
+            let groups = self.local.environment.groups().await;
+            let remaining = groups.iter().filter(|group| group.leader == self.local.own.node).count();
             let waiting = self.transfer_groups(&groups, &mut requested);
             if waiting == 0 || Instant::now() >= deadline {
                 return remaining;
@@ -55,13 +90,13 @@ impl<E: Environment> Manager<E> {
             *led_groups.entry(group.leader).or_default() += 1;
         }
         let mut waiting = 0;
-        for group in groups.iter().filter(|group| group.leader == self.own.node) {
+        for group in groups.iter().filter(|group| group.leader == self.local.own.node) {
             let Some(to) = self.transfer_target(group, &led_groups) else { continue };
             waiting += 1;
             *led_groups.entry(to).or_default() += 1;
             if requested.get(&group.group).is_none_or(|at| at.elapsed() >= TRANSFER_TIMEOUT) {
                 requested.insert(group.group, Instant::now());
-                self.environment.transfer(group.group, to);
+                self.local.environment.transfer(group.group, to);
             }
         }
         waiting
@@ -72,9 +107,9 @@ impl<E: Environment> Manager<E> {
         let candidates = group.members.iter().filter(|member| {
             let is_ready = member.is_voter && member.is_in_sync && !member.is_receiving_snapshot;
             is_ready
-                && member.node != self.own.node
-                && self.environment.is_linked(member.node)
-                && self.may_lead(member.node)
+                && member.node != self.local.own.node
+                && self.local.environment.is_linked(member.node)
+                && self.connectivity().may_lead(member.node)
         });
         candidates
             .map(|member| member.node)

@@ -1,12 +1,13 @@
 //! Changes of the cluster's members: join, leave and forget. Runs on the leader of the metadata group.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use super::{Environment, Manager, describe_node};
+use super::local_node::LocalNode;
+use super::{Environment, describe_node};
 use crate::broker::ids::{NODES_MAX, NodeId};
 use crate::broker::versions;
-use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode,
 };
@@ -14,23 +15,36 @@ use crate::node::cluster::manager::admin_requests::{
 /// Maximum number of remembered join tokens.
 const JOINED_TOKENS_MAX: usize = 64;
 
-impl<E: Environment> Manager<E> {
+#[derive(Debug)]
+pub(super) struct MemberChanges<E> {
+    local: Arc<LocalNode<E>>,
+    /// Recently joined nodes by join token, so that a repeated request does not add a second node.
+    joined_tokens: Mutex<BTreeMap<u64, NodeId>>,
+    /// Number of unmigrated queues of a leaving node in the last log message.
+    logged_unmigrated: AtomicU64,
+}
+
+impl<E: Environment> MemberChanges<E> {
+    pub(super) fn new(local: Arc<LocalNode<E>>) -> Self {
+        Self { local, joined_tokens: Mutex::default(), logged_unmigrated: AtomicU64::new(0) }
+    }
+
     /// Adds a node. It replaces a member with the same name if that member is down and no data is lost.
     pub(super) async fn join(&self, joining_node: JoiningNode) -> AdminResponse {
-        let version = self.environment.versions().in_use;
+        let version = self.local.environment.versions().in_use;
         if !versions::supports(joining_node.newest_version, version) {
             return AdminResponse::reject(format!(
                 "the cluster uses version {version}, which the node's release does not support; install Warren {}",
                 env!("CARGO_PKG_VERSION")
             ));
         }
-        let members = self.environment.members();
+        let members = self.local.environment.members();
         if let Some(node) = self.node_of_token(joining_node.token).filter(|node| members.contains_key(node)) {
             return self.join_answer(node);
         }
         let same_name = members.iter().find(|(_, known)| known.name == joining_node.name);
         if let Some((node, known)) = same_name
-            && self.is_up(*node)
+            && self.local.is_up(*node)
         {
             if known.peer_address == joining_node.peer_address {
                 // Probably the same node after a restart, before the end of its old process was noticed.
@@ -44,7 +58,7 @@ impl<E: Environment> Manager<E> {
             ));
         }
         if let Some((node, known)) = same_name {
-            let queues = self.environment.unreplicated_queues(*node);
+            let queues = self.local.environment.unreplicated_queues(*node);
             if queues > 0 {
                 return AdminResponse::reject(format!(
                     "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
@@ -67,7 +81,7 @@ impl<E: Environment> Manager<E> {
                 describe_node(*node, known)
             ));
         }
-        if self.environment.next_node() >= NODES_MAX {
+        if self.local.environment.next_node() >= NODES_MAX {
             return AdminResponse::reject(format!(
                 "the cluster cannot add more nodes: all {} node IDs are used up, one by each node that \
                  joined or lost its disk. Create a new cluster and copy the definitions (warren export, \
@@ -75,7 +89,7 @@ impl<E: Environment> Manager<E> {
                 NODES_MAX - 1
             ));
         }
-        match self.environment.add_member(&joining_node, replaced).await {
+        match self.local.environment.add_member(&joining_node, replaced).await {
             Ok(node) => {
                 self.remember_token(joining_node.token, node);
                 tracing::info!(
@@ -111,38 +125,27 @@ impl<E: Environment> Manager<E> {
 
     fn join_answer(&self, node: NodeId) -> AdminResponse {
         AdminResponse::Joined(JoinedCluster {
-            cluster: self.own.cluster.clone(),
+            cluster: self.local.own.cluster.clone(),
             node,
-            groups: self.own.groups,
-            members: self.known_members(),
+            groups: self.local.own.groups,
+            members: self.local.known_members(),
         })
     }
 
-    pub(super) fn known_members(&self) -> Vec<KnownMember> {
-        let members = self.environment.members().into_iter();
-        members
-            .map(|(node, known)| KnownMember { node, name: known.name, address: known.peer_address })
-            .collect()
-    }
-
-    fn is_up(&self, node: NodeId) -> bool {
-        node == self.own.node || self.environment.is_linked(node)
-    }
-
     /// Starts to remove a node. The planner first moves its replicas to other nodes.
-    pub(super) async fn start_leave(self: &Arc<Self>, name_or_id: &str, force: bool) -> AdminResponse {
-        let (node, known) = match self.find_node(name_or_id) {
+    pub(super) async fn start_leave(&self, name_or_id: &str, force: bool) -> AdminResponse {
+        let (node, known) = match self.local.find_node(name_or_id) {
             Ok(found) => found,
             Err(problem) => return AdminResponse::reject(problem),
         };
         let name = describe_node(node, &known);
-        let members = self.environment.members();
+        let members = self.local.environment.members();
         if members.iter().all(|(other, known)| *other == node || known.is_leaving) {
             return AdminResponse::reject(format!(
                 "{name} is the last node of the cluster: no other node can take over its queues"
             ));
         }
-        if !self.is_up(node) {
+        if !self.local.is_up(node) {
             return AdminResponse::reject(format!(
                 "{name} is down and cannot hand over its data; if it is lost permanently, use: warren \
                  cluster forget {}",
@@ -152,12 +155,12 @@ impl<E: Environment> Manager<E> {
         if let Some(rejection) = self.check_unreplicated_queues(node, &name).filter(|_| !force) {
             return rejection;
         }
-        match self.environment.set_leaving(node, true).await {
+        match self.local.environment.set_leaving(node, true).await {
             Ok(()) => {
                 // From now on, the node receives no new queues. Check again for queues declared in the
                 // meantime.
                 if let Some(rejection) = self.check_unreplicated_queues(node, &name).filter(|_| !force) {
-                    let restored = self.environment.set_leaving(node, known.is_leaving).await;
+                    let restored = self.local.environment.set_leaving(node, known.is_leaving).await;
                     return restored.map_or_else(AdminResponse::retry_later, |()| rejection);
                 }
                 tracing::info!(node, "node is leaving the cluster: moving its replicas to other nodes");
@@ -171,7 +174,7 @@ impl<E: Environment> Manager<E> {
 
     /// Returns an error if the node has queues without replicas on other nodes.
     fn check_unreplicated_queues(&self, node: NodeId, name: &str) -> Option<AdminResponse> {
-        let own_queues = self.environment.unreplicated_queues(node);
+        let own_queues = self.local.environment.unreplicated_queues(node);
         (own_queues > 0).then(|| {
             AdminResponse::reject(format!(
                 "{name} has {own_queues} queues without replicas on other nodes; they would be lost. Delete \
@@ -182,19 +185,19 @@ impl<E: Environment> Manager<E> {
 
     /// Removes a node that is permanently down. The planner replaces its replicas.
     pub(super) async fn forget(&self, name_or_id: &str) -> AdminResponse {
-        let (node, known) = match self.find_node(name_or_id) {
+        let (node, known) = match self.local.find_node(name_or_id) {
             Ok(found) => found,
             Err(problem) => return AdminResponse::reject(problem),
         };
         let name = describe_node(node, &known);
-        if self.is_up(node) {
+        if self.local.is_up(node) {
             return AdminResponse::reject(format!(
                 "{name} is up; to remove it, use: warren cluster leave {}",
                 known.name
             ));
         }
-        let queues = self.environment.unreplicated_queues(node);
-        match self.environment.remove_member(node).await {
+        let queues = self.local.environment.unreplicated_queues(node);
+        match self.local.environment.remove_member(node).await {
             Ok(()) => {
                 tracing::info!(
                     node,
@@ -222,22 +225,19 @@ impl<E: Environment> Manager<E> {
         peer_address: String,
         client_address: String,
     ) -> AdminResponse {
-        let members = self.environment.members();
+        let members = self.local.environment.members();
         if members.get(&node).is_none_or(|known| known.name != name) {
             return AdminResponse::reject(format!("node {node} ({name}) is not a member of the cluster"));
         }
-        match self.environment.set_addresses(node, peer_address, client_address).await {
+        match self.local.environment.set_addresses(node, peer_address, client_address).await {
             Ok(()) => AdminResponse::Done(String::new()),
             Err(problem) => AdminResponse::retry_later(problem),
         }
     }
 
     /// Removes a leaving node that has no data left, and notifies it. The planner calls this repeatedly until
-    /// it succeeds.
-    pub(super) async fn finish_leave(&self, node: NodeId) {
-        let Some(queues) = self.report_of(node).await.and_then(|report| report.unmigrated_queues) else {
-            return;
-        };
+    /// it succeeds. `queues` is the number of its queues that are not migrated yet.
+    pub(super) async fn finish_leave(&self, node: NodeId, queues: u64) {
         let was_logged = self.logged_unmigrated.swap(queues, Ordering::Relaxed) == queues;
         if queues > 0 {
             if !was_logged {
@@ -249,10 +249,10 @@ impl<E: Environment> Manager<E> {
             }
             return;
         }
-        match self.environment.remove_member(node).await {
+        match self.local.environment.remove_member(node).await {
             Ok(()) => {
                 tracing::info!(node, "node left the cluster");
-                if let Err(problem) = self.environment.ask(node, &AdminRequest::Removed).await {
+                if let Err(problem) = self.local.environment.ask(node, &AdminRequest::Removed).await {
                     tracing::warn!(node, error = %problem, "cannot notify the removed node; stop it manually");
                 }
             }

@@ -5,19 +5,19 @@
 //! and any member can tell, even if its metadata is outdated. Other members do not link to a removed node, so
 //! the node must ask them itself.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{Environment, KnownNode, Manager};
+use super::local_node::LocalNode;
+use super::{Environment, KnownNode, ManagerOptions};
 use crate::broker::ids::{NodeId, RunNumber};
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, LogEnd, MembershipStatus};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<E: Environment> Manager<E> {
+impl<E: Environment> LocalNode<E> {
     /// Returns the status of a node that claims this run number.
     pub(super) fn membership_status_of(&self, node: NodeId, run: RunNumber) -> MembershipStatus {
         // Read before the members: otherwise a node that joins in between would appear to have been removed.
@@ -37,11 +37,11 @@ impl<E: Environment> Manager<E> {
     }
 
     /// Periodically asks members without a link whether this node is still a member. Returns when it is not.
-    pub(crate) async fn monitor_membership(self: Arc<Self>) {
+    pub(super) async fn monitor_membership(&self, options: &ManagerOptions) {
         loop {
             match self.own_membership_status().await {
                 MembershipStatus::Member => {
-                    self.find_moved_nodes().await;
+                    self.find_moved_nodes(options).await;
                     sleep(CHECK_INTERVAL).await;
                 }
                 MembershipStatus::Removed => return self.environment.removed_from_cluster().await,
@@ -52,19 +52,18 @@ impl<E: Environment> Manager<E> {
 
     /// Looks for members without a link at the addresses of the seeds. If a majority has moved, no node can
     /// report its new address to the cluster.
-    async fn find_moved_nodes(&self) {
-        let is_linked = |node: NodeId| node == self.own.node || self.environment.is_linked(node);
+    async fn find_moved_nodes(&self, options: &ManagerOptions) {
         let mut nodes = self.environment.members();
-        for seed in self.options.seeds.iter().filter(|seed| **seed != self.options.peer_address) {
+        for seed in options.seeds.iter().filter(|seed| **seed != options.peer_address) {
             let is_of_linked =
-                |(node, known): (&NodeId, &KnownNode)| known.peer_address == *seed && is_linked(*node);
-            if nodes.keys().all(|node| is_linked(*node)) || nodes.iter().any(is_of_linked) {
+                |(node, known): (&NodeId, &KnownNode)| known.peer_address == *seed && self.is_up(*node);
+            if nodes.keys().all(|node| self.is_up(*node)) || nodes.iter().any(is_of_linked) {
                 continue;
             }
             let response = self.environment.ask_address(seed, &AdminRequest::Identify).await;
             let Ok(AdminResponse::Identity(identity)) = response else { continue };
             if identity.cluster == self.own.cluster
-                && !is_linked(identity.node)
+                && !self.is_up(identity.node)
                 && let Some(known) = nodes.get_mut(&identity.node)
             {
                 known.peer_address.clone_from(seed);
@@ -79,7 +78,7 @@ impl<E: Environment> Manager<E> {
         let (cluster, node, run) = (self.own.cluster.clone(), self.own.node, self.own.run);
         let request = AdminRequest::CheckMembership { cluster, node, run, log_ends: Vec::new() };
         for (node, known) in self.environment.members() {
-            if node == self.own.node || self.environment.is_linked(node) {
+            if self.is_up(node) {
                 continue;
             }
             let response = self.environment.ask_address(&known.peer_address, &request).await;

@@ -68,16 +68,22 @@ pub(crate) struct NodeEnvironment {
     next_request_id: AtomicU64,
 }
 
+/// Parameters of a new [`NodeEnvironment`].
+pub(crate) struct NodeEnvironmentParams {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) links: Arc<PeerLinks>,
+    pub(crate) options: LinkOptions,
+    pub(crate) identity: PeerIdentity,
+    pub(crate) membership: Membership,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) fail: FailNode,
+}
+
 impl NodeEnvironment {
-    pub(crate) fn new(
-        shared: Arc<Shared>,
-        cluster: Arc<Cluster>,
-        links: Arc<PeerLinks>,
-        options: LinkOptions,
-        (identity, membership): (PeerIdentity, Membership),
-        data_dir: PathBuf,
-        fail: FailNode,
-    ) -> Self {
+    pub(crate) fn new(params: NodeEnvironmentParams) -> Self {
+        let NodeEnvironmentParams { shared, cluster, links, options, identity, membership, data_dir, fail } =
+            params;
         Self {
             shared,
             cluster,
@@ -427,16 +433,16 @@ mod tests {
             members: Vec::new(),
         };
         let fail = FailNode(Box::new(|reason| panic!("{reason}")));
-        let identity_and_membership = (identity, membership);
-        NodeEnvironment::new(
-            Arc::new(shared),
+        NodeEnvironment::new(NodeEnvironmentParams {
+            shared: Arc::new(shared),
             cluster,
             links,
             options,
-            identity_and_membership,
-            PathBuf::new(),
+            identity,
+            membership,
+            data_dir: PathBuf::new(),
             fail,
-        )
+        })
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::reports::Reports;
 use super::requests::RequestSource;
@@ -19,6 +19,8 @@ use crate::replication::MembersChange;
 /// Intervals without and with recent changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval for checking which nodes are responsive.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval for checking whether the other nodes know this node's current address.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -35,51 +37,63 @@ impl<E: Environment> Manager<E> {
                 last_report = Some(Instant::now());
                 self.report_address().await;
             }
-            let groups = self.environment.groups().await;
-            let is_leader =
-                groups.iter().any(|group| group.group == METADATA_GROUP && group.leader == self.own.node);
-            let needs_reports = is_leader || !self.reaches_all();
+            let groups = self.local.environment.groups().await;
+            let is_leader = groups
+                .iter()
+                .any(|group| group.group == METADATA_GROUP && group.leader == self.local.own.node);
+            let needs_reports = is_leader || !self.local.reaches_all();
             let reports = if needs_reports { self.reports().await } else { Reports::new() };
-            let is_less_connected = self.compare_connectivity(&reports);
-            self.continue_drain(&groups, &mut requested_transfers);
+            let is_less_connected = self.handover.compare_connectivity(&reports);
+            self.handover.continue_drain(&groups, &mut requested_transfers);
             let is_active = is_leader && self.reconcile(started, &reports).await || is_less_connected;
             self.wait_for_work(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }).await;
         }
     }
 
+    /// Waits until there may be work, or `at_most` has passed.
+    async fn wait_for_work(&self, at_most: Duration) {
+        let (deadline, reachable) = (Instant::now() + at_most, self.local.reachable_nodes());
+        while Instant::now() < deadline && self.local.reachable_nodes() == reachable {
+            let next = deadline.min(Instant::now() + POLL_INTERVAL);
+            if timeout_at(next, self.wake_up.notified()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
     /// Establishes links to all members, and removes all others.
     fn update_links(&self, linked: &mut KnownNodes) {
-        let members = self.environment.members();
+        let members = self.local.environment.members();
         if members.is_empty() || members == *linked {
             return;
         }
-        self.environment.set_linked_nodes(&members);
-        self.environment.save_members(self.known_members());
+        self.local.environment.set_linked_nodes(&members);
+        self.local.environment.save_members(self.local.known_members());
         *linked = members;
     }
 
     /// Reports this node's address if it has changed since the last start. The other nodes may be unable to
     /// connect, so this node contacts them.
     async fn report_address(self: &Arc<Self>) {
-        let members = self.environment.members();
-        let Some(known) = members.get(&self.own.node) else { return };
+        let members = self.local.environment.members();
+        let Some(known) = members.get(&self.local.own.node) else { return };
         let ManagerOptions { peer_address, client_address, .. } = &self.options;
         let is_client_known = known.client_address.is_empty() || known.client_address == *client_address;
         if known.peer_address == *peer_address && is_client_known {
             return;
         }
         let request = AdminRequest::AddressesChanged {
-            node: self.own.node,
-            name: self.own.name.clone(),
+            node: self.local.own.node,
+            name: self.local.own.name.clone(),
             peer_address: peer_address.clone(),
             client_address: client_address.clone(),
         };
         if Box::pin(self.answer(RequestSource::External, request.clone())).await.into_result().is_ok() {
             return;
         }
-        for (_, other) in members.iter().filter(|(node, _)| **node != self.own.node) {
+        for (_, other) in members.iter().filter(|(node, _)| **node != self.local.own.node) {
             if matches!(
-                self.environment.ask_address(&other.peer_address, &request).await,
+                self.local.environment.ask_address(&other.peer_address, &request).await,
                 Ok(AdminResponse::Done(_))
             ) {
                 tracing::info!(
@@ -105,8 +119,8 @@ impl<E: Environment> Manager<E> {
 
     fn view(&self, reports: &Reports) -> ClusterView {
         // Read before the members: otherwise a node that joins in between would appear to have been removed.
-        let next_node = self.environment.next_node();
-        let nodes = self.environment.members().into_iter().map(|(node, known)| {
+        let next_node = self.local.environment.next_node();
+        let nodes = self.local.environment.members().into_iter().map(|(node, known)| {
             let report = reports.get(&node);
             let intent = match report {
                 _ if known.is_leaving => NodeIntent::Leave,
@@ -115,7 +129,7 @@ impl<E: Environment> Manager<E> {
             };
             (node, NodeView { is_up: report.is_some(), intent })
         });
-        let groups = merge_groups(self.own.groups, reports.values());
+        let groups = merge_groups(self.local.own.groups, reports.values());
         ClusterView { nodes: nodes.collect(), next_node, groups: groups.iter().map(group_status).collect() }
     }
 
@@ -132,14 +146,18 @@ impl<E: Environment> Manager<E> {
                 tracing::debug!(group, from, to, "transferring group leadership");
                 let _ = self.execute_on(from, AdminRequest::HandOverLeadership { group, to }).await;
             }
-            PlanStep::RemoveNode(node) => self.finish_leave(node).await,
+            PlanStep::RemoveNode(node) => {
+                if let Some(queues) = self.report_of(node).await.and_then(|report| report.unmigrated_queues) {
+                    self.members.finish_leave(node, queues).await;
+                }
+            }
         }
     }
 
     /// Executes a request on a group's leader. Returns whether it succeeded. The planner repeats failed
     /// requests.
     async fn execute_on(self: &Arc<Self>, node: u16, request: AdminRequest) -> bool {
-        let answer = if node == self.own.node {
+        let answer = if node == self.local.own.node {
             self.execute_locally(request).await
         } else {
             self.forward(node, &request).await
@@ -155,15 +173,15 @@ impl<E: Environment> Manager<E> {
     pub(super) async fn execute_locally(&self, request: AdminRequest) -> AdminResponse {
         match request {
             AdminRequest::SetMembers { group, change } => {
-                let has_started = self.environment.set_members(group, change).await;
+                let has_started = self.local.environment.set_members(group, change).await;
                 if !has_started {
-                    let name = &self.own.name;
+                    let name = &self.local.own.name;
                     return AdminResponse::retry_later(format!(
                         "{name} does not lead group {group}, or its members have changed in the meantime"
                     ));
                 }
             }
-            AdminRequest::HandOverLeadership { group, to } => self.environment.transfer(group, to),
+            AdminRequest::HandOverLeadership { group, to } => self.local.environment.transfer(group, to),
             _ => {}
         }
         AdminResponse::Done(String::new())

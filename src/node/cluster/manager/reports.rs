@@ -25,31 +25,32 @@ pub(super) type Reports = BTreeMap<NodeId, NodeReport>;
 impl<E: Environment> Manager<E> {
     /// Returns the status report of this node.
     pub(super) async fn report(&self) -> NodeReport {
-        let groups = self.environment.groups().await;
-        let is_leaving = self.environment.members().get(&self.own.node).is_some_and(|known| known.is_leaving);
+        let groups = self.local.environment.groups().await;
+        let is_leaving =
+            self.local.environment.members().get(&self.local.own.node).is_some_and(|known| known.is_leaving);
         let unmigrated_queues =
-            if is_leaving { Some(self.environment.unmigrated_queues().await) } else { None };
+            if is_leaving { Some(self.local.environment.unmigrated_queues().await) } else { None };
         NodeReport {
-            node: self.own.node,
+            node: self.local.own.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster_versions: self.environment.versions(),
-            is_draining: self.is_draining(),
+            cluster_versions: self.local.environment.versions(),
+            is_draining: self.handover.is_draining(),
             groups: groups.iter().map(GroupOverview::from).collect(),
             unmigrated_queues,
-            reachable_nodes: self.reachable_nodes(),
-            yields_leadership: self.yields(),
+            reachable_nodes: self.local.reachable_nodes(),
+            yields_leadership: self.handover.yields(),
         }
     }
 
     /// Returns the status report of a node, or `None` if it does not respond in time.
     pub(super) async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
-        if node == self.own.node {
+        if node == self.local.own.node {
             return Some(self.report().await);
         }
-        if !self.environment.is_responsive(node) {
+        if !self.local.environment.is_responsive(node) {
             return None;
         }
-        match timeout(REPORT_TIMEOUT, self.environment.ask(node, &AdminRequest::Report)).await {
+        match timeout(REPORT_TIMEOUT, self.local.environment.ask(node, &AdminRequest::Report)).await {
             Ok(Ok(AdminResponse::Report(report))) => Some(report).filter(|report| report.node == node),
             _ => None,
         }
@@ -58,7 +59,7 @@ impl<E: Environment> Manager<E> {
     /// Returns the status reports of all nodes that respond.
     pub(super) async fn reports(self: &Arc<Self>) -> Reports {
         let mut pending = JoinSet::new();
-        for node in self.environment.members().into_keys() {
+        for node in self.local.environment.members().into_keys() {
             let manager = Arc::clone(self);
             pending.spawn(async move { manager.report_of(node).await });
         }
@@ -74,15 +75,15 @@ impl<E: Environment> Manager<E> {
         self: &Arc<Self>,
         request: &AdminRequest,
     ) -> Vec<(NodeId, Option<AdminResponse>)> {
-        let others = self.environment.members().into_keys().filter(|node| *node != self.own.node);
+        let others = self.local.environment.members().into_keys().filter(|node| *node != self.local.own.node);
         let mut pending = JoinSet::new();
         for node in others {
             let (manager, request) = (Arc::clone(self), request.clone());
             pending.spawn(async move {
-                if !manager.environment.is_linked(node) {
+                if !manager.local.environment.is_linked(node) {
                     return (node, None);
                 }
-                let answer = timeout(ANSWER_TIMEOUT, manager.environment.ask(node, &request)).await;
+                let answer = timeout(ANSWER_TIMEOUT, manager.local.environment.ask(node, &request)).await;
                 (node, answer.ok().and_then(Result::ok))
             });
         }
@@ -96,11 +97,11 @@ impl<E: Environment> Manager<E> {
     /// Returns the status of the cluster.
     pub(crate) async fn status(self: &Arc<Self>, queues: bool) -> ClusterStatus {
         let reports = self.reports().await;
-        let groups = merge_groups(self.own.groups, reports.values());
+        let groups = merge_groups(self.local.own.groups, reports.values());
         let count = |matches: &dyn Fn(&GroupOverview) -> bool| {
             groups.iter().filter(|group| matches(group)).count() as u64
         };
-        let members = self.environment.members();
+        let members = self.local.environment.members();
         let staying = members.values().filter(|known| !known.is_leaving).count();
         let replicas = u16::try_from(staying.min(self.options.plan.replicas)).unwrap_or(u16::MAX);
         let nodes = members.into_iter().map(|(node, known)| {
@@ -120,11 +121,11 @@ impl<E: Environment> Manager<E> {
             }
         });
         ClusterStatus {
-            cluster: self.own.cluster.clone(),
-            reporting_node: self.own.node,
+            cluster: self.local.own.cluster.clone(),
+            reporting_node: self.local.own.node,
             replicas,
             nodes: nodes.collect(),
-            queues: if queues { self.environment.replicated_queues() } else { Vec::new() },
+            queues: if queues { self.local.environment.replicated_queues() } else { Vec::new() },
             groups,
         }
     }

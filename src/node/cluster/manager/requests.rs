@@ -27,14 +27,16 @@ impl<E: Environment> Manager<E> {
     ) -> AdminResponse {
         match request {
             AdminRequest::Identify => AdminResponse::Identity(NodeIdentity {
-                cluster: self.own.cluster.clone(),
-                node: self.own.node,
-                name: self.own.name.clone(),
-                now_ms: self.environment.now_ms(),
+                cluster: self.local.own.cluster.clone(),
+                node: self.local.own.node,
+                name: self.local.own.name.clone(),
+                now_ms: self.local.environment.now_ms(),
             }),
-            AdminRequest::CheckMembership { cluster, node, run, log_ends } if cluster == self.own.cluster => {
-                let mut status = self.membership_status_of(node, run);
-                if status == MembershipStatus::Member && self.has_lost_entries(node, &log_ends).await {
+            AdminRequest::CheckMembership { cluster, node, run, log_ends }
+                if cluster == self.local.own.cluster =>
+            {
+                let mut status = self.local.membership_status_of(node, run);
+                if status == MembershipStatus::Member && self.local.has_lost_entries(node, &log_ends).await {
                     status = MembershipStatus::Outdated;
                 }
                 AdminResponse::Membership(status)
@@ -43,27 +45,35 @@ impl<E: Environment> Manager<E> {
             AdminRequest::CheckMembership { .. } => {
                 AdminResponse::reject("this node belongs to another cluster")
             }
-            AdminRequest::Statistics(request) => self.environment.statistics(request).await,
-            AdminRequest::CloseConnection { id, reason } => self.environment.close_connection(id, &reason),
+            AdminRequest::Statistics(request) => self.local.environment.statistics(request).await,
+            AdminRequest::CloseConnection { id, reason } => {
+                self.local.environment.close_connection(id, &reason)
+            }
             AdminRequest::HasReplyConsumer { vhost, name } => {
-                self.environment.has_reply_consumer(&vhost, &name)
+                self.local.environment.has_reply_consumer(&vhost, &name)
             }
             AdminRequest::Report => AdminResponse::Report(self.report().await),
             AdminRequest::Status { queues } => AdminResponse::Status(self.status(queues).await),
             AdminRequest::FinalizeUpgrade => {
-                let raise = |version| self.environment.raise_version(version);
+                let raise = |version| self.local.environment.raise_version(version);
                 let result = upgrade::finalize(&self.status(false).await, raise).await;
                 result.map_or_else(AdminResponse::reject, AdminResponse::Done)
             }
-            AdminRequest::ContinueAlone => self.continue_alone().await,
+            AdminRequest::ContinueAlone => {
+                let answer = self.local.continue_alone().await;
+                if matches!(answer, AdminResponse::Done(_)) {
+                    self.wake();
+                }
+                answer
+            }
             AdminRequest::TransferLeadership { group, node } => self.transfer(group, &node).await,
             AdminRequest::Drain { node, on } => self.drain_node(source, node, on).await,
             command @ (AdminRequest::SetMembers { .. } | AdminRequest::HandOverLeadership { .. }) => {
                 self.execute_locally(command).await
             }
             AdminRequest::Removed => {
-                tracing::info!(cluster = self.own.cluster, "this node has left the cluster");
-                self.environment.left_cluster().await;
+                tracing::info!(cluster = self.local.own.cluster, "this node has left the cluster");
+                self.local.environment.left_cluster().await;
                 AdminResponse::Done(String::new())
             }
             request @ (AdminRequest::Join(_)
@@ -80,8 +90,8 @@ impl<E: Environment> Manager<E> {
         source: RequestSource,
         request: AdminRequest,
     ) -> AdminResponse {
-        match self.metadata_leader().await {
-            Some(leader) if leader == self.own.node => self.answer_as_leader(request).await,
+        match self.local.metadata_leader().await {
+            Some(leader) if leader == self.local.own.node => self.answer_as_leader(request).await,
             Some(leader) if source == RequestSource::External => self.forward(leader, &request).await,
             Some(_) => AdminResponse::retry_later("the cluster is electing a new leader; try again"),
             None => {
@@ -92,11 +102,11 @@ impl<E: Environment> Manager<E> {
 
     async fn answer_as_leader(self: &Arc<Self>, request: AdminRequest) -> AdminResponse {
         let answer = match request {
-            AdminRequest::Join(joining_node) => self.join(joining_node).await,
-            AdminRequest::Leave { node, force } => self.start_leave(&node, force).await,
-            AdminRequest::Forget { node } => self.forget(&node).await,
+            AdminRequest::Join(joining_node) => self.members.join(joining_node).await,
+            AdminRequest::Leave { node, force } => self.members.start_leave(&node, force).await,
+            AdminRequest::Forget { node } => self.members.forget(&node).await,
             AdminRequest::AddressesChanged { node, name, peer_address, client_address } => {
-                self.update_address(node, &name, peer_address, client_address).await
+                self.members.update_address(node, &name, peer_address, client_address).await
             }
             AdminRequest::Rebalance => {
                 self.planner().rebalance();
@@ -109,14 +119,14 @@ impl<E: Environment> Manager<E> {
     }
 
     pub(super) async fn forward(&self, to: NodeId, request: &AdminRequest) -> AdminResponse {
-        self.environment.ask(to, request).await.unwrap_or_else(|problem| {
+        self.local.environment.ask(to, request).await.unwrap_or_else(|problem| {
             AdminResponse::retry_later(format!("node {to} is responsible but does not respond: {problem}"))
         })
     }
 
     /// Transfers leadership of a group to another member.
     async fn transfer(self: &Arc<Self>, group: GroupId, name_or_id: &str) -> AdminResponse {
-        let (to, known) = match self.find_node(name_or_id) {
+        let (to, known) = match self.local.find_node(name_or_id) {
             Ok(found) => found,
             Err(problem) => return AdminResponse::reject(problem),
         };
@@ -124,7 +134,7 @@ impl<E: Environment> Manager<E> {
         let Some(status) = groups.iter().find(|status| status.group == group) else {
             return AdminResponse::reject(format!(
                 "group {group} does not exist; valid groups are 0 to {}",
-                self.own.groups
+                self.local.own.groups
             ));
         };
         if status.leader == 0 {
@@ -143,8 +153,8 @@ impl<E: Environment> Manager<E> {
             }
             Some(_) => {}
         }
-        let answer = if status.leader == self.own.node {
-            self.environment.transfer(group, to);
+        let answer = if status.leader == self.local.own.node {
+            self.local.environment.transfer(group, to);
             AdminResponse::Done(String::new())
         } else {
             self.forward(status.leader, &AdminRequest::HandOverLeadership { group, to }).await
@@ -164,8 +174,8 @@ impl<E: Environment> Manager<E> {
         on: bool,
     ) -> AdminResponse {
         let Some(name_or_id) = name_or_id else { return self.drain_self(on).await };
-        match self.find_node(&name_or_id) {
-            Ok((node, _)) if node == self.own.node => self.drain_self(on).await,
+        match self.local.find_node(&name_or_id) {
+            Ok((node, _)) if node == self.local.own.node => self.drain_self(on).await,
             Ok((node, _)) if source == RequestSource::External => {
                 self.forward(node, &AdminRequest::Drain { node: None, on }).await
             }
@@ -175,12 +185,12 @@ impl<E: Environment> Manager<E> {
     }
 
     async fn drain_self(&self, on: bool) -> AdminResponse {
-        let name = &self.own.name;
+        let name = &self.local.own.name;
         if !on {
-            self.end_drain();
+            self.handover.end_drain();
             return AdminResponse::Done(format!("{name} can lead groups again"));
         }
-        match self.drain(self.options.drain).await {
+        match self.handover.drain(self.options.drain).await {
             0 => AdminResponse::Done(format!(
                 "{name} is drained: it leads no group until it restarts or `warren cluster drain --end`"
             )),

@@ -29,7 +29,7 @@ pub(crate) async fn run(environment: NodeEnvironment, own: Membership, options: 
     let manager = Arc::new(Manager::new(environment, own, options));
     tokio::select! {
         () = Arc::clone(&manager).run() => {}
-        () = Arc::clone(&manager).monitor_membership() => {}
+        () = manager.local.monitor_membership(&manager.options) => {}
         () = serve(&manager, &mailbox) => {}
         () = socket => {}
         () = shared.stopped() => {}
@@ -51,11 +51,13 @@ async fn serve(manager: &Arc<Manager<NodeEnvironment>>, mailbox: &Mailbox<Manage
 fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, input: ManagerInput) {
     match input {
         ManagerInput::PeerRequest(from, number, request) => {
-            let peers = Arc::clone(&manager.environment().cluster.peers);
+            let peers = Arc::clone(&manager.local.environment.cluster.peers);
             let reply = move |answer| peers.send(from, PeerMessage::AdminResponse(number, answer));
             spawn_answer(manager, permits, RequestSource::Node, request, reply);
         }
-        ManagerInput::PeerResponse(number, answer) => manager.environment().complete_request(number, answer),
+        ManagerInput::PeerResponse(number, answer) => {
+            manager.local.environment.complete_request(number, answer);
+        }
         ManagerInput::ExternalRequest(request, reply) => {
             let reply = move |answer| {
                 // The caller may have disappeared.
@@ -71,7 +73,7 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
 
 fn link_changed(manager: &Manager<NodeEnvironment>, node: NodeId, state: LinkState) {
     if state != LinkState::Up {
-        manager.environment().fail_requests_to(node);
+        manager.local.environment.fail_requests_to(node);
     }
     manager.wake();
 }
@@ -111,8 +113,10 @@ async fn run_message_job(
     to: NodeId,
     request: JobRequest,
 ) -> AdminResponse {
-    if to == manager.own.node {
-        AdminResponse::MessageJob(message_jobs::handle_request(&manager.environment().shared, request).await)
+    if to == manager.local.own.node {
+        AdminResponse::MessageJob(
+            message_jobs::handle_request(&manager.local.environment.shared, request).await,
+        )
     } else if source == RequestSource::External {
         manager.forward(to, &AdminRequest::MessageJob { to, request: Box::new(request) }).await
     } else {
@@ -137,7 +141,7 @@ fn spawn_ask_all(
 fn spawn_drain(manager: &Arc<Manager<NodeEnvironment>>, reply: tokio::sync::oneshot::Sender<usize>) {
     let manager = Arc::clone(manager);
     tokio::spawn(async move {
-        let remaining = manager.drain(manager.options.drain).await;
+        let remaining = manager.handover.drain(manager.options.drain).await;
         // The node stops in any case.
         let _ = reply.send(remaining);
     });

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Environment, Manager, describe_node};
+use super::local_node::LocalNode;
+use super::{Environment, describe_node};
 use crate::broker::ids::METADATA_GROUP;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
-impl<E: Environment> Manager<E> {
+impl<E: Environment> LocalNode<E> {
     /// Makes this node the only member of all groups and removes the other nodes. Can be repeated after a
     /// failure.
     pub(super) async fn continue_alone(&self) -> AdminResponse {
@@ -54,7 +55,7 @@ impl<E: Environment> Manager<E> {
         let names: Vec<_> = others.iter().map(|(node, known)| describe_node(*node, known)).collect();
         let names = names.join(", ");
         tracing::warn!(removed = names, emptied, deleted, "continuing alone with the data of this node");
-        self.wake();
+
         AdminResponse::Done(format!(
             "{} continues alone. Messages and changes that it had not received are lost. {emptied} replicated \
              queues had no replica here and are empty; {deleted} durable queues of other nodes were deleted. \

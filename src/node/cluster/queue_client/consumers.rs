@@ -165,6 +165,9 @@ pub(super) struct AttachedConsumers {
     arrivals: u64,
     by_arrival: BTreeMap<u64, AttachedConsumer>,
     by_id: Map<ConsumerId, u64>,
+    /// Consumers of auto-delete queues that ended while there was no server. They must be reported to the
+    /// next one.
+    unreported_cancels: Vec<(QueueId, ConsumerId)>,
 }
 
 impl AttachedConsumers {
@@ -220,6 +223,14 @@ impl AttachedConsumers {
         if let Some(attached) = self.get_mut(id) {
             attached.unsent_bytes = attached.unsent_bytes.saturating_sub(bytes);
         }
+    }
+
+    pub(super) fn add_unreported_cancel(&mut self, queue: QueueId, id: ConsumerId) {
+        self.unreported_cancels.push((queue, id));
+    }
+
+    pub(super) fn take_unreported_cancels(&mut self) -> Vec<(QueueId, ConsumerId)> {
+        std::mem::take(&mut self.unreported_cancels)
     }
 
     /// Drops withheld deliveries of an ended attempt, so that the server repeats them.

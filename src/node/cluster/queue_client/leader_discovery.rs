@@ -4,8 +4,8 @@
 //! client queries one node after the other with an empty message, and sends its requests when a node confirms
 //! that it leads.
 
-use super::QueueClient;
 use crate::broker::ids::{NODES_MAX, NodeId};
+use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::queue_requests::QueueHome;
 
 /// Time to wait for an announcement before the first query, and between two queries.
@@ -14,9 +14,16 @@ const QUERY_INTERVAL_MS: u64 = 200;
 const RESPONSE_TIMEOUT_MS: u64 = 2000;
 const RESPONSE_TIMEOUT_MS_MAX: u64 = 60_000;
 
-/// State of the search.
+/// The current server, and the search for the next one.
 #[derive(Debug)]
 pub(super) struct LeaderDiscovery {
+    /// False for a home node, which cannot be replaced by another one.
+    is_replicated: bool,
+    /// The last known leader, or the home node.
+    leader: Option<NodeId>,
+    term: u64,
+    /// Requests are sent to `leader`.
+    is_connected: bool,
     /// Time of the next query; `None` while the leader responds.
     next_query_ms: Option<u64>,
     /// The current leader is only a queried node and has not confirmed its role.
@@ -27,8 +34,16 @@ pub(super) struct LeaderDiscovery {
 }
 
 impl LeaderDiscovery {
-    pub(super) fn since(now_ms: u64) -> Self {
+    pub(super) fn new(home: QueueHome, now_ms: u64) -> Self {
+        let leader = match home {
+            QueueHome::Group(_) => None,
+            QueueHome::Node(node) => Some(node),
+        };
         Self {
+            is_replicated: leader.is_none(),
+            leader,
+            term: 0,
+            is_connected: false,
             next_query_ms: Some(now_ms + QUERY_INTERVAL_MS),
             is_guess: false,
             last_node: 0,
@@ -36,20 +51,76 @@ impl LeaderDiscovery {
         }
     }
 
+    pub(super) fn is_led_by(&self, node: NodeId) -> bool {
+        self.leader == Some(node)
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.is_connected
+    }
+
+    /// Returns the node to which requests are sent.
+    pub(super) fn server(&self) -> Option<NodeId> {
+        self.leader.filter(|_| self.is_connected)
+    }
+
     pub(super) fn is_guess(&self) -> bool {
         self.is_guess
     }
 
-    /// Starts an attempt with an announced leader.
-    pub(super) fn leader_announced(&mut self, now_ms: u64) {
+    /// Returns whether requests go to a server that is known to be the right one.
+    pub(super) fn has_leader(&self) -> bool {
+        self.is_connected && !self.is_guess
+    }
+
+    pub(super) fn next_query_ms(&self) -> Option<u64> {
+        self.next_query_ms.filter(|_| self.is_replicated)
+    }
+
+    /// Returns whether an announcement replaces the known leader. `None` means that a node no longer leads.
+    pub(super) fn is_change(&self, leader: Option<NodeId>, term: u64) -> bool {
+        let is_known = leader.is_none() || self.has_leader() && leader == self.leader;
+        self.is_replicated && (term > self.term || term == self.term && !is_known)
+    }
+
+    pub(super) fn set_leader(&mut self, leader: Option<NodeId>, term: u64) {
+        (self.leader, self.term) = (leader, term);
+    }
+
+    /// Connects to the known leader. Returns false if there is none or it is unreachable.
+    pub(super) fn connect(&mut self, cluster: &Cluster, now_ms: u64) -> bool {
+        if !self.leader.is_some_and(|leader| is_reachable(cluster, leader)) {
+            return false;
+        }
+        self.is_connected = true;
         self.is_guess = false;
         self.next_query_ms = Some(now_ms + self.response_timeout_ms);
         // Wait longer each time, so that a slow leader is not flooded with repeated requests.
         self.response_timeout_ms = (self.response_timeout_ms * 2).min(RESPONSE_TIMEOUT_MS_MAX);
+        true
     }
 
-    /// Restarts the search without a known leader.
-    pub(super) fn restart(&mut self, now_ms: u64) {
+    /// Connects to the next reachable node after the last queried one. Returns false if there is none.
+    pub(super) fn guess_next(&mut self, cluster: &Cluster, now_ms: u64) -> bool {
+        self.restart(now_ms);
+        let mut nodes = (self.last_node + 1..NODES_MAX).chain(1..=self.last_node);
+        let Some(next) = nodes.find(|node| is_reachable(cluster, *node)) else { return false };
+        self.last_node = next;
+        self.is_guess = true;
+        self.leader = Some(next);
+        self.is_connected = true;
+        true
+    }
+
+    pub(super) fn disconnect(&mut self, now_ms: u64) {
+        if self.is_guess {
+            self.leader = None;
+        }
+        self.is_connected = false;
+        self.restart(now_ms);
+    }
+
+    fn restart(&mut self, now_ms: u64) {
         self.is_guess = false;
         self.next_query_ms = Some(now_ms + QUERY_INTERVAL_MS);
     }
@@ -62,62 +133,6 @@ impl LeaderDiscovery {
     }
 }
 
-impl QueueClient {
-    /// Handles a node's announcement that it leads the group; 0 means that it no longer does.
-    pub(super) fn leadership_announced(&mut self, node: NodeId, term: u64) {
-        if !matches!(self.home, QueueHome::Group(_)) || term < self.term {
-            return;
-        }
-        let is_unchanged = self.has_leader() && (self.leader, self.term) == (Some(node), term);
-        if node == 0 && term == self.term || is_unchanged {
-            return;
-        }
-        self.disconnect();
-        self.term = term;
-        self.leader = Some(node).filter(|node| *node != 0);
-        self.connect_if_up();
-    }
-
-    pub(super) fn discovery_due_ms(&self) -> Option<u64> {
-        // A home node cannot be replaced by another one.
-        self.discovery.next_query_ms.filter(|_| matches!(self.home, QueueHome::Group(_)))
-    }
-
-    /// Queries the next node if it is time.
-    pub(super) fn discover_if_due(&mut self) {
-        if self.discovery_due_ms().is_none_or(|at_ms| at_ms > self.now_ms) {
-            return;
-        }
-        if self.is_connected {
-            self.disconnect();
-        }
-        self.discovery.restart(self.now_ms);
-        if let Some(next) = self.next_node() {
-            self.discovery.last_node = next;
-            self.discovery.is_guess = true;
-            self.leader = Some(next);
-            self.begin_attempt();
-        }
-    }
-
-    /// Returns the next reachable node after the last queried one.
-    fn next_node(&self) -> Option<NodeId> {
-        let last = self.discovery.last_node;
-        let is_reachable =
-            |node: &NodeId| *node == self.cluster.own_node() || self.cluster.peers.is_up(*node);
-        (last + 1..NODES_MAX).chain(1..=last).find(is_reachable)
-    }
-
-    /// Returns whether requests go to a server that is known to be the right one.
-    pub(super) fn has_leader(&self) -> bool {
-        self.is_connected && !self.discovery.is_guess()
-    }
-
-    /// Handles any response that proves that the server is the leader.
-    pub(super) fn leader_responded(&mut self) {
-        if self.discovery.leader_confirmed() {
-            self.resend_all();
-        }
-        self.leader_found();
-    }
+fn is_reachable(cluster: &Cluster, node: NodeId) -> bool {
+    node == cluster.own_node() || cluster.peers.is_up(node)
 }

@@ -12,14 +12,17 @@ use std::sync::Arc;
 
 use super::QueueClient;
 use super::consumers::ConsumerState;
-use super::in_flight::PendingRequest;
+use super::in_flight::{InFlight, PendingRequest};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::Home;
 use crate::config::Minority;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::inputs::ClientInput;
 use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::node::shared::Shared;
 
+/// Default for `cluster.leader_timeout_ms`.
+const DEFAULT_LEADER_TIMEOUT_MS: u64 = 3000;
 /// Requests with a reply fail after the leader timeout multiplied by this.
 const REPLY_TIMEOUT_FACTOR: u64 = 4;
 /// Interval for checking whether the queues of waiting dead letters still exist.
@@ -28,6 +31,9 @@ const DEAD_LETTER_CHECK_INTERVAL_MS: u64 = 1000;
 /// Duration of the outage and the measures taken.
 #[derive(Debug)]
 pub(super) struct LeaderLoss {
+    home: QueueHome,
+    timeout_ms: u64,
+    minority: Minority,
     since_ms: Option<u64>,
     /// Publishers are blocked or their messages rejected.
     is_publish_timed_out: bool,
@@ -39,8 +45,12 @@ pub(super) struct LeaderLoss {
 }
 
 impl LeaderLoss {
-    pub(super) fn since(now_ms: u64) -> Self {
+    pub(super) fn new(shared: &Shared, home: QueueHome, now_ms: u64) -> Self {
+        let config = shared.config.cluster.as_ref();
         Self {
+            home,
+            timeout_ms: config.map_or(DEFAULT_LEADER_TIMEOUT_MS, |config| config.leader_timeout_ms),
+            minority: config.map_or(Minority::Block, |config| config.minority),
             since_ms: Some(now_ms),
             is_publish_timed_out: false,
             is_reply_timed_out: false,
@@ -48,31 +58,59 @@ impl LeaderLoss {
             check_dead_letters_at_ms: now_ms + DEAD_LETTER_CHECK_INTERVAL_MS,
         }
     }
+
+    /// Returns the time of the next measure.
+    pub(super) fn timeout_at_ms(&self) -> Option<u64> {
+        let waits_ms = match (self.is_publish_timed_out, self.is_reply_timed_out) {
+            (false, _) => self.timeout_ms,
+            (true, false) => self.timeout_ms.saturating_mul(REPLY_TIMEOUT_FACTOR),
+            (true, true) => return None,
+        };
+        self.since_ms.filter(|_| matches!(self.home, QueueHome::Group(_))).map(|at_ms| at_ms + waits_ms)
+    }
+
+    fn rejects_publishes(&self) -> bool {
+        self.is_publish_timed_out && self.minority == Minority::Nack
+    }
+
+    /// Blocks publishers after the timeout. Without publishers there is no reason for an alarm.
+    fn raise_alarm_if_due(&mut self, shared: &Shared, in_flight: &InFlight) {
+        let is_due = self.is_publish_timed_out && self.minority == Minority::Block && !self.has_alarm;
+        if !is_due || !in_flight.any(PendingRequest::has_publishes) {
+            return;
+        }
+        self.has_alarm = true;
+        tracing::warn!(home = ?self.home, "no majority: publishers are blocked");
+        shared.track_missing_majority(true);
+        // Publishers that wait for confirms may send nothing more and would otherwise not notice the alarm.
+        let publisher = |pending: &PendingRequest| match &pending.reply {
+            ReplyTo::Publisher(client, _) => Some((client.id, Arc::clone(client))),
+            _ => None,
+        };
+        let waiting: BTreeMap<_, _> = in_flight.all().filter_map(publisher).collect();
+        for client in waiting.values() {
+            client.mailbox.push(ClientInput::MajorityMissing);
+        }
+    }
+
+    /// Ends the outage.
+    pub(super) fn end(&mut self, shared: &Shared) {
+        if self.since_ms.take().is_none() {
+            return;
+        }
+        self.is_publish_timed_out = false;
+        self.is_reply_timed_out = false;
+        if std::mem::take(&mut self.has_alarm) {
+            tracing::info!(home = ?self.home, "majority restored: publishers are unblocked");
+            shared.track_missing_majority(false);
+        }
+    }
 }
 
 impl QueueClient {
-    /// Returns the time of the next measure.
-    pub(super) fn leader_timeout_at_ms(&self) -> Option<u64> {
-        let LeaderLoss { since_ms, is_publish_timed_out, is_reply_timed_out, .. } = self.leader_loss;
-        let waits_ms = match (is_publish_timed_out, is_reply_timed_out) {
-            (false, _) => self.leader_timeout_ms,
-            (true, false) => self.leader_timeout_ms.saturating_mul(REPLY_TIMEOUT_FACTOR),
-            (true, true) => return None,
-        };
-        since_ms.filter(|_| self.is_replicated()).map(|at_ms| at_ms + waits_ms)
-    }
-
-    pub(super) fn is_replicated(&self) -> bool {
-        matches!(self.home, QueueHome::Group(_))
-    }
-
     /// Ends the current attempt.
     pub(super) fn disconnect(&mut self) {
-        if self.discovery.is_guess() {
-            self.leader = None;
-        }
-        self.is_connected = false;
-        self.discovery.restart(self.now_ms);
+        self.discovery.disconnect(self.now_ms);
         self.leader_loss.since_ms.get_or_insert(self.now_ms);
         if !self.is_replicated() {
             return self.node_lost();
@@ -83,15 +121,6 @@ impl QueueClient {
         };
         for pending in self.in_flight.take_if(is_consumer_end) {
             self.fail(pending);
-        }
-    }
-
-    /// Ends the outage.
-    pub(super) fn leader_found(&mut self) {
-        if self.leader_loss.since_ms.take().is_some() {
-            self.leader_loss.is_publish_timed_out = false;
-            self.leader_loss.is_reply_timed_out = false;
-            self.set_alarm(false);
         }
     }
 
@@ -109,7 +138,7 @@ impl QueueClient {
 
     pub(super) fn dead_letter_check_at_ms(&self) -> Option<u64> {
         let are_waiting =
-            !self.is_replicated() && !self.is_connected && self.in_flight.dead_letter_bytes() > 0;
+            !self.is_replicated() && !self.discovery.is_connected() && self.in_flight.dead_letter_bytes() > 0;
         are_waiting.then_some(self.leader_loss.check_dead_letters_at_ms)
     }
 
@@ -133,9 +162,9 @@ impl QueueClient {
 
     /// Takes the measures that are due.
     pub(super) fn check_leader_timeout(&mut self) {
-        while self.leader_timeout_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) {
+        while self.leader_loss.timeout_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) {
             if !std::mem::replace(&mut self.leader_loss.is_publish_timed_out, true) {
-                if self.minority == Minority::Nack {
+                if self.leader_loss.rejects_publishes() {
                     self.in_flight
                         .take_if(can_be_rejected)
                         .into_iter()
@@ -146,19 +175,14 @@ impl QueueClient {
                 self.fail_reply_requests();
             }
         }
-        if self.leader_loss.is_publish_timed_out && self.minority == Minority::Block {
-            // Without publishers there is no reason for an alarm.
-            let is_waited_for =
-                self.leader_loss.has_alarm || self.in_flight.any(PendingRequest::has_publishes);
-            self.set_alarm(is_waited_for);
-        }
+        self.leader_loss.raise_alarm_if_due(&self.shared, &self.in_flight);
     }
 
     /// Fails all requests that wait for a reply. Gets, consumes and cancels that were already sent stay in
     /// the list without their client: their late replies may contain a message or a consumer that must be
     /// returned.
     fn fail_reply_requests(&mut self) {
-        let is_connected = self.has_leader();
+        let is_connected = self.discovery.has_leader();
         for pending in self.in_flight.take_if(|pending| {
             expects_reply(pending) && !(is_connected && pending.request.affects_deliveries())
         }) {
@@ -176,49 +200,21 @@ impl QueueClient {
         }
     }
 
-    fn set_alarm(&mut self, on: bool) {
-        if std::mem::replace(&mut self.leader_loss.has_alarm, on) == on {
-            return;
-        }
-        if on {
-            tracing::warn!(home = ?self.home, "no majority: publishers are blocked");
-            self.shared.track_missing_majority(true);
-            return self.notify_waiting_publishers();
-        }
-        tracing::info!(home = ?self.home, "majority restored: publishers are unblocked");
-        self.shared.track_missing_majority(false);
-    }
-
-    /// Notifies publishers that wait for confirms. They may send nothing more and would otherwise not notice
-    /// the alarm.
-    fn notify_waiting_publishers(&self) {
-        let publisher = |pending: &PendingRequest| match &pending.reply {
-            ReplyTo::Publisher(client, _) => Some((client.id, Arc::clone(client))),
-            _ => None,
-        };
-        let waiting: BTreeMap<_, _> = self.in_flight.all().filter_map(publisher).collect();
-        for client in waiting.values() {
-            client.mailbox.push(ClientInput::MajorityMissing);
-        }
-    }
-
     /// Returns whether a request must fail at once.
     pub(super) fn rejects(&self, pending: &PendingRequest) -> bool {
         match self.home {
-            QueueHome::Node(_) => !self.is_connected && !pending.has_dead_letters(),
+            QueueHome::Node(_) => !self.discovery.is_connected() && !pending.has_dead_letters(),
             QueueHome::Group(_) => {
                 self.leader_loss.is_reply_timed_out && expects_reply(pending)
-                    || self.leader_loss.is_publish_timed_out
-                        && self.minority == Minority::Nack
-                        && can_be_rejected(pending)
+                    || self.leader_loss.rejects_publishes() && can_be_rejected(pending)
             }
         }
     }
 
     pub(super) fn rejects_messages(&self) -> bool {
         match self.home {
-            QueueHome::Node(_) => !self.is_connected,
-            QueueHome::Group(_) => self.leader_loss.is_publish_timed_out && self.minority == Minority::Nack,
+            QueueHome::Node(_) => !self.discovery.is_connected(),
+            QueueHome::Group(_) => self.leader_loss.rejects_publishes(),
         }
     }
 
@@ -256,9 +252,7 @@ impl QueueClient {
             (_, reply) => drop(reply.respond(QueueResponse::Unavailable)),
         }
     }
-}
 
-impl QueueClient {
     /// Remembers the end of a consumer that could not be reported, because it may cause the auto-delete of
     /// its queue.
     fn record_cancel(&mut self, pending: &PendingRequest) {
@@ -267,15 +261,8 @@ impl QueueClient {
         {
             let topology = self.shared.topology();
             if topology.queue_by_id(pending.queue).is_some_and(|queue| queue.auto_delete) {
-                self.unreported_cancels.push((pending.queue, consumer));
+                self.consumers.add_unreported_cancel(pending.queue, consumer);
             }
-        }
-    }
-
-    /// Reports these consumers to the next leader.
-    pub(super) fn resend_cancels(&mut self) {
-        for (queue, consumer) in std::mem::take(&mut self.unreported_cancels) {
-            self.in_flight.push(PendingRequest::new(queue, QueueRequest::Cancel(consumer), ReplyTo::None));
         }
     }
 }

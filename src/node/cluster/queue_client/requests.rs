@@ -65,7 +65,7 @@ impl QueueClient {
             }
             QueueRequest::Credit(consumer, bytes) => {
                 self.consumers.credit(consumer, bytes);
-                if !self.is_connected {
+                if !self.discovery.is_connected() {
                     return;
                 }
             }
@@ -98,7 +98,7 @@ impl QueueClient {
 
     /// The prefetch limit shared by the channel's consumers has capacity again or has changed.
     fn resume(&mut self, queue: QueueId, consumer: ConsumerId) {
-        let has_leader = self.has_leader();
+        let has_leader = self.discovery.has_leader();
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         let limit = attached.take_changed_prefetch();
         if !has_leader {
@@ -158,7 +158,7 @@ impl QueueClient {
         reply_to: ReplyTo,
     ) {
         let pending = PendingRequest::new(queue, operation, reply_to);
-        if self.has_leader() {
+        if self.discovery.has_leader() {
             return self.in_flight.push(pending);
         }
         let is_consume = |pending: &PendingRequest| pending.request.started_consumer() == Some(consumer);

@@ -15,10 +15,9 @@ use crate::protocol::reply_code::ReplyCode;
 
 impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.
-    pub(super) fn handle_responses(&mut self, batch: ResponseBatch) {
-        for response in batch.responses {
-            let is_current = batch.session == self.session && batch.attempt == self.attempt;
-            if !is_current || !self.is_connected {
+    pub(super) fn handle_responses(&mut self, mut batch: ResponseBatch) {
+        for response in std::mem::take(&mut batch.responses) {
+            if !self.sender.is_current(&batch) || !self.discovery.is_connected() {
                 return;
             }
             self.handle_response(response);
@@ -27,7 +26,11 @@ impl QueueClient {
 
     fn handle_response(&mut self, response: Response) {
         if !matches!(response, Response::NotLeader | Response::ResendFrom(_)) {
-            self.leader_responded();
+            // The response proves that the server is the leader.
+            if self.discovery.leader_confirmed() {
+                self.resend_all();
+            }
+            self.leader_loss.end(&self.shared);
         }
         match response {
             Response::Rejected(number, positions) => {

@@ -383,7 +383,7 @@ impl MetadataCluster {
     pub(super) fn leader_except(&mut self, excluded: NodeId) -> NodeId {
         for _ in 0..500 {
             let is_leader = |(number, node): &(&NodeId, &MetadataNode)| {
-                **number != excluded && node.task.leader() == **number
+                **number != excluded && node.task.leader() == Some(**number)
             };
             if let Some(leader) = self.nodes.iter().filter(is_leader).map(|(number, _)| *number).next_back() {
                 return leader;

@@ -160,7 +160,7 @@ pub(super) struct TestCluster {
     /// Answers to sessions, by node.
     pub(super) answers: BTreeMap<NodeId, Vec<Response>>,
     /// Leader and term last reported to each node's queue client.
-    pub(super) known_leaders: BTreeMap<NodeId, (NodeId, u64)>,
+    pub(super) known_leaders: BTreeMap<NodeId, (Option<NodeId>, u64)>,
     running: RunningNodes,
     /// Nodes whose sessions do not register with a new leader.
     pub(super) nodes_without_hello: BTreeSet<NodeId>,
@@ -357,7 +357,7 @@ impl TestCluster {
             PeerMessage::Responses(answers) => self.add_answers(to, answers),
             PeerMessage::Leadership(leaders) => {
                 for (_, term) in leaders {
-                    self.leader_announced(to, from, term);
+                    self.leader_announced(to, Some(from), term);
                 }
             }
             _ => {}
@@ -365,9 +365,11 @@ impl TestCluster {
     }
 
     /// Handles the announcement of a leader: the node's session registers without consumers.
-    fn leader_announced(&mut self, node: NodeId, leader: NodeId, term: u64) {
+    fn leader_announced(&mut self, node: NodeId, leader: Option<NodeId>, term: u64) {
         self.known_leaders.insert(node, (leader, term));
-        if leader != 0 && !self.nodes_without_hello.contains(&node) {
+        if let Some(leader) = leader
+            && !self.nodes_without_hello.contains(&node)
+        {
             Session::new(node).send(self, leader, 1, Vec::new());
         }
     }

@@ -61,7 +61,7 @@ fn published_messages_are_replicated_and_delivered_through_other_nodes() {
     cluster.advance(50);
     assert_eq!((completed_requests(&cluster, 3), message_count(&mut cluster, queue)), (vec![1, 2], 1));
     for node in cluster::NODES {
-        assert_eq!(cluster.known_leaders[&node].0, leader, "all nodes know the leader");
+        assert_eq!(cluster.known_leaders[&node].0, Some(leader), "all nodes know the leader");
     }
 }
 

@@ -32,15 +32,19 @@ async fn a_forgotten_node_detects_its_removal_when_it_returns() {
         next: 3,
         ..ClusterState::default()
     }));
-    let own = cluster.managers[2].own.clone();
+    let own = cluster.managers[2].local.own.clone();
     let options = cluster.managers[2].options.clone();
     let manager = Arc::new(Manager::new(FakeEnvironment { node: 3, state: Arc::clone(&back) }, own, options));
-    assert_eq!(manager.own_membership_status().await, MembershipStatus::Member, "no other node is reachable");
+    assert_eq!(
+        manager.local.own_membership_status().await,
+        MembershipStatus::Member,
+        "no other node is reachable"
+    );
     back.lock().unwrap().down = BTreeSet::from([1]);
     // A node with a link is a member.
-    assert_eq!(manager.own_membership_status().await, MembershipStatus::Member);
+    assert_eq!(manager.local.own_membership_status().await, MembershipStatus::Member);
     back.lock().unwrap().unlinked = BTreeSet::from([2]);
-    Arc::clone(&manager).monitor_membership().await;
+    manager.local.monitor_membership(&manager.options).await;
     assert!(back.lock().unwrap().removed.contains(&3));
     // A node with an ID that was never assigned cannot have been removed.
     let check = async |cluster_name: &str, node, run| {

@@ -191,7 +191,7 @@ fn deliveries_to_a_consumer_whose_cancel_timed_out_are_requeued() {
     test.answer(&started, vec![Response::Reply(1, QueueResponse::Consume(Ok(()))), Response::Done(1, 1)]);
     test.round(0);
     // The leader stops responding.
-    test.announce_leader(0, 2);
+    test.announce_no_leader(2);
     test.round(0);
     find_leader_late(&mut test);
     let (reply, mut suspended) = oneshot::channel();

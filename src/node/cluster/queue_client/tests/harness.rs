@@ -12,8 +12,9 @@ use crate::broker::ids::NodeId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, DeliveryEntry, GetReply, SeqRange};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::LinkState;
+use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
-use crate::node::cluster::queue_client::{BUSY_RETRY_MS, QueueClient};
+use crate::node::cluster::queue_client::sender::BUSY_RETRY_MS;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 use crate::node::inputs::{
     ClientInput, ClientLink, CommitReceiver, CommitResponder, ReservationRequest, ShardInput,
@@ -69,7 +70,11 @@ impl TestClient {
     }
 
     pub(super) fn announce_leader(&self, node: NodeId, term: u64) {
-        self.notify(QueueClientInput::Leader(node, term));
+        self.notify(QueueClientInput::Leader(Some(node), term));
+    }
+
+    pub(super) fn announce_no_leader(&self, term: u64) {
+        self.notify(QueueClientInput::Leader(None, term));
     }
 
     pub(super) fn break_link(&self, node: NodeId) {

@@ -177,7 +177,7 @@ fn withheld_messages_are_delivered_once_after_a_leader_change() {
     deliver(&mut test, &sent, 7, 0..1);
     deliver(&mut test, &sent, 8, 1..2);
     assert_eq!(received(&test), [(7, 0)]);
-    test.announce_leader(0, 2);
+    test.announce_no_leader(2);
     test.round(0);
     shared.release(1);
     resume(&mut test);

@@ -291,7 +291,7 @@ impl TestGroup {
     /// Announces the leader to the queue client.
     pub(in crate::node::cluster) fn announce(&self) {
         if let Some(leader) = &self.leader {
-            self.notify(QueueClientInput::Leader(leader.node, self.term));
+            self.notify(QueueClientInput::Leader(Some(leader.node), self.term));
         }
     }
 

@@ -28,7 +28,7 @@ use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, Re
 use crate::node::inputs::ShardInput;
 #[cfg(test)]
 pub(crate) use session::AUTO_ACKED_DELIVERIES;
-use session::RemoteSession;
+use session::{RemoteSession, ServerStatus};
 pub(crate) use table::SessionTable;
 pub(crate) use unacked::UnackedDeliveries;
 
@@ -64,10 +64,9 @@ impl RemoteSessions {
     /// Passes all executable requests to `each`, in order. Requests wait until this node has applied the
     /// metadata that they depend on.
     pub(crate) fn take_requests(&mut self, metadata_index: u64, each: &mut dyn FnMut(ShardInput)) {
-        for session in self.by_node.values_mut() {
-            session.recovers_deliveries = self.recovers_deliveries;
-            session.take_requests(metadata_index, self.accepts_messages, each);
-        }
+        let Self { accepts_messages, recovers_deliveries, .. } = *self;
+        let server = ServerStatus { metadata_index, accepts_messages, recovers_deliveries };
+        self.by_node.values_mut().for_each(|session| session.take_requests(server, each));
     }
 
     /// Returns the progress of the sessions since the last call. It must be logged in the same entry as the

@@ -2,33 +2,47 @@
 
 use std::sync::Arc;
 
-use super::{RemoteSession, ShardRequest, ToShard};
+use super::consumers::settlement;
+use super::{RemoteSession, ServerStatus, ShardRequest, ToShard};
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, SeqRange};
+use crate::broker::queue::BASIC_GET_CONSUMER;
 use crate::node::cluster::queue_requests::ForwardedRequest;
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{QueueRequest, ReplyTo};
 
 impl RemoteSession {
-    pub(super) fn apply(&mut self, number: u64, request: ForwardedRequest, send: ToShard<'_>) {
+    pub(super) fn apply(
+        &mut self,
+        number: u64,
+        request: ForwardedRequest,
+        server: ServerStatus,
+        send: ToShard<'_>,
+    ) {
         let ForwardedRequest { queue, operation: request } = request;
         match request {
             QueueRequest::Settle { consumer, kind, ranges } => {
-                self.settle(queue, consumer, kind, ranges, send);
-                self.needs_mark = true;
-                self.unlogged.push(number);
+                let others = self.consumers.settle(queue, consumer, kind, ranges, send);
+                // Messages that the consumer does not hold were delivered before the last change of the leader
+                // or link, and were requeued then. The next leader of a group still accepts their ack or reject,
+                // without changing a consumer's prefetch count. A home node ignores it, like the ack of a
+                // cancelled consumer.
+                let is_final = matches!(kind, Settlement::Ack | Settlement::Reject);
+                if !others.is_empty() && is_final && !self.is_stateless() {
+                    send(settlement(queue, BASIC_GET_CONSUMER, kind, others));
+                }
+                self.progress.await_log(number);
             }
             // The messages have been delivered again, possibly to others.
-            QueueRequest::RecoverDeliveries { .. } if !self.recovers_deliveries => {
-                self.completed.push(number);
+            QueueRequest::RecoverDeliveries { .. } if !server.recovers_deliveries => {
+                self.responses.completed.push(number);
             }
-            QueueRequest::Noop => self.completed.push(number),
+            QueueRequest::Noop => self.responses.completed.push(number),
             request if request.batch().is_some() => self.publish(number, queue, request, send),
             request if request.has_response() => {
                 let (reply_to, response) = if let QueueRequest::Consume(spec) = &request {
-                    self.consumers.insert(spec.id, (queue, spec.no_ack));
+                    self.consumers.add(spec.id, queue, spec.no_ack);
                     ReplyTo::consumer(&self.link)
                 } else {
                     ReplyTo::requester()
@@ -38,33 +52,11 @@ impl RemoteSession {
             }
             request => {
                 if let QueueRequest::RecoverDeliveries { consumer, ranges } = &request {
-                    self.unacked.add_ranges(queue, *consumer, ranges);
+                    self.consumers.recover(queue, *consumer, ranges);
                 }
                 send(ShardInput::Request(queue, request, ReplyTo::None));
-                self.completed.push(number);
+                self.responses.completed.push(number);
             }
-        }
-    }
-
-    /// Settles deliveries. Messages that the consumer does not hold were delivered before the last change of
-    /// the leader or link, and were requeued then. The next leader of a group still accepts their ack or
-    /// reject, without changing a consumer's prefetch count. A home node ignores it, like the ack of a
-    /// cancelled consumer.
-    fn settle(
-        &mut self,
-        queue: QueueId,
-        consumer: ConsumerId,
-        kind: Settlement,
-        ranges: Vec<SeqRange>,
-        send: ToShard<'_>,
-    ) {
-        let (held, others) = self.unacked.remove(queue, consumer, ranges);
-        if !held.is_empty() {
-            send(settlement(queue, consumer, kind, held));
-        }
-        if !others.is_empty() && matches!(kind, Settlement::Ack | Settlement::Reject) && !self.is_stateless()
-        {
-            send(settlement(queue, BASIC_GET_CONSUMER, kind, others));
         }
     }
 
@@ -74,7 +66,7 @@ impl RemoteSession {
         if count == 0 {
             return;
         }
-        self.needs_mark = true;
+        self.progress.request_mark();
         let reply_to = if request.has_dead_letters() {
             self.dead_letters.begin(number, first, 0..count)
         } else {
@@ -83,13 +75,4 @@ impl RemoteSession {
         };
         send(ShardInput::Request(queue, request, reply_to));
     }
-}
-
-pub(super) fn settlement(
-    queue: QueueId,
-    consumer: ConsumerId,
-    kind: Settlement,
-    ranges: Vec<SeqRange>,
-) -> ShardInput {
-    ShardInput::Request(queue, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None)
 }

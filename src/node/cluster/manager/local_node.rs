@@ -1,0 +1,55 @@
+//! The manager's own node, and its view of the other members.
+
+use std::collections::BTreeSet;
+
+use super::{Environment, KnownNode};
+use crate::broker::ids::{METADATA_GROUP, NodeId};
+use crate::node::cluster::formation::membership::{KnownMember, Membership};
+
+/// Shared by the parts of the manager.
+#[derive(Debug)]
+pub(super) struct LocalNode<E> {
+    pub(super) environment: E,
+    pub(super) own: Membership,
+}
+
+impl<E: Environment> LocalNode<E> {
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
+        node == self.own.node || self.environment.is_linked(node)
+    }
+
+    /// Returns all members that this node can reach, including itself.
+    pub(super) fn reachable_nodes(&self) -> BTreeSet<NodeId> {
+        let members = self.environment.members().into_keys();
+        members.filter(|node| *node == self.own.node || self.environment.is_responsive(*node)).collect()
+    }
+
+    pub(super) fn reaches_all(&self) -> bool {
+        self.reachable_nodes().len() == self.environment.members().len()
+    }
+
+    pub(super) fn known_members(&self) -> Vec<KnownMember> {
+        let members = self.environment.members().into_iter();
+        members
+            .map(|(node, known)| KnownMember { node, name: known.name, address: known.peer_address })
+            .collect()
+    }
+
+    /// Returns the leader of the metadata group, if known.
+    pub(super) async fn metadata_leader(&self) -> Option<NodeId> {
+        let groups = self.environment.groups().await;
+        let metadata_group = groups.iter().find(|group| group.group == METADATA_GROUP)?;
+        (metadata_group.leader != 0).then_some(metadata_group.leader)
+    }
+
+    /// Returns a node by name or ID.
+    pub(super) fn find_node(&self, name_or_id: &str) -> Result<(NodeId, KnownNode), String> {
+        let members = self.environment.members();
+        let by_name = members.iter().find(|(_, known)| known.name == name_or_id);
+        let found = by_name.or_else(|| members.get_key_value(&name_or_id.parse().ok()?));
+        found.map(|(node, known)| (*node, known.clone())).ok_or_else(|| {
+            let names: Vec<_> = members.values().map(|known| known.name.as_str()).collect();
+            format!("no node has the name or ID {name_or_id:?}; members are {}", names.join(", "))
+        })
+    }
+}
