@@ -68,8 +68,7 @@ pub(crate) enum GroupControl {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupStatus {
     pub(crate) group: GroupId,
-    /// 0 if unknown.
-    pub(crate) leader: NodeId,
+    pub(crate) leader: Option<NodeId>,
     pub(crate) term: u64,
     pub(crate) commit_index: u64,
     /// Index of the last entry, committed or not.

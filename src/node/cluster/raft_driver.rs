@@ -185,7 +185,7 @@ pub(crate) fn group_status(
 ) -> GroupStatus {
     GroupStatus {
         group: number,
-        leader: leader_if_known(group, leader, node).unwrap_or(0),
+        leader: leader_if_known(group, leader, node),
         term: group.term(),
         commit_index: group.commit(),
         last_index: group.last_index(),

@@ -103,8 +103,7 @@ pub(crate) async fn locate(shared: &Shared, entry: &QueueEntry) -> Result<QueueL
             let group = cluster.group(number).ok_or_else(no_leader)?;
             let (reply, status) = oneshot::channel();
             group.push(GroupInput::Control(GroupControl::Status(reply)));
-            match status.await.map_err(|_| no_leader())?.leader {
-                0 => Err(no_leader()),
+            match status.await.map_err(|_| no_leader())?.leader.ok_or_else(no_leader)? {
                 leader if leader == cluster.own_node() => here(QueueMailbox::Group(Arc::clone(group))),
                 leader => Ok(QueueLocation::Node(leader)),
             }

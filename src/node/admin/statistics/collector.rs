@@ -396,7 +396,7 @@ fn group_stats_of(status: GroupStatus) -> GroupStats {
     });
     GroupStats {
         group: status.group,
-        leader: status.leader,
+        leader: status.leader.unwrap_or(0),
         term: status.term,
         commit: status.commit_index,
         applied: status.applied_index,

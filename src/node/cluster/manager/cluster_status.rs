@@ -144,7 +144,7 @@ impl From<&GroupStatus> for GroupOverview {
     fn from(status: &GroupStatus) -> Self {
         Self {
             group: status.group,
-            leader: status.leader,
+            leader: status.leader.unwrap_or(0),
             term: status.term,
             commit_index: status.commit_index,
             queues: status.queues,

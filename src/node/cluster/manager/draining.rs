@@ -60,7 +60,7 @@ impl<E: Environment> Handover<E> {
         let mut requested = BTreeMap::new();
         loop {
             let groups = self.local.environment.groups().await;
-            let remaining = groups.iter().filter(|group| group.leader == self.local.own.node).count();
+            let remaining = groups.iter().filter(|group| self.local.leads(group)).count();
             let waiting = self.transfer_groups(&groups, &mut requested);
             if waiting == 0 || Instant::now() >= deadline {
                 return remaining;
@@ -86,11 +86,11 @@ impl<E: Environment> Handover<E> {
     /// Requests all possible transfers. Returns their number, including those in progress.
     fn transfer_groups(&self, groups: &[GroupStatus], requested: &mut BTreeMap<GroupId, Instant>) -> usize {
         let mut led_groups: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for group in groups {
-            *led_groups.entry(group.leader).or_default() += 1;
+        for leader in groups.iter().filter_map(|group| group.leader) {
+            *led_groups.entry(leader).or_default() += 1;
         }
         let mut waiting = 0;
-        for group in groups.iter().filter(|group| group.leader == self.local.own.node) {
+        for group in groups.iter().filter(|group| self.local.leads(group)) {
             let Some(to) = self.transfer_target(group, &led_groups) else { continue };
             waiting += 1;
             *led_groups.entry(to).or_default() += 1;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{Environment, KnownNode};
 use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
+use crate::node::cluster::inputs::GroupStatus;
 
 /// Shared by the parts of the manager.
 #[derive(Debug)]
@@ -16,6 +17,10 @@ pub(super) struct LocalNode<E> {
 impl<E: Environment> LocalNode<E> {
     pub(super) fn is_up(&self, node: NodeId) -> bool {
         node == self.own.node || self.environment.is_linked(node)
+    }
+
+    pub(super) fn leads(&self, group: &GroupStatus) -> bool {
+        group.leader == Some(self.own.node)
     }
 
     /// Returns all members that this node can reach, including itself.
@@ -38,8 +43,7 @@ impl<E: Environment> LocalNode<E> {
     /// Returns the leader of the metadata group, if known.
     pub(super) async fn metadata_leader(&self) -> Option<NodeId> {
         let groups = self.environment.groups().await;
-        let metadata_group = groups.iter().find(|group| group.group == METADATA_GROUP)?;
-        (metadata_group.leader != 0).then_some(metadata_group.leader)
+        groups.iter().find(|group| group.group == METADATA_GROUP)?.leader
     }
 
     /// Returns a node by name or ID.

@@ -31,8 +31,7 @@ impl<E: Environment> LocalNode<E> {
 
     /// Returns whether a starting node lacks entries that it has acknowledged to this node.
     pub(super) async fn has_lost_entries(&self, node: NodeId, log_ends: &[LogEnd]) -> bool {
-        let shows_loss =
-            |group: &GroupStatus| group.leader == self.own.node && group.has_lost_entries(node, log_ends);
+        let shows_loss = |group: &GroupStatus| self.leads(group) && group.has_lost_entries(node, log_ends);
         !log_ends.is_empty() && self.environment.groups().await.iter().any(shows_loss)
     }
 

@@ -10,10 +10,9 @@ use super::reports::Reports;
 use super::requests::RequestSource;
 use super::{Environment, KnownNodes, Manager, ManagerOptions};
 use crate::broker::ids::METADATA_GROUP;
-use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::{GroupOverview, merge_groups};
-use crate::node::cluster::manager::planner::{ClusterView, NodeIntent, NodeView, PlanStep};
+use crate::node::cluster::manager::planner::{ClusterView, GroupView, NodeIntent, NodeView, PlanStep};
 use crate::replication::MembersChange;
 
 /// Intervals without and with recent changes.
@@ -38,9 +37,8 @@ impl<E: Environment> Manager<E> {
                 self.report_address().await;
             }
             let groups = self.local.environment.groups().await;
-            let is_leader = groups
-                .iter()
-                .any(|group| group.group == METADATA_GROUP && group.leader == self.local.own.node);
+            let is_leader =
+                groups.iter().any(|group| group.group == METADATA_GROUP && self.local.leads(group));
             let needs_reports = is_leader || !self.local.reaches_all();
             let reports = if needs_reports { self.reports().await } else { Reports::new() };
             let is_less_connected = self.handover.compare_connectivity(&reports);
@@ -113,8 +111,8 @@ impl<E: Environment> Manager<E> {
         for step in &steps {
             self.execute(step).await;
         }
-        let is_catching_up = |group: &GroupStatus| group.members.iter().any(|member| !member.is_voter);
-        !steps.is_empty() || view.groups.iter().any(is_catching_up)
+        let is_catching_up = |group: &GroupView| group.members.iter().any(|member| !member.is_voter);
+        !steps.is_empty() || view.groups.iter().flatten().any(is_catching_up)
     }
 
     fn view(&self, reports: &Reports) -> ClusterView {
@@ -130,7 +128,11 @@ impl<E: Environment> Manager<E> {
             (node, NodeView { is_up: report.is_some(), intent })
         });
         let groups = merge_groups(self.local.own.groups, reports.values());
-        ClusterView { nodes: nodes.collect(), next_node, groups: groups.iter().map(group_status).collect() }
+        ClusterView {
+            nodes: nodes.collect(),
+            next_node,
+            groups: groups.into_iter().map(group_view).collect(),
+        }
     }
 
     async fn execute(self: &Arc<Self>, step: &PlanStep) {
@@ -188,15 +190,7 @@ impl<E: Environment> Manager<E> {
     }
 }
 
-fn group_status(group: &GroupOverview) -> GroupStatus {
-    GroupStatus {
-        group: group.group,
-        leader: group.leader,
-        term: group.term,
-        commit_index: group.commit_index,
-        queues: group.queues,
-        members: group.members.clone(),
-        members_version: group.members_version,
-        ..GroupStatus::default()
-    }
+fn group_view(overview: GroupOverview) -> Option<GroupView> {
+    let GroupOverview { group, leader, members, members_version, .. } = overview;
+    (leader != 0).then_some(GroupView { group, leader, members, members_version })
 }

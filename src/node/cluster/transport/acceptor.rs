@@ -81,7 +81,7 @@ async fn serve(context: &Arc<LinkContext>, stream: Stream, hello: &Hello, addres
 
 async fn link(context: &Arc<LinkContext>, peer: &Peer, stream: Stream, hello: &Hello, address: SocketAddr) {
     let connection = Connection::new();
-    if !peer.up(&connection, (hello.from.run, hello.attempt), &*context.incoming) {
+    if !peer.up(&connection, hello.from.run, hello.attempt, &*context.incoming) {
         return;
     }
     let name = &hello.from.name;

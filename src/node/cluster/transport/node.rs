@@ -127,28 +127,29 @@ impl Peer {
         self.current.load().as_ref().is_some_and(|connection| !connection.is_silent())
     }
 
-    /// Replaces the current connection. `number` is the run and attempt number of the new one. Returns
+    /// Replaces the current connection. `run` and `attempt` belong to the new one. Returns
     /// false if it is older, or from an earlier run.
     pub(super) fn up(
         &self,
         connection: &Arc<Connection>,
-        number: (u64, u64),
+        run: u64,
+        attempt: u64,
         incoming: &dyn PeerHandler,
     ) -> bool {
         let mut state = lock(&self.state);
-        let (run, attempt) = state.newest_connection;
-        let is_outdated = number.0 < self.known_run.fetch_max(number.0, Ordering::AcqRel);
-        if state.is_removed || is_outdated || run == number.0 && attempt >= number.1 {
+        let (last_run, last_attempt) = state.newest_connection;
+        let is_outdated = run < self.known_run.fetch_max(run, Ordering::AcqRel);
+        if state.is_removed || is_outdated || last_run == run && last_attempt >= attempt {
             return false;
         }
         self.drop_link(&mut state, incoming);
         // The previous process of the node has ended.
-        if run != 0 && run != number.0 && !state.is_dead {
+        if last_run != 0 && last_run != run && !state.is_dead {
             incoming.link(self.node, LinkState::Dead);
         }
         *state = PeerState {
             connection: Some(Arc::clone(connection)),
-            newest_connection: number,
+            newest_connection: (run, attempt),
             is_dead: false,
             is_removed: false,
         };

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterView, NodeIntent, PlanStep, Planner};
+use super::{ClusterView, GroupView, NodeIntent, PlanStep, Planner};
 use crate::broker::ids::NodeId;
-use crate::node::cluster::inputs::GroupStatus;
 
 /// Number of groups that each node leads.
 type LeaderCounts = BTreeMap<NodeId, usize>;
@@ -47,7 +46,7 @@ impl Planner {
         &self,
         view: &'a ClusterView,
         counts: &LeaderCounts,
-    ) -> Option<(&'a GroupStatus, NodeId)> {
+    ) -> Option<(&'a GroupView, NodeId)> {
         let transfers = view.led_groups().filter(|group| self.may_transfer(group)).filter_map(|group| {
             let to = least_loaded_voter(view, group, counts)?;
             let gain = leader_count(counts, group.leader).checked_sub(leader_count(counts, to))?;
@@ -56,14 +55,14 @@ impl Planner {
         transfers.max_by_key(|(gain, ..)| *gain).map(|(_, group, to)| (group, to))
     }
 
-    fn may_transfer(&self, group: &GroupStatus) -> bool {
+    fn may_transfer(&self, group: &GroupView) -> bool {
         !self.changes.contains_key(&group.group) && !self.transferred_at_ms.contains_key(&group.group)
     }
 
     fn transfer_leadership(
         &mut self,
         now_ms: u64,
-        group: &GroupStatus,
+        group: &GroupView,
         to: NodeId,
         counts: &mut LeaderCounts,
         steps: &mut Vec<PlanStep>,
@@ -76,7 +75,7 @@ impl Planner {
 }
 
 /// Returns the member with the fewest leaders among those that can take over.
-fn least_loaded_voter(view: &ClusterView, group: &GroupStatus, counts: &LeaderCounts) -> Option<NodeId> {
+fn least_loaded_voter(view: &ClusterView, group: &GroupView, counts: &LeaderCounts) -> Option<NodeId> {
     let able = view
         .ready_voters(group)
         .filter(|node| *node != group.leader && view.has_intent(*node, NodeIntent::Active));

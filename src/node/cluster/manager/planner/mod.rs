@@ -16,7 +16,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
-use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::cluster_status::GroupMember;
 use crate::replication::MembersChange;
 
@@ -47,8 +46,17 @@ pub(crate) struct ClusterView {
     /// A lower ID that is not in `nodes` belongs to a removed node. A higher one may belong to a node that
     /// joined just now.
     pub(crate) next_node: NodeId,
-    /// Groups as reported by their leaders. The leader is 0 if none is known.
-    pub(crate) groups: Vec<GroupStatus>,
+    /// Groups as reported by their leaders. `None` for a group without a known leader.
+    pub(crate) groups: Vec<Option<GroupView>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct GroupView {
+    pub(crate) group: GroupId,
+    pub(crate) leader: NodeId,
+    pub(crate) members: Vec<GroupMember>,
+    /// 0 during a change.
+    pub(crate) members_version: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +119,7 @@ struct GroupMembers {
 }
 
 impl GroupMembers {
-    fn of(group: &GroupStatus) -> Self {
+    fn of(group: &GroupView) -> Self {
         let of = |is_voter: bool| {
             let members = group.members.iter().filter(move |member| member.is_voter == is_voter);
             members.map(|member| member.node).collect()
@@ -120,7 +128,7 @@ impl GroupMembers {
     }
 
     /// Returns the step that changes the group to these members.
-    fn change_step(&self, group: &GroupStatus) -> PlanStep {
+    fn change_step(&self, group: &GroupView) -> PlanStep {
         let in_order = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect();
         let now = Self::of(group);
         let change = MembersChange {
@@ -163,12 +171,12 @@ impl ClusterView {
     }
 
     /// Returns the groups whose leader reported their status.
-    fn led_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        self.groups.iter().filter(|group| group.leader != 0 && !group.members.is_empty())
+    fn led_groups(&self) -> impl Iterator<Item = &GroupView> {
+        self.groups.iter().flatten().filter(|group| !group.members.is_empty())
     }
 
     /// Returns the voters that could take over leadership at once.
-    fn ready_voters<'a>(&'a self, group: &'a GroupStatus) -> impl Iterator<Item = NodeId> + 'a {
+    fn ready_voters<'a>(&'a self, group: &'a GroupView) -> impl Iterator<Item = NodeId> + 'a {
         let ready = group.members.iter().filter(|member| self.is_ready(member) && member.is_voter);
         ready.map(|member| member.node)
     }
@@ -240,7 +248,7 @@ fn removals(view: &ClusterView) -> Vec<PlanStep> {
         return Vec::new();
     }
     let is_member =
-        |node| view.groups.iter().any(|group| group.members.iter().any(|member| member.node == node));
+        |node| view.led_groups().any(|group| group.members.iter().any(|member| member.node == node));
     let leaving =
         view.nodes.keys().filter(|node| view.has_intent(**node, NodeIntent::Leave) && !is_member(**node));
     leaving.map(|node| PlanStep::RemoveNode(*node)).collect()

@@ -70,9 +70,9 @@ impl Model {
         ClusterView { nodes: self.nodes.clone(), next_node, groups: groups.collect() }
     }
 
-    fn status(&self, number: GroupId, group: &Group) -> GroupStatus {
+    fn status(&self, number: GroupId, group: &Group) -> Option<GroupView> {
         if group.leader == 0 {
-            return GroupStatus { group: number, ..GroupStatus::default() };
+            return None;
         }
         let member = |node: &NodeId, is_voter: bool| GroupMember {
             node: *node,
@@ -82,13 +82,7 @@ impl Model {
         };
         let voters = group.members.voters.iter().map(|node| member(node, true));
         let members = voters.chain(group.members.learners.iter().map(|node| member(node, false))).collect();
-        GroupStatus {
-            group: number,
-            leader: group.leader,
-            members,
-            members_version: 1,
-            ..GroupStatus::default()
-        }
+        Some(GroupView { group: number, leader: group.leader, members, members_version: 1 })
     }
 
     fn is_up(&self, node: NodeId) -> bool {
@@ -140,7 +134,7 @@ impl Model {
                 leader,
                 change: MembersChange { voters, learners, leaving, .. },
             } => {
-                let status = &view.groups[usize::from(*group)];
+                let status = view.groups[usize::from(*group)].as_ref().unwrap();
                 assert_eq!(*leader, status.leader);
                 assert!(voters.contains(leader), "{step:?}");
                 assert!(learners.iter().all(|node| !voters.contains(node)), "{step:?}");
@@ -526,7 +520,7 @@ fn nothing_is_planned_during_a_change_of_members() {
     model.join(4);
     model.join(5);
     let mut view = model.view();
-    view.groups.iter_mut().for_each(|group| group.members_version = 0);
+    view.groups.iter_mut().flatten().for_each(|group| group.members_version = 0);
     let steps = model.planner.plan(1_000_000, &view);
     assert!(steps.iter().all(|step| !matches!(step, PlanStep::SetMembers { .. })), "{steps:?}");
 
@@ -536,8 +530,8 @@ fn nothing_is_planned_during_a_change_of_members() {
         planner.plan(2_000_000, view).iter().any(|step| matches!(step, PlanStep::RemoveNode(5)))
     };
     let mut view = model.view();
-    view.groups[1].members_version = 0;
+    view.groups[1].as_mut().unwrap().members_version = 0;
     assert!(!removes(&view, &mut model.planner));
-    view.groups[1].members_version = 1;
+    view.groups[1].as_mut().unwrap().members_version = 1;
     assert!(removes(&view, &mut model.planner));
 }

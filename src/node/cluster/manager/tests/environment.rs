@@ -69,7 +69,7 @@ impl Environment for FakeEnvironment {
             let seen = all.filter(|member| *leader == self.node || member.node == self.node);
             GroupStatus {
                 group,
-                leader: *leader,
+                leader: Some(*leader).filter(|leader| *leader != 0),
                 term: 5,
                 last_index: 100,
                 members: seen.collect(),
