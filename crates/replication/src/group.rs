@@ -45,7 +45,6 @@ pub struct Group {
     pub(super) contacts: Contacts,
     pub(super) campaign_at_ms: Option<u64>,
     pub(super) is_disk_stalled: bool,
-
     pub(super) now_ms: u64,
     pub(super) ticked_ms: u64,
     pub(super) election_timeouts: ElectionTimeouts,
@@ -143,7 +142,6 @@ impl Group {
         let hard_state = persisted.hard_state();
         let (base, last) = (persisted.entries.base_index, persisted.entries.last_index());
         let entries = Entries::new(shard, log, persisted.entries);
-
         let storage = RaftStorage::new(entries, hard_state, persisted.state.members);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config(&options, base), storage, &logger).map_err(|error| {
@@ -162,16 +160,13 @@ impl Group {
             reported_role: Role::NonMember,
             lease: Lease::default(),
             vote_promise,
-
             restoring: persisted.restoring,
-
             snapshots: SnapshotTransfers::default(),
             target_members: None,
             removals: Removals::new(persisted.state.vote_floor),
             contacts: Contacts::default(),
             campaign_at_ms: None,
             is_disk_stalled: false,
-
             now_ms,
             ticked_ms: now_ms,
             election_timeouts: ElectionTimeouts::default(),

@@ -9,7 +9,8 @@
 //! - `step`: events: ticks, messages, connections; `work`: the resulting work
 //! - `entries`: the group's log on this member; `raft_storage`: the same log for the `raft` crate
 //! - `record`: the group's records in the node's log; `persistent_state`: recovery from them
-//! - `log_writer`: writes these records and waits for their sync; `emitter`: hands committed entries to the host
+//! - `log_writer`: writes these records and waits for their sync
+//! - `emitter`: hands committed entries to the host
 //! - `wire`: messages between members
 //! - `lease`: leader leases
 //! - `members`: membership changes; `removal`: nodes that were removed; `snapshot`: log compaction and

@@ -60,7 +60,8 @@ impl LogWriter {
         }
     }
 
-    /// Continues after the writer of a group that was reset. Its records are needed until the reset is synced.
+    /// Continues after the writer of a group that was reset. Its records are needed until the reset is
+    /// synced.
     pub(super) fn continue_after(&mut self, previous: &mut Self) {
         self.synced = previous.synced;
         self.state_records = std::mem::take(&mut previous.state_records);
@@ -157,8 +158,8 @@ impl LogWriter {
     }
 
     /// Writes all entries to the log again if a checkpoint has requested it, and returns whether it has. The
-    /// node's log can only release its oldest part, so one old entry would keep everything that all groups and
-    /// shards have written after it.
+    /// node's log can only release its oldest part, so one old entry would keep everything that all groups
+    /// and shards have written after it.
     ///
     /// A crash loses no entries, because the rewritten ones become valid all at once with the state record
     /// after them (`StateRecord::rewrites_entries`):

@@ -40,7 +40,8 @@ impl Removals {
         self.membership_checks.insert(node);
     }
 
-    /// Reports this node's removal to the host. A leader also notifies the checked nodes that are not members.
+    /// Reports this node's removal to the host. A leader also notifies the checked nodes that are not
+    /// members.
     pub(super) fn report(&mut self, raft: &Raft<RaftStorage>, is_leader: bool, out: &mut Work) {
         out.removed |= std::mem::take(&mut self.is_removed);
         let nodes = std::mem::take(&mut self.membership_checks);
@@ -53,8 +54,8 @@ impl Removals {
         }
     }
 
-    /// Handles a leader's notice that this node is not a member as of a membership change. Returns false if the
-    /// notice is ignored.
+    /// Handles a leader's notice that this node is not a member as of a membership change. Returns false if
+    /// the notice is ignored.
     pub(super) fn accept_notice(
         &mut self,
         notice: &Message,

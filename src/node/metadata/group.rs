@@ -109,7 +109,6 @@ impl MetadataGroup {
             group_updates: GroupUpdates::default(),
             groups_notified_index: applied,
             node_monitor: NodeMonitor::default(),
-
             inputs: Vec::new(),
             now_ms,
         };

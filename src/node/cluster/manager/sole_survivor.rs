@@ -55,7 +55,6 @@ impl<E: Environment> LocalNode<E> {
         let names: Vec<_> = others.iter().map(|(node, known)| describe_node(*node, known)).collect();
         let names = names.join(", ");
         tracing::warn!(removed = names, emptied, deleted, "continuing alone with the data of this node");
-
         AdminResponse::Done(format!(
             "{} continues alone. Messages and changes that it had not received are lost. {emptied} replicated \
              queues had no replica here and are empty; {deleted} durable queues of other nodes were deleted. \

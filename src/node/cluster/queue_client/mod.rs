@@ -74,7 +74,6 @@ pub(crate) struct QueueClient {
     /// All nodes know [`super::queue_requests::PublishSource::Connection`].
     names_publishers: bool,
     bytes_max: usize,
-
     now_us: u64,
     now_ms: u64,
     inputs: Vec<ShardInput>,
@@ -94,7 +93,6 @@ impl QueueClient {
         // All queues of a home share one mailbox, so any ID will do.
         let mailbox_index = cluster.layout.mailbox_of(location, QueueId(0));
         let requests = Arc::clone(shared.shards.get(usize::from(mailbox_index))?);
-
         let now_ms = shared.clock.now_ms();
         let mut client = Self {
             sender: RequestSender::new(&cluster, home, &control, shared.next_id()),
@@ -103,7 +101,6 @@ impl QueueClient {
             in_flight: InFlight::new(),
             consumers: AttachedConsumers::default(),
             unacked: UnackedDeliveries::default(),
-
             server_accepts_messages: true,
             names_publishers: false,
             bytes_max: shared.config.limits.mailbox_bytes,

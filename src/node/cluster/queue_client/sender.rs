@@ -72,7 +72,8 @@ impl RequestSender {
         self.must_say_hello = true;
     }
 
-    /// Records that requests are sent from now on. Returns whether some of this session may have been sent before.
+    /// Records that requests are sent from now on. Returns whether some of this session may have been sent
+    /// before.
     pub(super) fn begin_sending(&mut self) -> bool {
         std::mem::replace(&mut self.has_sent, true)
     }

@@ -5,7 +5,7 @@ mod links;
 mod lost_data;
 mod upgrades;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 

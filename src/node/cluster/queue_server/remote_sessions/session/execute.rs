@@ -24,10 +24,10 @@ impl RemoteSession {
         match request {
             QueueRequest::Settle { consumer, kind, ranges } => {
                 let others = self.consumers.settle(queue, consumer, kind, ranges, send);
-                // Messages that the consumer does not hold were delivered before the last change of the leader
-                // or link, and were requeued then. The next leader of a group still accepts their ack or reject,
-                // without changing a consumer's prefetch count. A home node ignores it, like the ack of a
-                // cancelled consumer.
+                // Messages that the consumer does not hold were delivered before the last change of the
+                // leader or link, and were requeued then. The next leader of a group still accepts their ack
+                // or reject, without changing a consumer's prefetch count. A home node ignores it, like the
+                // ack of a cancelled consumer.
                 let is_final = matches!(kind, Settlement::Ack | Settlement::Reject);
                 if !others.is_empty() && is_final && !self.is_stateless() {
                     send(settlement(queue, BASIC_GET_CONSUMER, kind, others));

@@ -143,7 +143,6 @@ impl RemoteSession {
             attempt: 0,
             state: AttemptState::Closed,
             are_consumers_recovered: false,
-
             batches: VecDeque::new(),
             has_more: false,
             link,
@@ -169,7 +168,6 @@ impl RemoteSession {
     /// Starts a new session of the node from its logged progress.
     pub(super) fn reset(&mut self, id: SessionId, known: Option<&SessionRecord>) {
         self.close();
-
         self.id = id;
         self.attempt = 0;
         self.progress = SessionProgress::from_record(known.cloned().unwrap_or_default());

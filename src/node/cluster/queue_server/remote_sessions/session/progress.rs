@@ -82,8 +82,8 @@ impl SessionProgress {
         self.needs_mark = true;
     }
 
-    /// Returns the record for the next log entry, if one was requested. `publishes` and `dead_letters` are the
-    /// rejected messages of pending requests.
+    /// Returns the record for the next log entry, if one was requested. `publishes` and `dead_letters` are
+    /// the rejected messages of pending requests.
     pub(super) fn take_mark<'a>(
         &mut self,
         session: SessionId,
