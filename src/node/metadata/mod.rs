@@ -221,7 +221,7 @@ fn find_queue_to_delete(
 /// Sends the history of an exchange up to this point to a new binding.
 fn replay_history(shared: &Shared, outcome: &Outcome) -> Option<PendingResponse> {
     let HistoryReplay { internal_queue, target } = outcome.history_replay.clone()?;
-    Some(shared.request(internal_queue, QueueRequest::ReplayHistory(target)))
+    Some(shared.request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false }))
 }
 
 /// Connections that must be closed after a command.

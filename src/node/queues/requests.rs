@@ -67,7 +67,11 @@ pub(crate) enum QueueRequest {
         check: Box<DedupRequest>,
     },
     /// For the internal queue of an exchange: copies its messages to a new binding. Since cluster version 2.
-    ReplayHistory(ReplayTarget),
+    ReplayHistory {
+        target: ReplayTarget,
+        /// An earlier leader may have executed the request, so the copies are marked as redelivered.
+        is_repeated: bool,
+    },
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -103,7 +107,7 @@ impl QueueRequest {
     /// Whether the requester gets a [`QueueResponse`].
     pub(crate) fn has_response(&self) -> bool {
         self.affects_deliveries()
-            || matches!(self, Self::Purge | Self::Delete(_) | Self::Counts | Self::ReplayHistory(_))
+            || matches!(self, Self::Purge | Self::Delete(_) | Self::Counts | Self::ReplayHistory { .. })
     }
 
     /// Whether the request begins or ends deliveries. Its response matters even if the requester has gone.

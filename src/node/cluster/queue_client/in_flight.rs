@@ -204,13 +204,20 @@ impl InFlight {
 
     /// Marks the dead letters that were sent, before they are sent again. The server may have forgotten the session,
     /// or a new leader of their source queue may have sent them in the meantime. Likewise messages for
-    /// deduplication, which the server may have passed on without recording their IDs.
+    /// deduplication, which the server may have passed on without recording their IDs, and histories.
     pub(super) fn mark_sent_transfers(&mut self) {
         for (_, pending) in self.requests.range_mut(..self.next_unsent) {
-            if let QueueRequest::Publish { batch, source: PublishSource::DeadLetters }
-            | QueueRequest::Deduplicate { batch, .. } = &mut pending.request
-            {
-                batch.records = mark_as_duplicates(&batch.records);
+            match &mut pending.request {
+                QueueRequest::Publish { batch, source: PublishSource::DeadLetters } => {
+                    batch.records = mark_as_duplicates(&batch.records);
+                }
+                QueueRequest::Deduplicate { batch, .. } => {
+                    batch.records = mark_as_duplicates(&batch.records);
+                    // The next server executes the request again and may have another result.
+                    pending.rejected.clear();
+                }
+                QueueRequest::ReplayHistory { is_repeated, .. } => *is_repeated = true,
+                _ => {}
             }
         }
     }

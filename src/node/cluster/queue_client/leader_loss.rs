@@ -272,7 +272,9 @@ fn can_be_rejected(pending: &PendingRequest) -> bool {
     pending.has_publishes() && !matches!(pending.reply, ReplyTo::Commit(..))
 }
 
-/// Returns whether a client waits for the reply and can handle its absence.
+/// Returns whether a client waits for the reply and can handle its absence. A new binding exists already, so its history
+/// must follow however late.
 fn expects_reply(pending: &PendingRequest) -> bool {
-    pending.request.has_response() || matches!(pending.reply, ReplyTo::Commit(_))
+    pending.request.has_response() && !matches!(pending.request, QueueRequest::ReplayHistory { .. })
+        || matches!(pending.reply, ReplyTo::Commit(_))
 }

@@ -24,6 +24,7 @@ pub(super) struct HistoryReplays {
 struct HistoryReplay {
     history: Arc<QueueEntry>,
     target: ReplayTarget,
+    is_repeated: bool,
     reply_to: ReplyTo,
     /// For all messages together. The end of the history counts as one more target.
     ticket: Arc<Ticket>,
@@ -35,6 +36,7 @@ impl HistoryReplays {
         &mut self,
         history: &Arc<QueueEntry>,
         target: ReplayTarget,
+        is_repeated: bool,
         reply_to: ReplyTo,
         shard: &Arc<Mailbox<ShardInput>>,
     ) -> u64 {
@@ -42,7 +44,7 @@ impl HistoryReplays {
         let ticket = Ticket::new(shard, Origin::HistoryReplay(self.last_number));
         self.replays.insert(
             self.last_number,
-            HistoryReplay { history: Arc::clone(history), target, reply_to, ticket },
+            HistoryReplay { history: Arc::clone(history), target, is_repeated, reply_to, ticket },
         );
         self.last_number
     }
@@ -57,7 +59,11 @@ impl HistoryReplays {
         now_ms: u64,
     ) {
         let Some((replay, (message, _))) = self.replays.get(&number).zip(batch::read(record)) else { return };
-        let message = Message { enqueued_ms: now_ms, ..message };
+        let message = Message {
+            enqueued_ms: now_ms,
+            may_be_duplicate: message.may_be_duplicate || replay.is_repeated,
+            ..message
+        };
         let mut targets = Vec::new();
         match &replay.target {
             ReplayTarget::Queue(id) => {

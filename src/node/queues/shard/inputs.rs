@@ -142,9 +142,10 @@ impl Shard {
                 }
                 return;
             }
-            QueueRequest::ReplayHistory(target) => {
+            QueueRequest::ReplayHistory { target, is_repeated } => {
                 let Some(slot) = self.slots.get(&id) else { return };
-                let number = self.history_replays.begin(&slot.entry, target, reply_to, &self.mailbox);
+                let number =
+                    self.history_replays.begin(&slot.entry, target, is_repeated, reply_to, &self.mailbox);
                 self.apply(id, QueueCommand::ReplayHistory(number), now_ms);
                 return;
             }

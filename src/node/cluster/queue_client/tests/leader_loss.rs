@@ -11,13 +11,13 @@ use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
 use crate::broker::queue::{self, Delivery, DeliveryEntry, GetReply};
-use crate::broker::topology::Command;
+use crate::broker::topology::{Command, ReplayTarget};
 use crate::node::cluster::inputs::QueueClientInput;
 use crate::node::cluster::peer::LinkState;
 use crate::node::cluster::queue_requests::{QueueHome, Response};
 use crate::node::inputs::{ClientInput, ShardInput};
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::requests::{DedupRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 
 #[test]
@@ -33,6 +33,40 @@ fn a_request_fails_without_a_majority() {
     test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
     test.round(0);
     assert!(matches!(second.try_recv(), Ok(QueueResponse::Unavailable)), "new requests must fail at once");
+}
+
+#[test]
+fn a_history_waits_for_a_leader_and_is_marked_when_it_is_repeated() {
+    let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 100");
+    let request = QueueRequest::ReplayHistory { target: ReplayTarget::Queue(QUEUE), is_repeated: false };
+    test.request(ShardInput::Request(QUEUE, request, ReplyTo::None));
+    test.round(1000);
+    for (term, expected) in [(1, false), (2, true)] {
+        test.announce_leader(1, term);
+        test.round(0);
+        let sent = test.local_batches().pop().unwrap();
+        let request = sent.requests.last().map(|request| &request.operation);
+        let Some(QueueRequest::ReplayHistory { is_repeated, .. }) = request else { panic!("{sent:?}") };
+        assert_eq!(*is_repeated, expected);
+    }
+}
+
+#[test]
+fn the_rejection_of_a_former_leader_does_not_count_for_repeated_deduplication() {
+    let mut test = TestClient::new(QueueHome::Group(1), "");
+    let check =
+        DedupRequest { id: None, id_expires_at_ms: 0, targets: vec![vec![QUEUE]], is_returned: false };
+    let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check: Box::new(check) };
+    let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(0, 1)] };
+    test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
+    for (term, response) in [(1, Response::Rejected(1, vec![(0, 1)])), (2, Response::Done(2, 2))] {
+        test.announce_leader(1, term);
+        test.round(0);
+        let sent = test.local_batches().pop().unwrap();
+        test.answer(&sent, vec![response]);
+        test.round(0);
+    }
+    assert_eq!(confirms(&test.client), [(vec![(0, 1)], true)]);
 }
 
 #[test]

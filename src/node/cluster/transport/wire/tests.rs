@@ -145,7 +145,8 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
     prop_oneof![
         consumers(),
         deduplicate,
-        prop::sample::select(history).prop_map(QueueRequest::ReplayHistory),
+        (prop::sample::select(history), any::<bool>())
+            .prop_map(|(target, is_repeated)| QueueRequest::ReplayHistory { target, is_repeated }),
         settle,
         recover,
         publish,
