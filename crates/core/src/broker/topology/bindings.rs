@@ -13,11 +13,12 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::table;
 
 use super::errors::{self, without_line_breaks};
+use super::exchanges::clean_name;
 use super::internal_queues::{HistoryReplay, ReplayTarget};
-use super::large_arguments::{binding_bytes, table_bytes};
+use super::large_arguments::binding_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
-use super::{BindingEntry, Change, Destination, Outcome, QueueEntry, Row, Topology};
+use super::{BindingEntry, Change, Destination, Outcome, QueueEntry, Row};
 
 /// One binding. `destination` is the first field, so that the bindings to one destination form a range of the
 /// set.
@@ -51,16 +52,11 @@ pub(super) struct BindingRequest {
 }
 
 impl BindingRequest {
-    fn with_clean_names(self) -> Result<Self, AmqpError> {
-        let source = without_line_breaks(self.source).into_owned();
-        errors::check_not_default_exchange(&source)?;
+    pub(super) fn with_clean_names(self) -> Result<Self, AmqpError> {
+        let source = clean_name(self.source)?;
         let destination = match self.destination {
             Destination::Queue(name) => Destination::Queue(without_line_breaks(name).into_owned()),
-            Destination::Exchange(name) => {
-                let name = without_line_breaks(name).into_owned();
-                errors::check_not_default_exchange(&name)?;
-                Destination::Exchange(name)
-            }
+            Destination::Exchange(name) => Destination::Exchange(clean_name(name)?),
         };
         Ok(Self { source, destination, ..self })
     }
@@ -89,87 +85,49 @@ impl BindingRequest {
     }
 }
 
-impl Topology {
-    pub(super) fn bind(&mut self, vhost: &str, request: BindingRequest) -> Result<Outcome, AmqpError> {
-        let request = request.with_clean_names()?;
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
-        let source = vhost.exchange_slot(&request.source)?;
-        let (destination, queue) = vhost.destination(&request.destination)?;
+impl Vhost {
+    pub(super) fn bind(&mut self, request: BindingRequest, queues: &Queues) -> Result<Outcome, AmqpError> {
+        let source = self.exchange_slot(&request.source)?;
+        let (destination, queue) = self.destination(&request.destination)?;
         if let Some(queue) = &queue {
             queue.check_exclusive_access(request.owner)?;
         }
-        request.check_kind(vhost.exchanges.get(source).kind, queue.as_deref())?;
+        request.check_kind(self.exchanges.get(source).kind, queue.as_deref())?;
         let mut outcome = Outcome { queue, ..Outcome::default() };
         let binding = request.binding(source, destination);
-        if vhost.bindings.contains(&binding) {
+        if self.bindings.contains(&binding) {
             return Ok(outcome);
         }
-        vhost.large_arguments.check(binding_bytes(&binding.arguments), &vhost.name)?;
-        if self.queues.persists(vhost.is_durable(&binding)) {
-            outcome.changes.push(Change::Put(vhost.binding_row(&binding, &self.queues)));
+        self.large_arguments.check(binding_bytes(&binding.arguments), &self.name)?;
+        if queues.persists(self.is_durable(&binding)) {
+            outcome.changes.push(Change::Put(self.binding_row(&binding, queues)));
         }
-        vhost.add_binding(binding, request.destination.name());
-        outcome.history_replay = vhost.history_replay(source, &request.destination, outcome.queue.as_deref());
+        self.add_binding(binding, request.destination.name());
+        outcome.history_replay = self.history_replay(source, &request.destination, outcome.queue.as_deref());
         outcome.created = true;
-        self.version += 1;
         Ok(outcome)
     }
 
     /// Succeeds if the binding, the exchange or the destination does not exist.
-    pub(super) fn unbind(&mut self, vhost: &str, request: BindingRequest) -> Result<Outcome, AmqpError> {
-        let request = request.with_clean_names()?;
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
+    pub(super) fn unbind(
+        &mut self,
+        request: BindingRequest,
+        queues: &mut Queues,
+    ) -> Result<Outcome, AmqpError> {
         let mut outcome = Outcome::default();
-        let Some(source) = vhost.exchanges.find(&request.source) else { return Ok(outcome) };
-        let Ok((destination, queue)) = vhost.destination(&request.destination) else { return Ok(outcome) };
+        let Some(source) = self.exchanges.find(&request.source) else { return Ok(outcome) };
+        let Ok((destination, queue)) = self.destination(&request.destination) else { return Ok(outcome) };
         let binding = request.binding(source, destination);
-        if !vhost.bindings.contains(&binding) {
+        if !self.bindings.contains(&binding) {
             return Ok(outcome);
         }
         if let Some(queue) = &queue {
             queue.check_exclusive_access(request.owner)?;
         }
-        let unused = vhost.delete_binding(&binding, &self.queues, &mut outcome);
-        vhost.remove_exchanges(unused.into_iter().collect(), &self.queues, &mut outcome);
-        self.unregister_queues(&outcome.deleted_queues);
+        let unused = self.delete_binding(&binding, queues, &mut outcome);
+        self.remove_exchanges(unused.into_iter().collect(), queues, &mut outcome);
         outcome.queue = queue;
-        self.version += 1;
         Ok(outcome)
-    }
-}
-
-impl Vhost {
-    /// Removes a queue, its bindings, and the auto-delete exchanges that lose their last binding.
-    pub(super) fn remove_queue(&mut self, queue: &QueueEntry, queues: &Queues, outcome: &mut Outcome) {
-        let unused = self.delete_bindings_to(Hop::Queue(queue.target()), queues, outcome);
-        if queues.persists(queue.durable) {
-            outcome.changes.push(Change::delete(&queue.row(queues)));
-        }
-        self.queues.remove(&queue.name);
-        self.large_arguments.remove(table_bytes(&queue.arguments));
-        self.remove_exchanges(unused, queues, outcome);
-    }
-
-    /// Removes exchanges, their bindings and internal queues, and the auto-delete exchanges that lose their
-    /// last binding.
-    pub(super) fn remove_exchanges(
-        &mut self,
-        mut pending: Vec<ExchangeSlot>,
-        queues: &Queues,
-        outcome: &mut Outcome,
-    ) {
-        while let Some(slot) = pending.pop() {
-            self.delete_bindings_from(slot, queues, outcome);
-            pending.extend(self.delete_bindings_to(Hop::Exchange(slot), queues, outcome));
-            let exchange = self.exchanges.remove(slot);
-            self.large_arguments.remove(table_bytes(&exchange.arguments));
-            outcome.deleted_exchanges.push((Arc::clone(&self.name), Arc::clone(&exchange.name)));
-            outcome.deleted_queues.extend(exchange.delay_queue.clone());
-            outcome.deleted_queues.extend(exchange.internal_queue.clone());
-            outcome.deleted_queues.extend(exchange.half_queue.clone());
-            let rows = exchange.rows(&self.name, queues).rev();
-            outcome.changes.extend(rows.map(|row| Change::delete(&row)));
-        }
     }
 
     /// Returns whether the binding survives a restart, which requires that both ends do.
@@ -221,6 +179,14 @@ impl Vhost {
         self.bindings.insert(binding);
     }
 
+    /// Replaces the target in all bindings to a queue that has moved.
+    pub(super) fn redirect_bindings(&mut self, old: &QueueEntry, queue: &QueueEntry) {
+        for binding in self.bindings_to(Hop::Queue(old.target())) {
+            self.remove_binding(&binding);
+            self.add_binding(Binding { destination: Hop::Queue(queue.target()), ..binding }, &queue.name);
+        }
+    }
+
     pub(super) fn exchange_slot(&self, name: &str) -> Result<ExchangeSlot, AmqpError> {
         self.exchanges.find(name).ok_or_else(|| errors::no_exchange(name, &self.name))
     }
@@ -232,14 +198,13 @@ impl Vhost {
         match destination {
             Destination::Exchange(name) => Ok((Hop::Exchange(self.exchange_slot(name)?), None)),
             Destination::Queue(name) => {
-                let queue = self.queues.get(name.as_str());
-                let queue = queue.ok_or_else(|| errors::no_queue(name, &self.name))?;
+                let queue = self.queue(name)?;
                 Ok((Hop::Queue(queue.target()), Some(Arc::clone(queue))))
             }
         }
     }
 
-    pub(super) fn destination_name(&self, hop: Hop, queues: &Queues) -> Destination {
+    fn destination_name(&self, hop: Hop, queues: &Queues) -> Destination {
         match hop {
             Hop::Exchange(slot) => Destination::Exchange(self.exchanges.get(slot).name.to_string()),
             Hop::Queue(target) => {
@@ -266,7 +231,7 @@ impl Vhost {
         (source.auto_delete && source.bindings_from == 0).then_some(binding.source)
     }
 
-    fn delete_bindings_to(
+    pub(super) fn delete_bindings_to(
         &mut self,
         destination: Hop,
         queues: &Queues,
@@ -276,13 +241,13 @@ impl Vhost {
         bindings.iter().filter_map(|binding| self.delete_binding(binding, queues, outcome)).collect()
     }
 
-    pub(super) fn bindings_to(&self, destination: Hop) -> Vec<Binding> {
+    fn bindings_to(&self, destination: Hop) -> Vec<Binding> {
         let range = self.bindings.range(Binding::first_to(destination)..);
         range.take_while(|binding| binding.destination == destination).cloned().collect()
     }
 
     /// Removes a binding without recording it and without regard to auto-delete.
-    pub(super) fn remove_binding(&mut self, binding: &Binding) {
+    fn remove_binding(&mut self, binding: &Binding) {
         self.bindings.remove(binding);
         self.large_arguments.remove(binding_bytes(&binding.arguments));
         let source = self.exchanges.get_mut(binding.source);
@@ -290,7 +255,12 @@ impl Vhost {
         source.bindings_from -= 1;
     }
 
-    fn delete_bindings_from(&mut self, source: ExchangeSlot, queues: &Queues, outcome: &mut Outcome) {
+    pub(super) fn delete_bindings_from(
+        &mut self,
+        source: ExchangeSlot,
+        queues: &Queues,
+        outcome: &mut Outcome,
+    ) {
         for destination in self.exchanges.get(source).matcher.hops() {
             let first = Binding { source, ..Binding::first_to(destination) };
             let range = self.bindings.range(first..);

@@ -20,6 +20,11 @@ impl Change {
         Self::Delete(row.key())
     }
 
+    /// Returns the change of a row that exists only while it has content.
+    pub(super) fn between(before: Option<Row>, after: Option<Row>) -> Option<Self> {
+        after.map(Self::Put).or_else(|| before.as_ref().map(Self::delete))
+    }
+
     /// The key of the inserted or deleted row.
     #[must_use]
     pub fn key(&self) -> RowKey {

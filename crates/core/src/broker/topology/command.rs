@@ -10,7 +10,7 @@ use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
 use crate::broker::shovel::ShovelSpec;
 use crate::broker::versions::ClusterVersion;
 
-use super::settings::{UserLimits, VhostLimits};
+use super::{UserLimits, VhostLimits};
 
 /// A change (or check) of vhosts, users, exchanges, queues, bindings or policies.
 ///

@@ -21,14 +21,6 @@ pub(super) fn reserved_name(kind: &str, name: &str) -> AmqpError {
     AmqpError::channel(ReplyCode::AccessRefused, text)
 }
 
-pub(super) fn check_not_default_exchange(name: &str) -> Result<(), AmqpError> {
-    if name.is_empty() {
-        let text = "operation not permitted on the default exchange";
-        return Err(AmqpError::channel(ReplyCode::AccessRefused, text));
-    }
-    Ok(())
-}
-
 pub(super) fn no_vhost(name: &str) -> AmqpError {
     AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {name} not found"))
 }

@@ -9,11 +9,11 @@ use crate::broker::arguments::{
     describe_object, type_name,
 };
 use crate::broker::deduplication::Deduplication;
-use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Matcher, validate_consistent_hash};
+use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
 use crate::broker::ids::NodeId;
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
-use crate::broker::versions;
+use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -21,7 +21,8 @@ use super::errors::{self, precondition_failed, without_line_breaks};
 use super::internal_queues::{HISTORY_LENGTH, check_cluster_support, check_history_length, is_deduplicating};
 use super::large_arguments::table_bytes;
 use super::queues::Queues;
-use super::{Change, Outcome, QueueEntry, Row, Topology};
+use super::vhost::Vhost;
+use super::{Change, Outcome, QueueEntry, Row};
 
 const ALTERNATE: &str = "alternate-exchange";
 /// The type of exchanges that delay messages with an `x-delay` header (RabbitMQ: Delayed Message Plugin).
@@ -115,6 +116,11 @@ impl ExchangeEntry {
         std::mem::replace(&mut self.alternate, alternate) != self.alternate || was_traced != is_traced
     }
 
+    /// Returns the internal queues of all kinds.
+    pub(super) fn own_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
+        self.delay_queue.iter().chain(&self.internal_queue).chain(&self.half_queue)
+    }
+
     /// Replaces the internal queue with the same ID. Returns `false` if this exchange has none with that ID.
     pub(super) fn replace_internal_queue(&mut self, queue: &Arc<QueueEntry>) -> bool {
         let internal_queues =
@@ -159,27 +165,18 @@ pub(super) struct ExchangeDeclaration {
     pub(super) arguments: FieldTable,
 }
 
-impl Topology {
+impl Vhost {
     pub(super) fn declare_exchange(
         &mut self,
-        vhost_name: &str,
-        name: String,
-        passive: bool,
+        name: &str,
         declaration: ExchangeDeclaration,
         requesting_node: NodeId,
+        version: ClusterVersion,
+        queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let name = without_line_breaks(name).into_owned();
-        errors::check_not_default_exchange(&name)?;
-        let version = self.cluster_version();
         let supports_transactions = version >= versions::QUEUE_TABLES;
-        let vhost = self.vhosts.get_mut(vhost_name).ok_or_else(|| errors::no_vhost(vhost_name))?;
-        let existing = vhost.exchanges.find(&name).map(|slot| vhost.exchanges.get(slot));
-        if passive {
-            return existing
-                .map(|_| Outcome::default())
-                .ok_or_else(|| errors::no_exchange(&name, vhost_name));
-        }
-        let object = describe_object("exchange", &name, vhost_name);
+        let existing = self.exchanges.find(name).map(|slot| self.exchanges.get(slot));
+        let object = describe_object("exchange", name, &self.name);
         let delayed = declaration.kind == DELAYED;
         if !delayed {
             parse_kind(&declaration.kind)?;
@@ -187,8 +184,8 @@ impl Topology {
         if let Some(existing) = existing {
             return check_equivalence(existing, &declaration, &object).map(|()| Outcome::default());
         }
-        if errors::is_reserved(&name) {
-            return Err(errors::reserved_name("exchange", &name));
+        if errors::is_reserved(name) {
+            return Err(errors::reserved_name("exchange", name));
         }
         check_alternate(&declaration.arguments, &object)?;
         let kind = if delayed {
@@ -208,71 +205,99 @@ impl Topology {
                 check.require(name, &declaration.arguments, &object)?;
             }
         }
-        if self.queues.is_clustered() {
+        if queues.is_clustered() {
             check_cluster_support(version, kind, &declaration.arguments)?;
         }
         let argument_bytes = table_bytes(&declaration.arguments);
-        vhost.large_arguments.check(argument_bytes, &vhost.name)?;
+        self.large_arguments.check(argument_bytes, &self.name)?;
         let ExchangeDeclaration { durable, auto_delete, internal, arguments, .. } = declaration;
         let mut changes = Vec::new();
         let delay_queue = delayed.then(|| {
-            let id = self.queues.reserve_next_id(&mut changes);
-            let home = self.queues.assign_home(id, durable, requesting_node);
-            self.queues.add_delay_queue(id, &vhost.name, &name, (durable, home))
+            let id = queues.reserve_next_id(&mut changes);
+            let home = queues.assign_home(id, durable, requesting_node);
+            queues.add_delay_queue(id, &self.name, name, (durable, home))
         });
         let mut exchange = ExchangeEntry {
             durable,
             auto_delete,
             internal,
             delay_queue: delay_queue.clone(),
-            ..ExchangeEntry::new(&name, kind, arguments)
+            ..ExchangeEntry::new(name, kind, arguments)
         };
-        exchange.set_effective_policy(vhost.policies.effective(ObjectKind::Exchange, &name));
+        exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
         if exchange.needs_internal_queue() {
-            let id = self.queues.reserve_next_id(&mut changes);
+            let id = queues.reserve_next_id(&mut changes);
             // Also for a transient exchange, which must not stop working with one node.
-            let home = self.queues.assign_home(id, true, requesting_node);
-            self.queues.add_internal_queue(id, &vhost.name, &mut exchange, home);
+            let home = queues.assign_home(id, true, requesting_node);
+            queues.add_internal_queue(id, &self.name, &mut exchange, home);
         }
-        if supports_transactions && vhost.policies.may_need_half_queue(&exchange) {
-            exchange.create_half_queue(&vhost.name, requesting_node, &mut self.queues, &mut changes);
+        if supports_transactions && self.policies.may_need_half_queue(&exchange) {
+            exchange.create_half_queue(&self.name, requesting_node, queues, &mut changes);
         }
-        let new_queues =
-            delay_queue.iter().chain(&exchange.internal_queue).chain(&exchange.half_queue).cloned().collect();
-        changes.extend(exchange.rows(vhost_name, &self.queues).map(Change::Put));
-        vhost.large_arguments.add(argument_bytes);
-        vhost.exchanges.insert(exchange);
-        self.version += 1;
+        let new_queues = exchange.own_queues().cloned().collect();
+        changes.extend(exchange.rows(&self.name, queues).map(Change::Put));
+        self.large_arguments.add(argument_bytes);
+        self.exchanges.insert(exchange);
         Ok(Outcome { queue: delay_queue, new_queues, created: true, changes, ..Outcome::default() })
     }
 
+    /// Succeeds if the exchange does not exist.
     pub(super) fn delete_exchange(
         &mut self,
-        vhost_name: &str,
-        name: String,
+        name: &str,
         if_unused: bool,
+        queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let name = without_line_breaks(name).into_owned();
-        errors::check_not_default_exchange(&name)?;
-        if errors::is_reserved(&name) {
-            let object = describe_object("exchange", &name, vhost_name);
-            let text = format!("deletion of system {object} not allowed");
-            return Err(AmqpError::channel(ReplyCode::AccessRefused, text));
-        }
-        let vhost = self.vhosts.get_mut(vhost_name).ok_or_else(|| errors::no_vhost(vhost_name))?;
-        let Some(slot) = vhost.exchanges.find(&name) else { return Ok(Outcome::default()) };
-        if if_unused && vhost.exchanges.get(slot).bindings_from > 0 {
-            return Err(precondition_failed(format!(
-                "{} in use",
-                describe_object("exchange", &name, vhost_name)
-            )));
-        }
         let mut outcome = Outcome::default();
-        vhost.remove_exchanges(vec![slot], &self.queues, &mut outcome);
-        self.unregister_queues(&outcome.deleted_queues);
-        self.version += 1;
+        let Some(slot) = self.exchanges.find(name) else { return Ok(outcome) };
+        if if_unused && self.exchanges.get(slot).bindings_from > 0 {
+            let object = describe_object("exchange", name, &self.name);
+            return Err(precondition_failed(format!("{object} in use")));
+        }
+        self.remove_exchanges(vec![slot], queues, &mut outcome);
         Ok(outcome)
     }
+
+    /// Removes exchanges, their bindings and internal queues, and the auto-delete exchanges that lose their
+    /// last binding.
+    pub(super) fn remove_exchanges(
+        &mut self,
+        mut pending: Vec<ExchangeSlot>,
+        queues: &mut Queues,
+        outcome: &mut Outcome,
+    ) {
+        while let Some(slot) = pending.pop() {
+            self.delete_bindings_from(slot, queues, outcome);
+            pending.extend(self.delete_bindings_to(Hop::Exchange(slot), queues, outcome));
+            let exchange = self.exchanges.remove(slot);
+            self.large_arguments.remove(table_bytes(&exchange.arguments));
+            outcome.deleted_exchanges.push((Arc::clone(&self.name), Arc::clone(&exchange.name)));
+            outcome.deleted_queues.extend(exchange.own_queues().cloned());
+            exchange.own_queues().for_each(|queue| queues.remove(queue));
+            let rows = exchange.rows(&self.name, queues).rev();
+            outcome.changes.extend(rows.map(|row| Change::delete(&row)));
+        }
+    }
+}
+
+/// Removes line breaks from the name in a command. Fails for the default exchange.
+pub(super) fn clean_name(name: String) -> Result<String, AmqpError> {
+    let name = without_line_breaks(name).into_owned();
+    if name.is_empty() {
+        let text = "operation not permitted on the default exchange";
+        return Err(AmqpError::channel(ReplyCode::AccessRefused, text));
+    }
+    Ok(name)
+}
+
+/// Like [`clean_name`], but also fails for reserved names.
+pub(super) fn deletable_name(name: String, vhost: &str) -> Result<String, AmqpError> {
+    let name = clean_name(name)?;
+    if errors::is_reserved(&name) {
+        let text = format!("deletion of system {} not allowed", describe_object("exchange", &name, vhost));
+        return Err(AmqpError::channel(ReplyCode::AccessRefused, text));
+    }
+    Ok(name)
 }
 
 fn check_equivalence(

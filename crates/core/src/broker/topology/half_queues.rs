@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
+use super::exchanges::Exchanges;
 use super::policies::Policies;
 use super::queues::Queues;
-use super::vhost::Vhost;
-use super::{Change, ExchangeEntry, QueueEntry, Row, Topology};
+use super::{Change, ExchangeEntry, QueueEntry, Row};
 use crate::broker::arguments::{CHECK_QUEUE, Features, QueueSettings, TransactionSettings};
-use crate::broker::ids::{Home, NodeId, QueueId};
+use crate::broker::ids::NodeId;
 use crate::broker::policy::{ObjectKind, Policy, PolicyScope};
 
 fn enables_transactions(policy: &Policy, exchange: &ExchangeEntry) -> bool {
@@ -27,10 +27,11 @@ impl Policies {
     }
 }
 
-impl Vhost {
+impl Exchanges {
     /// Creates and returns the queues that a new policy needs.
     pub(super) fn create_half_queues(
         &mut self,
+        vhost: &Arc<str>,
         policy: &Policy,
         node: NodeId,
         queues: &mut Queues,
@@ -39,12 +40,12 @@ impl Vhost {
         let needs_one = |exchange: &&mut ExchangeEntry| {
             exchange.half_queue.is_none() && enables_transactions(policy, exchange)
         };
-        let mut exchanges: Vec<_> = self.exchanges.iter_mut().filter(needs_one).collect();
+        let mut exchanges: Vec<_> = self.iter_mut().filter(needs_one).collect();
         // All nodes must assign the same IDs, but their slots differ after a restart.
         exchanges.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         let create = |exchange: &mut ExchangeEntry| {
-            exchange.create_half_queue(&self.name, node, queues, changes);
-            changes.extend(exchange.half_queue_row(&self.name, queues).map(Change::Put));
+            exchange.create_half_queue(vhost, node, queues, changes);
+            changes.extend(exchange.half_queue_row(vhost, queues).map(Change::Put));
             exchange.half_queue.clone()
         };
         exchanges.into_iter().filter_map(create).collect()
@@ -81,23 +82,5 @@ impl ExchangeEntry {
         let queue = self.half_queue.as_ref().filter(|_| queues.persists(self.durable))?;
         let home = queues.persisted_home(queue.home);
         Some(Row::HalfQueue { vhost: vhost.to_owned(), exchange: self.name.to_string(), id: queue.id, home })
-    }
-}
-
-impl Topology {
-    /// The queue gets its settings when the policies of the exchanges are restored.
-    pub(super) fn restore_half_queue(
-        &mut self,
-        vhost: &str,
-        name: &str,
-        id: QueueId,
-        home: Option<Home>,
-    ) -> Option<()> {
-        let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
-        let exchange = vhost.exchanges.get_mut(vhost.exchanges.find(name)?);
-        let home = self.queues.restore_home(id, home, exchange.durable);
-        exchange.half_queue =
-            Some(self.queues.add_delay_queue(id, &vhost.name, name, (exchange.durable, home)));
-        Some(())
     }
 }

@@ -1,35 +1,39 @@
-//! Queues whose home node has stopped, and moves to another home.
+//! Deletes and moves queues of any vhost, which are found by their ID, owner or home.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::broker::exchange::Hop;
-use crate::broker::ids::{Home, NodeId, QueueId, node_of};
+use crate::broker::ids::{ConnectionId, Home, NodeId, QueueId, node_of};
 
-use super::bindings::Binding;
-use super::vhost::Vhost;
+use super::queues::Queues;
 use super::{Change, Outcome, QueueEntry, Topology};
 
 impl Topology {
+    pub(super) fn delete_queue_by_id(&mut self, id: QueueId) -> Outcome {
+        let outcome = self.remove_queues([id], Outcome::default());
+        Outcome { queue: outcome.deleted_queues.first().cloned(), ..outcome }
+    }
+
+    pub(super) fn delete_exclusive_queues(&mut self, owner: ConnectionId) -> Outcome {
+        self.remove_queues(self.queues.exclusive_queues_of(owner), Outcome::default())
+    }
+
     /// Deletes the transient and exclusive queues of a stopped node.
     pub(super) fn delete_transient_queues(&mut self, node: NodeId) -> Outcome {
         let is_lost = |queue: &QueueEntry| {
             let is_exclusive = queue.exclusive.is_some_and(|owner| node_of(owner) == node);
             is_exclusive || (queue.home == Home::Node(node) && !queue.durable)
         };
-        self.remove_queues_where(is_lost)
+        self.remove_queues(self.queue_ids_where(is_lost), Outcome::default())
     }
 
     /// Removes a node that will never return. Queues that only existed there are deleted; internal queues of
     /// exchanges are recreated empty on `replacement`.
     pub(super) fn forget_node(&mut self, node: NodeId, replacement: NodeId) -> Outcome {
-        let mut outcome = self.forget_predecessors_on(node);
-        let removed = self.remove_queues_where(|queue| queue.home == Home::Node(node));
-        outcome.changes.extend(removed.changes);
-        outcome.deleted_queues.extend(removed.deleted_queues);
-        outcome.deleted_exchanges.extend(removed.deleted_exchanges);
-        outcome.deleted_bindings.extend(removed.deleted_bindings);
-        for id in self.queue_ids_where(|queue| queue.home == Home::Node(node)) {
+        let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
+        let outcome = self.migrate(|queues| queues.forget_predecessors_on(node));
+        let mut outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
+        for id in self.queue_ids_where(is_there) {
             let moved = self.move_queue(id, Home::Node(replacement));
             outcome.changes.extend(moved.changes);
             outcome.changed_queues.extend(moved.changed_queues);
@@ -48,11 +52,8 @@ impl Topology {
         let mut outcome = Outcome { queue: Some(Arc::clone(&queue)), ..Outcome::default() };
         if let Some(vhost) = self.vhosts.get_mut(&queue.vhost) {
             if vhost.queues.get(&queue.name).is_some_and(|queue| queue.id == id) {
-                vhost.queues.insert(Arc::clone(&queue.name), Arc::clone(&queue));
-                vhost.redirect_bindings(&old, &queue);
-                outcome.changes.extend(
-                    self.queues.persists(queue.durable).then(|| Change::Put(queue.row(&self.queues))),
-                );
+                vhost.replace_queue(&queue);
+                outcome.changes.extend(queue.put_row(&self.queues));
             } else if let Some(exchange) = vhost
                 .exchanges
                 .iter_mut()
@@ -66,25 +67,36 @@ impl Topology {
         outcome
     }
 
-    fn remove_queues_where(&mut self, predicate: impl Fn(&QueueEntry) -> bool) -> Outcome {
-        let mut outcome = Outcome::default();
-        for id in self.queue_ids_where(predicate) {
-            self.remove_queue(id, &mut outcome);
+    /// Executes a step of migrations, and lets the names of the queues refer to the resulting successors.
+    pub(super) fn migrate(&mut self, step: impl FnOnce(&mut Queues) -> Outcome) -> Outcome {
+        let outcome = step(&mut self.queues);
+        let queues = outcome.new_queues.iter().chain(&outcome.changed_queues);
+        for successor in queues.filter(|queue| queue.successor.is_none()) {
+            if let Some(vhost) = self.vhosts.get_mut(&successor.vhost) {
+                vhost.replace_queue(successor);
+            }
+        }
+        self.version += u64::from(outcome.created);
+        outcome
+    }
+
+    /// Removes queues and adds that to `outcome`.
+    fn remove_queues(&mut self, ids: impl IntoIterator<Item = QueueId>, mut outcome: Outcome) -> Outcome {
+        // An internal queue is deleted only with its exchange, a predecessor only with its successor.
+        let is_own = |queue: &&Arc<QueueEntry>| queue.delay_queue_of.is_none() && queue.successor.is_none();
+        for id in ids {
+            if let Some(queue) = self.queues.get(id).filter(is_own).cloned()
+                && let Some(vhost) = self.vhosts.get_mut(&queue.vhost)
+                && vhost.queues.contains_key(&queue.name)
+            {
+                vhost.remove_queue(&queue, &mut self.queues, &mut outcome);
+                self.version += 1;
+            }
         }
         outcome
     }
 
     fn queue_ids_where(&self, predicate: impl Fn(&QueueEntry) -> bool) -> BTreeSet<QueueId> {
         self.queues.iter().filter(|queue| predicate(queue)).map(|queue| queue.id).collect()
-    }
-}
-
-impl Vhost {
-    /// Replaces the target in all bindings to a queue that has moved.
-    pub(super) fn redirect_bindings(&mut self, old: &QueueEntry, queue: &QueueEntry) {
-        for binding in self.bindings_to(Hop::Queue(old.target())) {
-            self.remove_binding(&binding);
-            self.add_binding(Binding { destination: Hop::Queue(queue.target()), ..binding }, &queue.name);
-        }
     }
 }

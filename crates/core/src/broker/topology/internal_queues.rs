@@ -142,24 +142,12 @@ impl Queues {
         exchange: &mut ExchangeEntry,
         home: Home,
     ) {
+        // Clients cannot declare a name with this prefix, and this queue cannot be found by its name.
+        let name = format!("amq.exchange.{}", exchange.name);
         let internal_queue = Arc::new(QueueEntry {
-            id,
-            home,
-            shard: self.shard_of(home, id),
-            vhost: Arc::clone(vhost),
-            // Clients cannot declare a name with this prefix, and this queue cannot be found by its name.
-            name: format!("amq.exchange.{}", exchange.name).into(),
             durable: exchange.durable || matches!(home, Home::Group(_)),
-            exclusive: None,
-            auto_delete: false,
-            arguments: FieldTable::default(),
             settings: exchange.internal_queue_settings(),
-            effective_policy: None,
-            delay_queue_of: None,
-            paused: false,
-            migration: None,
-            successor: None,
-            cluster_version: versions::FIRST,
+            ..self.plain_entry(id, home, vhost, &name)
         });
         self.insert(&internal_queue);
         exchange.internal_queue = Some(internal_queue);

@@ -1,10 +1,17 @@
-//! Sorted lists of all declared objects.
+//! Finds declared objects, and lists them in order.
 
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use super::{Destination, ExchangeEntry, QueueEntry, Row, Topology, User, shovels};
+use super::{
+    Destination, ExchangeEntry, Outcome, QueueEntry, Row, Topology, User, VhostSettings, shovels,
+    without_line_breaks,
+};
+use crate::broker::ids::{ConnectionId, QueueId};
+use crate::broker::policy::{Policy, PolicyScope};
+use crate::broker::shovel::Shovel;
+use crate::protocol::error::AmqpError;
 
 /// A binding as declared.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,16 +27,121 @@ pub struct BindingEntry {
 }
 
 impl Topology {
+    /// Returns the queue with this name.
+    #[must_use]
+    pub fn queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueEntry>> {
+        self.vhosts.get(vhost)?.queues.get(name)
+    }
+
+    /// Returns the queue with this ID.
+    #[must_use]
+    pub fn queue_by_id(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
+        self.queues.get(id)
+    }
+
+    /// Returns the ID of the next queue to be declared.
+    #[must_use]
+    pub fn next_queue_id(&self) -> QueueId {
+        self.queues.peek_next_id()
+    }
+
+    /// Returns the exchange with this name. The default exchange is not an object and is not found.
+    #[must_use]
+    pub fn exchange(&self, vhost: &str, name: &str) -> Option<&ExchangeEntry> {
+        let exchanges = &self.vhosts.get(vhost)?.exchanges;
+        exchanges.find(name).map(|slot| exchanges.get(slot))
+    }
+
+    /// Returns the user with this name.
+    #[must_use]
+    pub fn user(&self, name: &str) -> Option<&User> {
+        self.users.get(name)
+    }
+
+    /// Returns whether the vhost exists.
+    #[must_use]
+    pub fn has_vhost(&self, name: &str) -> bool {
+        self.vhosts.contains_key(name)
+    }
+
+    /// Returns the successor of a queue, if it has one. Messages that were routed before the migration go
+    /// there.
+    #[must_use]
+    pub fn successor_of(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
+        self.queues.get(self.queues.get(id)?.successor?)
+    }
+
+    /// Finds a queue that `owner` may use.
+    ///
+    /// # Errors
+    /// 404 if the queue does not exist, 405 if it is exclusive to another connection.
+    pub fn check_queue(&self, vhost: &str, name: String, owner: ConnectionId) -> Result<Outcome, AmqpError> {
+        let queue = self.vhost(vhost)?.queue(&without_line_breaks(name))?;
+        queue.check_exclusive_access(owner)?;
+        Ok(Outcome { queue: Some(Arc::clone(queue)), ..Outcome::default() })
+    }
+
+    /// Returns whether a connection owns exclusive queues.
+    #[must_use]
+    pub fn has_exclusive_queues(&self, owner: ConnectionId) -> bool {
+        self.queues.has_owner(owner)
+    }
+
+    /// Returns the settings of a vhost.
+    #[must_use]
+    pub fn vhost_settings(&self, name: &str) -> Option<&VhostSettings> {
+        Some(&self.vhosts.get(name)?.settings)
+    }
+
+    /// Returns the JSON value of a global parameter.
+    #[must_use]
+    pub fn parameter(&self, name: &str) -> Option<&str> {
+        self.parameters.get(name)
+    }
+
+    /// Returns all global parameters with their JSON values, sorted by name.
+    pub fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.parameters.iter()
+    }
+
+    /// Returns a shovel. Each command creates a new allocation, even for an equal definition.
+    #[must_use]
+    pub fn shovel(&self, vhost: &str, name: &str) -> Option<&Arc<Shovel>> {
+        self.shovels.get(vhost, name)
+    }
+
+    /// Returns all shovels, sorted by vhost and name.
+    pub fn shovels(&self) -> impl Iterator<Item = &Arc<Shovel>> {
+        self.shovels.iter()
+    }
+
+    /// Returns the names of all queues and exchanges in a vhost.
+    #[must_use]
+    pub fn object_names(&self, vhost: &str) -> Vec<Arc<str>> {
+        let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
+        let exchanges = vhost.exchanges.iter().map(|exchange| Arc::clone(&exchange.name));
+        vhost.queues.keys().cloned().chain(exchanges).collect()
+    }
+
+    /// Returns a policy of a vhost.
+    #[must_use]
+    pub fn policy(&self, vhost: &str, scope: PolicyScope, name: &str) -> Option<&Arc<Policy>> {
+        self.vhosts.get(vhost)?.policies.in_scope(scope).get(name)
+    }
+
+    /// Returns the policies of a vhost, highest priority first. Empty if the vhost does not exist.
+    #[must_use]
+    pub fn policies(&self, vhost: &str, scope: PolicyScope) -> Vec<Arc<Policy>> {
+        let vhost = self.vhosts.get(vhost);
+        vhost.into_iter().flat_map(|vhost| vhost.policies.in_scope(scope).iter().cloned()).collect()
+    }
+
     /// Returns the rows of everything that is persisted. Equal topologies have equal rows.
     #[must_use]
     pub fn rows(&self) -> Vec<Row> {
         let mut rows = vec![self.queues.counter_row()];
         rows.extend(self.versions.row());
-        for user in self.users.values() {
-            rows.push(user.row());
-            rows.extend(user.limits_row());
-            rows.extend(user.permission_rows());
-        }
+        rows.extend(self.users.iter().flat_map(User::rows));
         let parameter =
             |(name, value): (&str, &str)| Row::Parameter { name: name.to_owned(), value: value.to_owned() };
         rows.extend(self.parameters().map(parameter));
@@ -50,7 +162,7 @@ impl Topology {
     /// Returns all users, sorted by name.
     #[must_use]
     pub fn users(&self) -> Vec<&User> {
-        let mut users: Vec<_> = self.users.values().collect();
+        let mut users: Vec<_> = self.users.iter().collect();
         users.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         users
     }

@@ -8,12 +8,12 @@
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
 //! - `parameters`: global parameters; `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
-//! - `settings`, `policies`: settings and limits of vhosts and users; policies for queues and exchanges
-//! - `homes`: queues whose node has stopped, or that move to another; `queue_migration`: replicated
+//! - `policies`: policies for queues and exchanges
+//! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
 //!   successors of queues
 //! - `route`: from exchange, routing keys and headers to queues
 //! - `row`, `change`, `restore`: persisted form, and restoring it after a restart
-//! - `listing`: sorted lists of all objects
+//! - `listing`: finds objects, and lists them in order
 //! - `errors`: errors shared by several commands
 
 mod bindings;
@@ -36,17 +36,20 @@ mod queues;
 mod restore;
 mod route;
 mod row;
-mod settings;
+
 mod shovels;
 mod users;
 mod vhost;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::broker::ids::{MailboxLayout, QueueId};
+use crate::broker::arguments::{CHECK_QUEUE, newer_argument};
+use crate::broker::ids::MailboxLayout;
 use crate::broker::maps::Map;
-use crate::broker::shovel::Shovel;
+use crate::broker::policy::check_version;
+use crate::broker::rights::{Permission, TopicPermission};
+use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
 
 pub use change::Change;
@@ -62,23 +65,27 @@ pub use queues::{QueueEntry, RequestingNode};
 pub use restore::RestoreError;
 pub use route::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 pub use row::{Row, RowKey};
-pub use settings::{UserLimits, VhostLimits, VhostSettings};
-pub use users::User;
-pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE};
 
+pub use users::{User, UserLimits};
+pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};
+
+use bindings::BindingRequest;
 use cluster_version::VersionHistory;
-use queues::Queues;
+use errors::precondition_failed;
+use exchanges::ExchangeDeclaration;
+use parameters::Parameters;
+use queues::{DeleteConflicts, QueueDeclaration, Queues};
+use shovels::Shovels;
+use users::Users;
 use vhost::Vhost;
 
 /// All declared objects, as seen by one node. Plain data: callers that share it must lock it.
 #[derive(Debug)]
 pub struct Topology {
     vhosts: Map<Arc<str>, Vhost>,
-    users: Map<Arc<str>, User>,
-    /// Global parameters by name; the values are JSON.
-    parameters: BTreeMap<String, String>,
-    /// By vhost and name.
-    shovels: BTreeMap<(String, String), Arc<Shovel>>,
+    users: Users,
+    parameters: Parameters,
+    shovels: Shovels,
     queues: Queues,
     versions: VersionHistory,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
@@ -92,9 +99,9 @@ impl Topology {
     pub fn new(layout: MailboxLayout) -> Self {
         Self {
             vhosts: Map::default(),
-            users: Map::default(),
-            parameters: BTreeMap::new(),
-            shovels: BTreeMap::new(),
+            users: Users::default(),
+            parameters: Parameters::default(),
+            shovels: Shovels::default(),
             queues: Queues::new(layout),
             versions: VersionHistory::default(),
             vhosts_with_new_policies: BTreeSet::new(),
@@ -127,95 +134,238 @@ impl Topology {
         command: Command,
     ) -> Result<Outcome, AmqpError> {
         let requesting_node = requesting_node.into();
+        let (node, version) = (requesting_node.node, self.cluster_version());
         match command {
             Command::CreateVhost { name } => Ok(self.create_vhost(&name)),
             Command::DeleteVhost { name } => self.delete_vhost(&name),
-            Command::PutUser { name, password_hash, tags } => Ok(self.put_user(&name, password_hash, tags)),
-            Command::DeleteUser { name } => self.delete_user(&name),
+            Command::PutUser { name, password_hash, tags } => Ok(self.users.put(&name, password_hash, tags)),
+            Command::DeleteUser { name } => self.users.delete(&name).inspect(|_| self.version += 1),
             Command::UpdateVhostMetadata { name, description, tags, default_queue_type } => {
-                self.update_vhost_metadata(&name, description, tags, default_queue_type)
+                default_queue_type
+                    .iter()
+                    .try_for_each(|name| vhost::check_default_queue_type(name, version))?;
+                Ok(self.vhost_mut(&name)?.update_settings(|settings| {
+                    *settings = VhostSettings { description, tags, default_queue_type, ..*settings };
+                }))
             }
-            Command::ProtectVhost { name, is_protected } => self.protect_vhost(&name, is_protected),
-            Command::SetVhostLimits { name, limits } => self.set_vhost_limits(&name, limits),
-            Command::SetUserLimits { name, limits } => self.set_user_limits(&name, limits),
-            Command::PutParameter { name, value } => self.put_parameter(name, value),
+            Command::ProtectVhost { name, is_protected } => {
+                Ok(self.vhost_mut(&name)?.update_settings(|settings| settings.is_protected = is_protected))
+            }
+            Command::SetVhostLimits { name, limits } => {
+                Ok(self.vhost_mut(&name)?.update_settings(|settings| settings.limits = limits))
+            }
+            Command::SetUserLimits { name, limits } => Ok(self.users.get_mut(&name)?.set_limits(limits)),
+            Command::PutParameter { name, value } => self.parameters.put(name, value),
             Command::PutShovel { vhost, name, spec, expected } => {
-                self.put_shovel(&vhost, &name, spec, expected.as_ref())
+                self.vhost(&vhost)?;
+                self.shovels.put(&vhost, &name, spec, expected.as_ref())
             }
-            Command::SetPermissions { user, vhost, spec } => self.set_permissions(&user, &vhost, spec),
-            Command::ClearPermissions { user, vhost } => self.clear_permissions(&user, &vhost),
+            Command::SetPermissions { user, vhost, spec } => {
+                let permission = Permission::new(spec).map_err(precondition_failed)?;
+                self.change_rights(&user, &vhost, |user, vhost| Ok(user.set_permissions(vhost, permission)))
+            }
+            Command::ClearPermissions { user, vhost } => {
+                self.change_rights(&user, &vhost, User::clear_permissions)
+            }
             Command::SetTopicPermissions { user, vhost, exchange, spec } => {
-                self.set_topic_permissions(&user, &vhost, exchange, spec)
+                let topic = TopicPermission::new(spec, &user, &vhost).map_err(precondition_failed)?;
+                self.change_rights(&user, &vhost, |user, vhost| {
+                    Ok(user.set_topic_permissions(vhost, exchange, topic))
+                })
             }
             Command::ClearTopicPermissions { user, vhost, exchange } => {
-                self.clear_topic_permissions(&user, &vhost, exchange.as_deref())
+                let exchange = exchange.as_deref();
+                self.change_rights(&user, &vhost, |user, vhost| user.clear_topic_permissions(vhost, exchange))
             }
             Command::SetPolicy { vhost, scope, name, spec } => {
-                self.set_policy(&vhost, scope, &name, spec, requesting_node.node)
+                check_version(&spec.definition, version)?;
+                self.change_policies(&vhost, |vhost, queues| {
+                    vhost.set_policy(scope, &name, spec, node, queues)
+                })
             }
-            Command::ClearPolicy { vhost, scope, name } => self.clear_policy(&vhost, scope, &name),
+            Command::ClearPolicy { vhost, scope, name } => {
+                self.change_policies(&vhost, |vhost, _| vhost.clear_policy(scope, &name))
+            }
+            Command::DeclareExchange { vhost, name, passive: true, .. } => {
+                let name = exchanges::clean_name(name)?;
+                self.vhost(&vhost)?.exchange_slot(&name).map(|_| Outcome::default())
+            }
             Command::DeclareExchange {
-                vhost,
-                name,
-                kind,
-                passive,
-                durable,
-                auto_delete,
-                internal,
-                arguments,
+                vhost, name, kind, durable, auto_delete, internal, arguments, ..
             } => {
-                let declaration =
-                    exchanges::ExchangeDeclaration { kind, durable, auto_delete, internal, arguments };
-                self.declare_exchange(&vhost, name, passive, declaration, requesting_node.node)
+                let name = exchanges::clean_name(name)?;
+                let declaration = ExchangeDeclaration { kind, durable, auto_delete, internal, arguments };
+                self.change_objects(&vhost, |vhost, queues| {
+                    vhost.declare_exchange(&name, declaration, node, version, queues)
+                })
             }
             Command::DeleteExchange { vhost, name, if_unused } => {
-                self.delete_exchange(&vhost, name, if_unused)
+                let name = exchanges::deletable_name(name, &vhost)?;
+                self.change_objects(&vhost, |vhost, queues| vhost.delete_exchange(&name, if_unused, queues))
+            }
+            Command::CheckQueue { vhost, name, owner }
+            | Command::DeclareQueue { vhost, name, owner, passive: true, .. } => {
+                self.check_queue(&vhost, name, owner)
             }
             Command::DeclareQueue {
                 vhost,
                 name,
                 generated,
-                passive,
                 durable,
                 exclusive,
                 auto_delete,
                 arguments,
                 owner,
+                ..
             } => {
                 let exclusive = exclusive.then_some(owner);
-                let declaration =
-                    queues::QueueDeclaration { generated, durable, exclusive, auto_delete, arguments };
-                if passive {
-                    self.check_queue(&vhost, name, owner)
-                } else {
-                    self.declare_queue(&vhost, name, declaration, requesting_node)
-                }
+                let declaration = QueueDeclaration { generated, durable, exclusive, auto_delete, arguments };
+                let name = declaration.clean_name(name)?;
+                self.change_objects(&vhost, |vhost, queues| {
+                    vhost.declare_queue(&name, declaration, requesting_node, version, queues)
+                })
             }
             Command::DeleteQueue { vhost, name, owner, if_unused, consumers, if_empty, messages } => {
-                let conflicts = queues::DeleteConflicts {
+                let name = without_line_breaks(name);
+                let conflicts = DeleteConflicts {
                     consumers: if_unused && consumers > 0,
                     messages: if_empty && messages > 0,
                 };
-                self.delete_queue(&vhost, name, owner, conflicts)
+                self.change_objects(&vhost, |vhost, queues| {
+                    vhost.delete_queue(&name, owner, conflicts, queues)
+                })
             }
-            Command::CheckQueue { vhost, name, owner } => self.check_queue(&vhost, name, owner),
-            Command::PauseQueue { vhost, name, paused } => self.pause_queue(&vhost, &name, paused),
+            Command::PauseQueue { vhost, name, paused } => {
+                self.change_objects(&vhost, |vhost, queues| vhost.pause_queue(&name, paused, queues))
+            }
             Command::Bind { vhost, source, destination, routing_key, arguments, owner } => {
-                let request = bindings::BindingRequest { source, destination, routing_key, arguments, owner };
-                self.bind(&vhost, request)
+                let request = BindingRequest { source, destination, routing_key, arguments, owner };
+                let request = request.with_clean_names()?;
+                self.change_objects(&vhost, |vhost, queues| vhost.bind(request, queues))
             }
             Command::Unbind { vhost, source, destination, routing_key, arguments, owner } => {
-                let request = bindings::BindingRequest { source, destination, routing_key, arguments, owner };
-                self.unbind(&vhost, request)
+                let request = BindingRequest { source, destination, routing_key, arguments, owner };
+                let request = request.with_clean_names()?;
+                self.change_objects(&vhost, |vhost, queues| vhost.unbind(request, queues))
             }
             Command::DeleteExclusiveQueues { owner } => Ok(self.delete_exclusive_queues(owner)),
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),
             Command::DeleteTransientQueues { node } => Ok(self.delete_transient_queues(node)),
             Command::ForgetNode { node, replacement } => Ok(self.forget_node(node, replacement)),
-            Command::StartMigration { id } => Ok(self.start_migration(id)),
-            Command::CompleteMigration { id } => Ok(self.complete_migration(id)),
-            Command::RaiseClusterVersion { version } => Ok(self.raise_cluster_version(version)),
+            Command::StartMigration { id } => Ok(self.migrate(|queues| queues.start_migration(id, version))),
+            Command::CompleteMigration { id } => Ok(self.migrate(|queues| queues.complete_migration(id))),
+            Command::RaiseClusterVersion { version } => {
+                Ok(self.versions.raise(version, self.queues.peek_next_id()))
+            }
         }
+    }
+
+    fn create_vhost(&mut self, name: &str) -> Outcome {
+        if self.has_vhost(name) {
+            return Outcome::default();
+        }
+        let vhost = Vhost::new(name);
+        let outcome = Outcome { created: true, ..Outcome::of([Change::Put(vhost.row())]) };
+        self.vhosts.insert(Arc::clone(&vhost.name), vhost);
+        self.version += 1;
+        outcome
+    }
+
+    fn delete_vhost(&mut self, name: &str) -> Result<Outcome, AmqpError> {
+        self.vhost(name)?.check_deletable()?;
+        let vhost = self.vhosts.remove(name).ok_or_else(|| errors::no_vhost(name))?;
+        let mut dependent = self.users.remove_vhost(name);
+        dependent.extend(self.shovels.remove_vhost(name));
+        self.version += 1;
+        Ok(vhost.delete(&mut self.queues, dependent))
+    }
+
+    /// Changes exchanges, queues or bindings. Cached routes become invalid if any is created or deleted.
+    fn change_objects(
+        &mut self,
+        vhost: &str,
+        change: impl FnOnce(&mut Vhost, &mut Queues) -> Result<Outcome, AmqpError>,
+    ) -> Result<Outcome, AmqpError> {
+        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
+        let outcome = change(vhost, &mut self.queues)?;
+        self.version += u64::from(outcome.created || outcome.has_deletions());
+        Ok(outcome)
+    }
+
+    /// Changes a user's permissions in a vhost. Open connections notice it by the version.
+    fn change_rights(
+        &mut self,
+        user: &str,
+        vhost: &str,
+        change: impl FnOnce(&mut User, &Arc<str>) -> Result<Outcome, AmqpError>,
+    ) -> Result<Outcome, AmqpError> {
+        let vhost = Arc::clone(&self.vhost(vhost)?.name);
+        change(self.users.get_mut(user)?, &vhost).inspect(|_| self.version += 1)
+    }
+
+    /// Changes policies. They take effect with the next [`Self::apply_policies`].
+    fn change_policies(
+        &mut self,
+        vhost: &str,
+        change: impl FnOnce(&mut Vhost, &mut Queues) -> Result<Outcome, AmqpError>,
+    ) -> Result<Outcome, AmqpError> {
+        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
+        let outcome = change(vhost, &mut self.queues)?;
+        self.vhosts_with_new_policies.insert(Arc::clone(&vhost.name));
+        Ok(outcome)
+    }
+
+    /// Returns whether policies have changed since the last [`Self::apply_policies`].
+    #[must_use]
+    pub fn has_new_policies(&self) -> bool {
+        !self.vhosts_with_new_policies.is_empty()
+    }
+
+    /// Finds the effects of changed policies. This matches all names in a vhost and can take long, so it is
+    /// separate from [`Self::apply_policies`], which excludes readers.
+    #[must_use]
+    pub fn match_policies(&self) -> PolicyUpdates {
+        let vhosts = self.vhosts_with_new_policies.iter().filter_map(|vhost| self.vhosts.get(vhost));
+        PolicyUpdates(vhosts.map(Vhost::match_policies).collect())
+    }
+
+    /// Applies changed policies to queues and exchanges. The topology must not have changed since `updates`
+    /// was created. Returns the queues with changed settings.
+    pub fn apply_policies(&mut self, updates: PolicyUpdates) -> Vec<Arc<QueueEntry>> {
+        self.vhosts_with_new_policies.clear();
+        let mut all_changed = Vec::new();
+        for update in updates.0 {
+            let Some(vhost) = self.vhosts.get_mut(&update.vhost) else { continue };
+            let (changed, routes_changed) = vhost.apply_policies(update, &mut self.queues);
+            all_changed.extend(changed);
+            self.version += u64::from(routes_changed);
+        }
+        all_changed
+    }
+
+    /// Returns the version of the formats that all nodes use.
+    #[must_use]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.versions.current()
+    }
+
+    /// Refuses a declaration with an argument that older nodes would accept and ignore. This cannot be part of
+    /// applying the command, which must have the same result on all nodes.
+    ///
+    /// # Errors
+    /// 406 with the version that the argument needs.
+    pub fn check_arguments_known(&self, command: &Command) -> Result<(), AmqpError> {
+        let version = self.cluster_version();
+        let newer = match command {
+            Command::DeclareQueue { arguments, passive: false, .. } => newer_argument(arguments, version),
+            Command::DeclareExchange { arguments, passive: false, .. }
+                if arguments.contains_key(CHECK_QUEUE) =>
+            {
+                Some((CHECK_QUEUE, versions::QUEUE_TABLES))
+            }
+            _ => None,
+        };
+        newer.map_or(Ok(()), |(name, needed)| versions::require(version, needed, name))
     }
 
     /// A number that increases with every change that can affect routes or permissions.
@@ -227,43 +377,6 @@ impl Topology {
     /// Continues the version numbers of the topology that this one replaces.
     pub fn supersede(&mut self, previous: &Self) {
         self.version = self.version.max(previous.version) + 1;
-    }
-
-    /// Returns the queue with this name.
-    #[must_use]
-    pub fn queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueEntry>> {
-        self.vhosts.get(vhost)?.queues.get(name)
-    }
-
-    /// Returns the queue with this ID.
-    #[must_use]
-    pub fn queue_by_id(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
-        self.queues.get(id)
-    }
-
-    /// Returns the ID of the next queue to be declared.
-    #[must_use]
-    pub fn next_queue_id(&self) -> QueueId {
-        self.queues.peek_next_id()
-    }
-
-    /// Returns the exchange with this name. The default exchange is not an object and is not found.
-    #[must_use]
-    pub fn exchange(&self, vhost: &str, name: &str) -> Option<&ExchangeEntry> {
-        let exchanges = &self.vhosts.get(vhost)?.exchanges;
-        exchanges.find(name).map(|slot| exchanges.get(slot))
-    }
-
-    /// Returns the user with this name.
-    #[must_use]
-    pub fn user(&self, name: &str) -> Option<&User> {
-        self.users.get(name)
-    }
-
-    /// Returns whether the vhost exists.
-    #[must_use]
-    pub fn has_vhost(&self, name: &str) -> bool {
-        self.vhosts.contains_key(name)
     }
 
     fn vhost(&self, name: &str) -> Result<&Vhost, AmqpError> {

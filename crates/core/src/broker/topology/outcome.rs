@@ -28,3 +28,16 @@ pub struct Outcome {
     /// Queues with changed settings, which their shards must apply.
     pub changed_queues: Vec<Arc<QueueEntry>>,
 }
+
+impl Outcome {
+    /// Returns the result of a command that only changes rows.
+    pub(super) fn of(changes: impl IntoIterator<Item = Change>) -> Self {
+        Self { changes: changes.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(super) fn has_deletions(&self) -> bool {
+        !(self.deleted_queues.is_empty()
+            && self.deleted_exchanges.is_empty()
+            && self.deleted_bindings.is_empty())
+    }
+}

@@ -6,16 +6,14 @@ use amq_protocol::types::FieldTable;
 
 use crate::broker::arguments::known_arguments;
 use crate::broker::ids::NodeId;
-use crate::broker::policy::{
-    EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies, check_version,
-};
+use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
-use super::errors::{no_vhost, precondition_failed};
+use super::errors::precondition_failed;
 use super::queues::Queues;
 use super::vhost::Vhost;
-use super::{Change, Outcome, QueueEntry, Row, Topology};
+use super::{Change, Outcome, QueueEntry, Row};
 
 /// The user policies and operator policies of a vhost.
 #[derive(Debug, Default)]
@@ -83,11 +81,11 @@ impl EffectivePolicyCache {
 
 /// Effects of changed policies on queues and exchanges.
 #[derive(Debug)]
-pub struct PolicyUpdates(Vec<VhostUpdate>);
+pub struct PolicyUpdates(pub(super) Vec<VhostUpdate>);
 
 #[derive(Debug)]
-struct VhostUpdate {
-    vhost: Arc<str>,
+pub(super) struct VhostUpdate {
+    pub(super) vhost: Arc<str>,
     /// The queues with other policies than before.
     queues: Vec<Arc<QueueEntry>>,
     /// The exchanges with other policies than before.
@@ -96,8 +94,32 @@ struct VhostUpdate {
 }
 
 impl Vhost {
+    /// Creates or replaces a policy, without applying it yet.
+    pub(super) fn set_policy(
+        &mut self,
+        scope: PolicyScope,
+        name: &str,
+        spec: PolicySpec,
+        requesting_node: NodeId,
+        queues: &mut Queues,
+    ) -> Result<Outcome, AmqpError> {
+        let policy = Policy::new(name, scope, spec).map_err(precondition_failed)?;
+        let mut changes = vec![Change::Put(row(&self.name, scope, &policy))];
+        let new_queues =
+            self.exchanges.create_half_queues(&self.name, &policy, requesting_node, queues, &mut changes);
+        let created = self.policies.in_scope_mut(scope).insert(policy);
+        Ok(Outcome { created, changes, new_queues, ..Outcome::default() })
+    }
+
+    /// Deletes a policy, without applying that yet.
+    pub(super) fn clear_policy(&mut self, scope: PolicyScope, name: &str) -> Result<Outcome, AmqpError> {
+        let policy = self.policies.in_scope_mut(scope).remove(name);
+        let policy = policy.ok_or_else(|| no_policy(name, &self.name))?;
+        Ok(Outcome::of([Change::delete(&row(&self.name, scope, &policy))]))
+    }
+
     /// Finds the queues and exchanges whose policies have changed.
-    fn match_policies(&self) -> VhostUpdate {
+    pub(super) fn match_policies(&self) -> VhostUpdate {
         let mut merged = EffectivePolicyCache::default();
         let queues = self.queues.values().filter_map(|queue| {
             let found = self.policies.find(ObjectKind::Queue(queue.settings.queue_type), &queue.name);
@@ -114,6 +136,31 @@ impl Vhost {
         });
         let exchanges = exchanges.collect();
         VhostUpdate { vhost: Arc::clone(&self.name), queues, exchanges, merged }
+    }
+
+    /// Returns the queues with changed settings, and whether cached routes have become invalid.
+    pub(super) fn apply_policies(
+        &mut self,
+        update: VhostUpdate,
+        queues: &mut Queues,
+    ) -> (Vec<Arc<QueueEntry>>, bool) {
+        self.policies.merged = update.merged;
+        let (mut half_queues, mut routes_changed) = (Vec::new(), false);
+        for (name, policy) in update.exchanges {
+            let Some(slot) = self.exchanges.find(&name) else { continue };
+            let exchange = self.exchanges.get_mut(slot);
+            routes_changed |= exchange.set_effective_policy(policy);
+            half_queues.extend(exchange.update_half_queue(queues));
+        }
+        let mut changed = update.queues;
+        changed.sort_unstable_by_key(|queue| queue.id);
+        changed.retain(|queue| {
+            self.replace_queue(queue);
+            routes_changed |= queue.settings.features().is_traced;
+            queues.replace(queue).is_none_or(|before| before.settings != queue.settings)
+        });
+        let predecessors: Vec<_> = changed.iter().filter_map(|queue| queues.add_predecessor(queue)).collect();
+        (half_queues.into_iter().chain(changed).chain(predecessors).collect(), routes_changed)
     }
 
     /// Applies the policies to all exchanges of a restored vhost. Its queues already have theirs.
@@ -133,110 +180,6 @@ impl QueueEntry {
         let settings =
             self.settings.with_policy(&known_arguments(&self.arguments, self.cluster_version), policy);
         Self { settings, effective_policy, ..self.clone() }
-    }
-}
-
-impl Topology {
-    /// Creates or replaces a policy. It takes effect with the next [`Self::apply_policies`].
-    pub(super) fn set_policy(
-        &mut self,
-        vhost: &str,
-        scope: PolicyScope,
-        name: &str,
-        spec: PolicySpec,
-        requesting_node: NodeId,
-    ) -> Result<Outcome, AmqpError> {
-        check_version(&spec.definition, self.cluster_version())?;
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| no_vhost(vhost))?;
-        let policy = Policy::new(name, scope, spec).map_err(precondition_failed)?;
-        let mut changes = vec![Change::Put(row(&vhost.name, scope, &policy))];
-        let new_queues = vhost.create_half_queues(&policy, requesting_node, &mut self.queues, &mut changes);
-        let created = vhost.policies.in_scope_mut(scope).insert(policy);
-        self.vhosts_with_new_policies.insert(Arc::clone(&vhost.name));
-        Ok(Outcome { created, changes, new_queues, ..Outcome::default() })
-    }
-
-    /// Deletes a policy. This takes effect with the next [`Self::apply_policies`].
-    pub(super) fn clear_policy(
-        &mut self,
-        vhost: &str,
-        scope: PolicyScope,
-        name: &str,
-    ) -> Result<Outcome, AmqpError> {
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| no_vhost(vhost))?;
-        let policy = vhost.policies.in_scope_mut(scope).remove(name);
-        let policy = policy.ok_or_else(|| no_policy(name, &vhost.name))?;
-        let changes = vec![Change::delete(&row(&vhost.name, scope, &policy))];
-        self.vhosts_with_new_policies.insert(Arc::clone(&vhost.name));
-        Ok(Outcome { changes, ..Outcome::default() })
-    }
-
-    /// Returns whether policies have changed since the last [`Self::apply_policies`].
-    #[must_use]
-    pub fn has_new_policies(&self) -> bool {
-        !self.vhosts_with_new_policies.is_empty()
-    }
-
-    /// Finds the effects of changed policies. This matches all names in a vhost and can take long, so it is
-    /// separate from [`Self::apply_policies`], which excludes readers.
-    #[must_use]
-    pub fn match_policies(&self) -> PolicyUpdates {
-        let vhosts = self.vhosts_with_new_policies.iter().filter_map(|vhost| self.vhosts.get(vhost));
-        PolicyUpdates(vhosts.map(Vhost::match_policies).collect())
-    }
-
-    /// Applies changed policies to queues and exchanges. The topology must not have changed since `updates`
-    /// was created. Returns the queues with changed settings.
-    pub fn apply_policies(&mut self, updates: PolicyUpdates) -> Vec<Arc<QueueEntry>> {
-        self.vhosts_with_new_policies.clear();
-        let mut all_changed = Vec::new();
-        for update in updates.0 {
-            let Some(vhost) = self.vhosts.get_mut(&update.vhost) else { continue };
-            vhost.policies.merged = update.merged;
-            let mut routes_changed = false;
-            for (name, policy) in update.exchanges {
-                let Some(slot) = vhost.exchanges.find(&name) else { continue };
-                let exchange = vhost.exchanges.get_mut(slot);
-                routes_changed |= exchange.set_effective_policy(policy);
-                all_changed.extend(exchange.update_half_queue(&mut self.queues));
-            }
-            let mut changed = update.queues;
-            changed.sort_unstable_by_key(|queue| queue.id);
-            for queue in &changed {
-                vhost.queues.insert(Arc::clone(&queue.name), Arc::clone(queue));
-            }
-            changed.retain(|queue| {
-                let before = self.queues.replace(queue);
-                routes_changed |= queue.settings.features().is_traced;
-                before.is_none_or(|before| before.settings != queue.settings)
-            });
-            self.version += u64::from(routes_changed);
-            let predecessors: Vec<_> =
-                changed.iter().filter_map(|queue| self.queues.add_predecessor(queue)).collect();
-            all_changed.extend(changed.into_iter().chain(predecessors));
-        }
-        all_changed
-    }
-
-    /// Returns the names of all queues and exchanges in a vhost.
-    #[must_use]
-    pub fn object_names(&self, vhost: &str) -> Vec<Arc<str>> {
-        let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
-        let exchanges = vhost.exchanges.iter().map(|exchange| Arc::clone(&exchange.name));
-        vhost.queues.keys().cloned().chain(exchanges).collect()
-    }
-
-    /// Returns a policy of a vhost.
-    #[must_use]
-    pub fn policy(&self, vhost: &str, scope: PolicyScope, name: &str) -> Option<&Arc<Policy>> {
-        self.vhosts.get(vhost)?.policies.in_scope(scope).get(name)
-    }
-
-    /// Returns the policies of a vhost, highest priority first. Empty if the vhost does not exist.
-    #[must_use]
-    pub fn policies(&self, vhost: &str, scope: PolicyScope) -> Vec<Arc<Policy>> {
-        let vhost = self.vhosts.get(vhost);
-        vhost.into_iter().flat_map(|vhost| vhost.policies.in_scope(scope).iter().cloned()).collect()
     }
 }
 

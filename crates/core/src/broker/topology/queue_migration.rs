@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{Home, NodeId, QueueId};
 use crate::broker::queue::MIGRATED_PRIORITY_MAX;
+use crate::broker::versions::ClusterVersion;
 
 use super::queues::{Queues, is_replicated};
-use super::{Change, Outcome, QueueEntry, Topology};
+use super::{Change, Outcome, QueueEntry};
 
 /// State of a successor's migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,38 +85,28 @@ impl Queues {
     pub(super) fn predecessor(&self, successor: &QueueEntry) -> Option<&Arc<QueueEntry>> {
         self.get(successor.migration?.predecessor?.0)
     }
-}
 
-impl Topology {
     /// Creates the replicated successor of a queue. No effect if the queue does not exist or has a successor
     /// already.
-    pub(super) fn start_migration(&mut self, id: QueueId) -> Outcome {
-        let predecessor = self
-            .queues
-            .get(id)
-            .filter(|queue| self.queues.is_clustered() && queue.needs_migration())
-            .cloned();
+    pub(super) fn start_migration(&mut self, id: QueueId, cluster_version: ClusterVersion) -> Outcome {
+        let predecessor =
+            self.get(id).filter(|queue| self.is_clustered() && queue.needs_migration()).cloned();
         let Some(predecessor) = predecessor else { return Outcome::default() };
         let Home::Node(node) = predecessor.home else { return Outcome::default() };
         let mut changes = Vec::new();
-        let id = self.queues.reserve_next_id(&mut changes);
-        let home = self.queues.assign_home(id, true, node);
+        let id = self.reserve_next_id(&mut changes);
+        let home = self.assign_home(id, true, node);
         let successor = Arc::new(QueueEntry {
             id,
             home,
-            shard: self.queues.shard_of(home, id),
+            shard: self.shard_of(home, id),
             migration: Some(MigrationState { predecessor: Some((predecessor.id, node)), is_complete: false }),
-            cluster_version: self.versions.of_queue(id),
+            cluster_version,
             ..QueueEntry::clone(&predecessor)
         });
-        self.queues.insert(&successor);
-        if let Some(vhost) = self.vhosts.get_mut(&successor.vhost) {
-            vhost.queues.insert(Arc::clone(&successor.name), Arc::clone(&successor));
-            vhost.redirect_bindings(&predecessor, &successor);
-        }
-        changes.push(Change::Put(successor.row(&self.queues)));
-        let changed_queues = self.queues.add_predecessor(&successor).into_iter().collect();
-        self.version += 1;
+        self.insert(&successor);
+        changes.push(Change::Put(successor.row(self)));
+        let changed_queues = self.add_predecessor(&successor).into_iter().collect();
         Outcome {
             new_queues: vec![Arc::clone(&successor)],
             queue: Some(successor),
@@ -128,7 +119,7 @@ impl Topology {
 
     /// Marks the migration as complete.
     pub(super) fn complete_migration(&mut self, id: QueueId) -> Outcome {
-        let successor = self.queues.get(id).cloned();
+        let successor = self.get(id).cloned();
         let migration = successor
             .as_ref()
             .and_then(|successor| successor.migration)
@@ -146,12 +137,12 @@ impl Topology {
         let is_from = |queue: &&Arc<QueueEntry>| {
             queue.migration.and_then(|migration| migration.predecessor).is_some_and(|(_, from)| from == node)
         };
-        let mut successors: Vec<_> = self.queues.iter().filter(is_from).cloned().collect();
+        let mut successors: Vec<_> = self.iter().filter(is_from).cloned().collect();
         successors.sort_unstable_by_key(|successor| successor.id);
         let mut outcome = Outcome::default();
         for successor in successors {
-            if let Some(predecessor) = self.queues.predecessor(&successor).cloned() {
-                self.queues.remove(&predecessor);
+            if let Some(predecessor) = self.predecessor(&successor).cloned() {
+                self.remove(&predecessor);
                 outcome.deleted_queues.push(predecessor);
             }
             let changed =
@@ -164,18 +155,8 @@ impl Topology {
 
     fn set_migration(&mut self, successor: &QueueEntry, migration: MigrationState) -> Outcome {
         let successor = Arc::new(QueueEntry { migration: Some(migration), ..successor.clone() });
-        self.queues.replace(&successor);
-        if let Some(vhost) = self.vhosts.get_mut(&successor.vhost) {
-            vhost.queues.insert(Arc::clone(&successor.name), Arc::clone(&successor));
-        }
-        let changes = vec![Change::Put(successor.row(&self.queues))];
+        self.replace(&successor);
+        let changes = vec![Change::Put(successor.row(self))];
         Outcome { changes, changed_queues: vec![successor], ..Outcome::default() }
-    }
-
-    /// Returns the successor of a queue, if it has one. Messages that were routed before the migration go
-    /// there.
-    #[must_use]
-    pub fn successor_of(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
-        self.queues.get(self.queues.get(id)?.successor?)
     }
 }

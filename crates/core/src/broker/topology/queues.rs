@@ -8,6 +8,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::broker::arguments::{
     Comparison, QueueSettings, QueueType, check_equivalence, describe_object, known_arguments,
 };
+use crate::broker::exchange::Hop;
 use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
@@ -17,7 +18,8 @@ use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{self, precondition_failed, without_line_breaks};
 use super::large_arguments::table_bytes;
-use super::{Change, MigrationState, Outcome, Row, Topology};
+use super::vhost::Vhost;
+use super::{Change, MigrationState, Outcome, Row};
 
 /// Number of queue IDs reserved by one row, so that declaring a transient queue seldom has to persist
 /// anything.
@@ -93,6 +95,11 @@ impl QueueEntry {
         }
     }
 
+    /// Returns the change that stores the queue, if it has a row.
+    pub(super) fn put_row(&self, queues: &Queues) -> Option<Change> {
+        queues.persists(self.durable).then(|| Change::Put(self.row(queues)))
+    }
+
     /// Checks that a method which removes messages can be used.
     ///
     /// # Errors
@@ -149,6 +156,15 @@ impl QueueDeclaration {
         self.durable && self.exclusive.is_none()
     }
 
+    /// Removes line breaks from the declared name. Fails if it is reserved.
+    pub(super) fn clean_name(&self, name: String) -> Result<String, AmqpError> {
+        let name = without_line_breaks(name).into_owned();
+        if !self.generated && errors::is_reserved(&name) {
+            return Err(errors::reserved_name("queue", &name));
+        }
+        Ok(name)
+    }
+
     /// Adds the vhost's default queue type if the declaration has none and the queue can be of that type
     /// (RabbitMQ: Virtual Hosts).
     fn with_default_type(mut self, default: Option<&str>) -> Self {
@@ -197,66 +213,48 @@ impl From<NodeId> for RequestingNode {
     }
 }
 
-impl Topology {
+impl Vhost {
     pub(super) fn declare_queue(
         &mut self,
-        vhost: &str,
-        name: String,
+        name: &str,
         declaration: QueueDeclaration,
         requesting_node: RequestingNode,
+        version: ClusterVersion,
+        queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let name = without_line_breaks(name).into_owned();
-        let version = self.cluster_version();
-        if !declaration.generated && errors::is_reserved(&name) {
-            return Err(errors::reserved_name("queue", &name));
-        }
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
-        let declaration = declaration.with_default_type(vhost.settings.default_queue_type.as_deref());
-        if let Some(existing) = vhost.queues.get(name.as_str()) {
+        let declaration = declaration.with_default_type(self.settings.default_queue_type.as_deref());
+        if let Some(existing) = self.queues.get(name) {
             existing.check_equivalence(&declaration, version)?;
             return Ok(Outcome { queue: Some(Arc::clone(existing)), ..Outcome::default() });
         }
-        let mut settings = declaration.settings(&name, &vhost.name, version)?;
-        vhost.check_queue_limit(&name)?;
+        let mut settings = declaration.settings(name, &self.name, version)?;
+        self.check_queue_limit(name)?;
         let argument_bytes = table_bytes(&declaration.arguments);
-        vhost.large_arguments.check(argument_bytes, &vhost.name)?;
-        let effective_policy = vhost.policies.effective(ObjectKind::Queue(settings.queue_type), &name);
+        self.large_arguments.check(argument_bytes, &self.name)?;
+        let effective_policy = self.policies.effective(ObjectKind::Queue(settings.queue_type), name);
         if let Some(policy) = &effective_policy {
             settings =
                 settings.with_policy(&known_arguments(&declaration.arguments, version), &policy.definition);
         }
         let is_replicated = is_replicated(&settings, declaration.is_durable(), effective_policy.as_deref());
         if requesting_node.is_leaving && declaration.is_durable() && !is_replicated {
-            return Err(errors::node_is_leaving(&name, &vhost.name));
+            return Err(errors::node_is_leaving(name, &self.name));
         }
         let mut changes = Vec::new();
-        let id = self.queues.reserve_next_id(&mut changes);
-        let home = self.queues.assign_home(id, is_replicated, requesting_node.node);
+        let id = queues.reserve_next_id(&mut changes);
+        let home = queues.assign_home(id, is_replicated, requesting_node.node);
         let queue = Arc::new(QueueEntry {
-            id,
-            home,
-            shard: self.queues.shard_of(home, id),
-            vhost: Arc::clone(&vhost.name),
-            name: name.into(),
             durable: declaration.is_durable(),
             exclusive: declaration.exclusive,
             auto_delete: declaration.auto_delete,
             arguments: declaration.arguments,
             settings,
-            delay_queue_of: None,
-            cluster_version: self.versions.of_queue(id),
             effective_policy,
-            paused: false,
-            migration: None,
-            successor: None,
+            cluster_version: version,
+            ..queues.plain_entry(id, home, &self.name, name)
         });
-        if self.queues.persists(queue.durable) {
-            changes.push(Change::Put(queue.row(&self.queues)));
-        }
-        vhost.large_arguments.add(argument_bytes);
-        vhost.queues.insert(Arc::clone(&queue.name), Arc::clone(&queue));
-        self.queues.insert(&queue);
-        self.version += 1;
+        changes.extend(queue.put_row(queues));
+        self.add_queue(&queue, argument_bytes, queues);
         Ok(Outcome {
             new_queues: vec![Arc::clone(&queue)],
             queue: Some(queue),
@@ -266,102 +264,82 @@ impl Topology {
         })
     }
 
-    /// Returns whether a connection owns exclusive queues.
-    #[must_use]
-    pub fn has_exclusive_queues(&self, owner: ConnectionId) -> bool {
-        self.queues.by_owner.contains_key(&owner)
+    pub(super) fn add_queue(&mut self, queue: &Arc<QueueEntry>, argument_bytes: usize, queues: &mut Queues) {
+        self.large_arguments.add(argument_bytes);
+        self.queues.insert(Arc::clone(&queue.name), Arc::clone(queue));
+        queues.insert(queue);
     }
 
-    /// Finds a queue that `owner` may use.
-    ///
-    /// # Errors
-    /// 404 if the queue does not exist, 405 if it is exclusive to another connection.
-    pub fn check_queue(&self, vhost: &str, name: String, owner: ConnectionId) -> Result<Outcome, AmqpError> {
-        let name = without_line_breaks(name).into_owned();
-        let vhost = self.vhost(vhost)?;
-        let queue = vhost.queues.get(name.as_str()).ok_or_else(|| errors::no_queue(&name, &vhost.name))?;
-        queue.check_exclusive_access(owner)?;
-        Ok(Outcome { queue: Some(Arc::clone(queue)), ..Outcome::default() })
+    /// Replaces the queue with the same name. Its bindings follow to another ID or home.
+    pub(super) fn replace_queue(&mut self, queue: &Arc<QueueEntry>) {
+        let old = self.queues.insert(Arc::clone(&queue.name), Arc::clone(queue));
+        if let Some(old) = old.filter(|old| (old.id, old.home) != (queue.id, queue.home)) {
+            self.redirect_bindings(&old, queue);
+        }
+    }
+
+    pub(super) fn queue(&self, name: &str) -> Result<&Arc<QueueEntry>, AmqpError> {
+        self.queues.get(name).ok_or_else(|| errors::no_queue(name, &self.name))
     }
 
     /// Pauses or resumes the deliveries of a queue.
     pub(super) fn pause_queue(
         &mut self,
-        vhost: &str,
         name: &str,
         paused: bool,
+        queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
-        let missing = || errors::no_queue(name, &vhost.name);
-        let entry = vhost.queues.get_mut(name).ok_or_else(missing)?;
+        let entry = self.queue(name)?;
         if entry.paused == paused {
             return Ok(Outcome { queue: Some(Arc::clone(entry)), ..Outcome::default() });
         }
         let queue = Arc::new(QueueEntry { paused, ..QueueEntry::clone(entry) });
-        *entry = Arc::clone(&queue);
-        self.queues.replace(&queue);
-        let row = self.queues.persists(queue.durable).then(|| Change::Put(queue.row(&self.queues)));
-        let (changes, changed_queues) = (row.into_iter().collect(), vec![Arc::clone(&queue)]);
-        Ok(Outcome { queue: Some(queue), changes, changed_queues, ..Outcome::default() })
+        self.replace_queue(&queue);
+        queues.replace(&queue);
+        let outcome = Outcome::of(queue.put_row(queues));
+        Ok(Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome })
     }
 
     /// Succeeds if the queue does not exist.
     pub(super) fn delete_queue(
         &mut self,
-        vhost: &str,
-        name: String,
+        name: &str,
         owner: ConnectionId,
         conflicts: DeleteConflicts,
+        queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let name = without_line_breaks(name).into_owned();
-        let Some(queue) = self.vhost(vhost)?.queues.get(name.as_str()).cloned() else {
-            return Ok(Outcome::default());
-        };
+        let mut outcome = Outcome::default();
+        let Some(queue) = self.queues.get(name).cloned() else { return Ok(outcome) };
         queue.check_exclusive_access(owner)?;
-        let object = || describe_object("queue", &name, vhost);
+        let object = || describe_object("queue", name, &self.name);
         if conflicts.messages {
             return Err(precondition_failed(format!("{} not empty", object())));
         }
         if conflicts.consumers {
             return Err(precondition_failed(format!("{} in use", object())));
         }
-        Ok(self.delete_queue_by_id(queue.id))
+        self.remove_queue(&queue, queues, &mut outcome);
+        Ok(Outcome { queue: Some(queue), ..outcome })
     }
 
-    pub(super) fn delete_queue_by_id(&mut self, id: QueueId) -> Outcome {
-        let mut outcome = Outcome::default();
-        self.remove_queue(id, &mut outcome);
-        outcome.queue = outcome.deleted_queues.first().cloned();
-        outcome
-    }
-
-    pub(super) fn delete_exclusive_queues(&mut self, owner: ConnectionId) -> Outcome {
-        let mut outcome = Outcome::default();
-        for id in self.queues.exclusive_queues_of(owner) {
-            self.remove_queue(id, &mut outcome);
+    /// Removes a queue, its predecessor and bindings, and the auto-delete exchanges that lose their last binding.
+    pub(super) fn remove_queue(
+        &mut self,
+        queue: &Arc<QueueEntry>,
+        queues: &mut Queues,
+        outcome: &mut Outcome,
+    ) {
+        let unused = self.delete_bindings_to(Hop::Queue(queue.target()), queues, outcome);
+        if queues.persists(queue.durable) {
+            outcome.changes.push(Change::delete(&queue.row(queues)));
         }
-        outcome
-    }
-
-    pub(super) fn remove_queue(&mut self, id: QueueId, outcome: &mut Outcome) {
-        // An internal queue is deleted only with its exchange, a predecessor only with its successor.
-        let has_name = |queue: &QueueEntry| self.queue(&queue.vhost, &queue.name).is_some();
-        let is_own = |queue: &&Arc<QueueEntry>| queue.delay_queue_of.is_none() && queue.successor.is_none();
-        let entry = self.queues.get(id).filter(is_own).filter(|queue| has_name(queue));
-        let Some(queue) = entry.cloned() else { return };
-        let deleted_before = outcome.deleted_queues.len();
-        outcome.deleted_queues.push(Arc::clone(&queue));
-        outcome.deleted_queues.extend(self.queues.predecessor(&queue).cloned());
-        if let Some(vhost) = self.vhosts.get_mut(&queue.vhost) {
-            vhost.remove_queue(&queue, &self.queues, outcome);
+        self.queues.remove(&queue.name);
+        self.large_arguments.remove(table_bytes(&queue.arguments));
+        for deleted in std::iter::once(Arc::clone(queue)).chain(queues.predecessor(queue).cloned()) {
+            queues.remove(&deleted);
+            outcome.deleted_queues.push(deleted);
         }
-        self.unregister_queues(outcome.deleted_queues.iter().skip(deleted_before));
-        self.version += 1;
-    }
-
-    /// Removes deleted queues from the index, including those deleted with their exchanges.
-    pub(super) fn unregister_queues<'a>(&mut self, deleted: impl IntoIterator<Item = &'a Arc<QueueEntry>>) {
-        deleted.into_iter().for_each(|queue| self.queues.remove(queue));
+        self.remove_exchanges(unused, queues, outcome);
     }
 }
 
@@ -454,6 +432,28 @@ impl Queues {
         }
     }
 
+    /// Returns the entry of a transient queue without arguments, as the base for others.
+    pub(super) fn plain_entry(&self, id: QueueId, home: Home, vhost: &Arc<str>, name: &str) -> QueueEntry {
+        QueueEntry {
+            id,
+            home,
+            shard: self.shard_of(home, id),
+            vhost: Arc::clone(vhost),
+            name: name.into(),
+            durable: false,
+            exclusive: None,
+            auto_delete: false,
+            arguments: FieldTable::default(),
+            settings: QueueSettings::default(),
+            effective_policy: None,
+            delay_queue_of: None,
+            cluster_version: versions::FIRST,
+            paused: false,
+            migration: None,
+            successor: None,
+        }
+    }
+
     /// Adds the internal queue for the delayed messages of an exchange.
     pub(super) fn add_delay_queue(
         &mut self,
@@ -462,25 +462,8 @@ impl Queues {
         exchange: &str,
         (durable, home): (bool, Home),
     ) -> Arc<QueueEntry> {
-        let name: Arc<str> = exchange.into();
-        let queue = Arc::new(QueueEntry {
-            id,
-            home,
-            shard: self.shard_of(home, id),
-            vhost: Arc::clone(vhost),
-            name: Arc::clone(&name),
-            durable,
-            exclusive: None,
-            auto_delete: false,
-            arguments: FieldTable::default(),
-            settings: QueueSettings::default(),
-            effective_policy: None,
-            delay_queue_of: Some(name),
-            cluster_version: versions::FIRST,
-            paused: false,
-            migration: None,
-            successor: None,
-        });
+        let entry = self.plain_entry(id, home, vhost, exchange);
+        let queue = Arc::new(QueueEntry { durable, delay_queue_of: Some(Arc::clone(&entry.name)), ..entry });
         self.insert(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         if id.0 >= self.next_id {
@@ -514,7 +497,11 @@ impl Queues {
         self.reserved_below = self.next_id;
     }
 
-    fn exclusive_queues_of(&self, owner: ConnectionId) -> BTreeSet<QueueId> {
+    pub(super) fn has_owner(&self, owner: ConnectionId) -> bool {
+        self.by_owner.contains_key(&owner)
+    }
+
+    pub(super) fn exclusive_queues_of(&self, owner: ConnectionId) -> BTreeSet<QueueId> {
         self.by_owner.get(&owner).cloned().unwrap_or_default()
     }
 

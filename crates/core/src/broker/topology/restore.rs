@@ -17,7 +17,7 @@ use super::exchanges::ExchangeEntry;
 use super::large_arguments::table_bytes;
 use super::queues::{QueueDeclaration, is_replicated};
 use super::vhost::Vhost;
-use super::{Destination, MigrationState, QueueEntry, Row, RowKey, Topology, User, errors};
+use super::{Command, Destination, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
 
 /// A row that is inconsistent with the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,18 +71,15 @@ impl Topology {
         match row {
             Row::ClusterVersions(raises) => self.versions = VersionHistory::restore(raises),
             Row::Counter { next_queue } => self.queues.resume_ids_at(next_queue),
-            Row::User { name, password_hash, tags } => {
-                let user = User::new(&name, password_hash, tags);
-                self.users.insert(Arc::clone(&user.name), user);
-            }
+            Row::User { name, password_hash, tags } => drop(self.users.put(&name, password_hash, tags)),
             Row::Permission { user, vhost, spec } => {
                 let object = format!("the permissions of user '{user}' in vhost '{vhost}'");
-                let restored = self.set_permissions(&user, &vhost, spec);
+                let restored = self.apply(Command::SetPermissions { user, vhost, spec });
                 restored.map_err(|error| RestoreError::new(object, error))?;
             }
             Row::TopicPermission { user, vhost, exchange, spec } => {
                 let object = format!("the topic permissions of user '{user}' in vhost '{vhost}'");
-                let restored = self.set_topic_permissions(&user, &vhost, exchange, spec);
+                let restored = self.apply(Command::SetTopicPermissions { user, vhost, exchange, spec });
                 restored.map_err(|error| RestoreError::new(object, error))?;
             }
             Row::Vhost { name } => {
@@ -135,10 +132,12 @@ impl Topology {
                     RestoreError::new(object, "the exchange is missing or the ID is in use")
                 })?;
             }
-            Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
+            Row::Parameter { name, value } => drop(self.parameters.put(name, Some(value))),
             Row::Shovel { vhost, name, spec } => {
-                let restored = self.put_shovel(&vhost, &name, Some(spec), None);
-                restored.map_err(|error| RestoreError::new(format!("shovel '{name}'"), error))?;
+                let object = format!("shovel '{name}'");
+                let restored =
+                    self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None });
+                restored.map_err(|error| RestoreError::new(object, error))?;
             }
             Row::Binding { vhost, source, destination, routing_key, arguments } => {
                 self.restore_binding(&vhost, &source, &destination, &routing_key, &arguments)?;
@@ -153,10 +152,9 @@ impl Topology {
                 self.vhost_for_row(&vhost, "a setting")?.settings = settings;
             }
             Row::UserLimits { user, limits } => {
-                let found = self.users.get_mut(user.as_str());
                 let missing =
-                    || RestoreError::new(format!("the limits of user '{user}'"), "the user does not exist");
-                found.ok_or_else(missing)?.limits = limits;
+                    |_| RestoreError::new(format!("the limits of user '{user}'"), "the user does not exist");
+                self.users.get_mut(&user).map_err(missing)?.limits = limits;
             }
             // The node reads the rows of the cluster itself.
             Row::Cluster { .. } => {}
@@ -191,26 +189,19 @@ impl Topology {
         let is_replicated = is_replicated(&settings, durable, effective_policy.as_deref());
         let home = self.queues.restore_home(id, home, is_replicated);
         let queue = Arc::new(QueueEntry {
-            id,
-            home,
-            shard: self.queues.shard_of(home, id),
-            vhost: Arc::clone(&vhost.name),
-            name: name.into(),
             durable,
             exclusive,
             auto_delete,
             arguments,
             settings,
-            delay_queue_of: None,
+
             effective_policy,
             paused,
             migration,
-            successor: None,
             cluster_version: self.versions.of_queue(id),
+            ..self.queues.plain_entry(id, home, &vhost.name, name)
         });
-        vhost.large_arguments.add(table_bytes(&queue.arguments));
-        vhost.queues.insert(Arc::clone(&queue.name), Arc::clone(&queue));
-        self.queues.insert(&queue);
+        vhost.add_queue(&queue, table_bytes(&queue.arguments), &mut self.queues);
         self.queues.add_predecessor(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         self.queues.resume_ids_at(id.0 + 1);
@@ -237,6 +228,16 @@ impl Topology {
         self.queues.add_internal_queue(id, &vhost.name, vhost.exchanges.get_mut(slot), home);
         self.queues.resume_ids_at(id.0 + 1);
         Ok(())
+    }
+
+    /// The queue gets its settings when the policies of the exchanges are restored.
+    fn restore_half_queue(&mut self, vhost: &str, name: &str, id: QueueId, home: Option<Home>) -> Option<()> {
+        let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
+        let exchange = vhost.exchanges.get_mut(vhost.exchanges.find(name)?);
+        let home = self.queues.restore_home(id, home, exchange.durable);
+        exchange.half_queue =
+            Some(self.queues.add_delay_queue(id, &vhost.name, name, (exchange.durable, home)));
+        Some(())
     }
 
     fn restore_binding(

@@ -14,8 +14,8 @@ use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
 
-use super::settings::{UserLimits, VhostSettings};
 use super::{Destination, MigrationState};
+use super::{UserLimits, VhostSettings};
 
 /// Version of a row's value and of a change.
 pub(super) const VERSION: u8 = 1;

@@ -1,56 +1,57 @@
 //! The shovels of all vhosts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::errors::precondition_failed;
-use super::{Change, Outcome, Row, Topology};
+use super::{Change, Outcome, Row};
 use crate::broker::shovel::{Shovel, ShovelSpec};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
-impl Topology {
+/// Shovels by vhost and name.
+#[derive(Debug, Default)]
+pub(super) struct Shovels(BTreeMap<(String, String), Arc<Shovel>>);
+
+impl Shovels {
+    pub(super) fn get(&self, vhost: &str, name: &str) -> Option<&Arc<Shovel>> {
+        self.0.get(&(vhost.to_owned(), name.to_owned()))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Shovel>> {
+        self.0.values()
+    }
+
     /// Applies [`Command::PutShovel`](super::Command::PutShovel).
-    pub(super) fn put_shovel(
+    pub(super) fn put(
         &mut self,
         vhost: &str,
         name: &str,
         spec: Option<ShovelSpec>,
         expected: Option<&ShovelSpec>,
     ) -> Result<Outcome, AmqpError> {
-        self.vhost(vhost)?;
         let missing =
             || AmqpError::channel(ReplyCode::NotFound, format!("no shovel '{name}' in vhost '{vhost}'"));
         let key = (vhost.to_owned(), name.to_owned());
-        let previous = self.shovels.get(&key).map(Arc::as_ref);
+        let previous = self.0.get(&key).map(Arc::as_ref);
         if expected.is_some() && previous.map(Shovel::spec) != expected {
             return Err(missing());
         }
         let Some(spec) = spec else {
-            let deleted = self.shovels.remove(&key).ok_or_else(missing)?;
-            return Ok(Outcome { changes: vec![Change::delete(&row(&deleted))], ..Outcome::default() });
+            let deleted = self.0.remove(&key).ok_or_else(missing)?;
+            return Ok(Outcome::of([Change::delete(&row(&deleted))]));
         };
         let shovel = Arc::new(Shovel::new(vhost, name, spec, previous).map_err(precondition_failed)?);
         let changes = vec![Change::Put(row(&shovel))];
-        Ok(Outcome { created: self.shovels.insert(key, shovel).is_none(), changes, ..Outcome::default() })
+        Ok(Outcome { created: self.0.insert(key, shovel).is_none(), changes, ..Outcome::default() })
     }
 
     /// Deletes the shovels of a vhost.
-    pub(super) fn remove_shovels(&mut self, vhost: &str) -> Vec<Change> {
-        let deleted = self.shovels().filter(|shovel| shovel.vhost() == vhost);
+    pub(super) fn remove_vhost(&mut self, vhost: &str) -> Vec<Change> {
+        let deleted = self.iter().filter(|shovel| shovel.vhost() == vhost);
         let changes = deleted.map(|shovel| Change::delete(&row(shovel))).collect();
-        self.shovels.retain(|_, shovel| shovel.vhost() != vhost);
+        self.0.retain(|_, shovel| shovel.vhost() != vhost);
         changes
-    }
-
-    /// Returns a shovel. Each command creates a new allocation, even for an equal definition.
-    #[must_use]
-    pub fn shovel(&self, vhost: &str, name: &str) -> Option<&Arc<Shovel>> {
-        self.shovels.get(&(vhost.to_owned(), name.to_owned()))
-    }
-
-    /// Returns all shovels, sorted by vhost and name.
-    pub fn shovels(&self) -> impl Iterator<Item = &Arc<Shovel>> {
-        self.shovels.values()
     }
 }
 

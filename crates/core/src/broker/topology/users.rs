@@ -1,13 +1,15 @@
-//! Users: name, password hash and tags.
+//! Users: name, password hash, tags and limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
+use crate::broker::maps::Map;
 use crate::broker::rights::VhostRights;
 use crate::protocol::error::AmqpError;
 
-use super::settings::UserLimits;
-use super::{Change, Outcome, Row, Topology, errors};
+use super::{Change, Outcome, Row, errors};
 
 /// A user who may log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,13 +26,16 @@ pub struct User {
     pub permissions: BTreeMap<Arc<str>, Arc<VhostRights>>,
 }
 
-impl User {
-    /// Creates a user without permissions.
-    pub(super) fn new(name: &str, password_hash: String, tags: String) -> Self {
-        let (limits, permissions) = (UserLimits::default(), BTreeMap::new());
-        Self { name: name.into(), password_hash, tags, limits, permissions }
-    }
+/// Limits of a user; `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserLimits {
+    /// Maximum number of connections.
+    pub max_connections: Option<u64>,
+    /// Maximum number of channels on all connections together.
+    pub max_channels: Option<u64>,
+}
 
+impl User {
     /// Returns the individual tags.
     pub fn tag_list(&self) -> impl Iterator<Item = &str> {
         self.tags.split(',').map(str::trim).filter(|tag| !tag.is_empty())
@@ -42,32 +47,72 @@ impl User {
         self.permissions.get(vhost)
     }
 
-    pub(super) fn row(&self) -> Row {
+    fn row(&self) -> Row {
         Row::User {
             name: self.name.to_string(),
             password_hash: self.password_hash.clone(),
             tags: self.tags.clone(),
         }
     }
-}
 
-impl Topology {
-    pub(super) fn put_user(&mut self, name: &str, password_hash: String, tags: String) -> Outcome {
-        let before = self.users.remove(name);
-        let created = before.is_none();
-        let before = before.unwrap_or_else(|| User::new(name, String::new(), String::new()));
-        let user = User { password_hash, tags, ..before };
-        let changes = vec![Change::Put(user.row())];
-        self.users.insert(Arc::clone(&user.name), user);
-        Outcome { created, changes, ..Outcome::default() }
+    /// Returns the row of the limits, if any are set.
+    fn limits_row(&self) -> Option<Row> {
+        let is_limited = self.limits != UserLimits::default();
+        is_limited.then(|| Row::UserLimits { user: self.name.to_string(), limits: self.limits })
     }
 
-    pub(super) fn delete_user(&mut self, name: &str) -> Result<Outcome, AmqpError> {
-        let user = self.users.remove(name).ok_or_else(|| errors::no_user(name))?;
-        let mut changes = vec![Change::delete(&user.row())];
-        changes.extend(user.limits_row().map(|row| Change::delete(&row)));
-        changes.extend(user.permission_rows().iter().map(Change::delete));
-        self.version += 1;
-        Ok(Outcome { changes, ..Outcome::default() })
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
+        std::iter::once(self.row()).chain(self.limits_row()).chain(self.permission_rows())
+    }
+
+    pub(super) fn set_limits(&mut self, limits: UserLimits) -> Outcome {
+        let before = self.limits_row();
+        self.limits = limits;
+        Outcome::of(Change::between(before, self.limits_row()))
+    }
+}
+
+/// Users by name.
+#[derive(Debug, Default)]
+pub(super) struct Users(Map<Arc<str>, User>);
+
+impl Users {
+    pub(super) fn get(&self, name: &str) -> Option<&User> {
+        self.0.get(name)
+    }
+
+    pub(super) fn get_mut(&mut self, name: &str) -> Result<&mut User, AmqpError> {
+        self.0.get_mut(name).ok_or_else(|| errors::no_user(name))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &User> {
+        self.0.values()
+    }
+
+    /// Creates a user without limits and permissions, or replaces password and tags.
+    pub(super) fn put(&mut self, name: &str, password_hash: String, tags: String) -> Outcome {
+        let before = self.0.remove(name);
+        let created = before.is_none();
+        let (limits, permissions) = before.map(|user| (user.limits, user.permissions)).unwrap_or_default();
+        let user = User { name: name.into(), password_hash, tags, limits, permissions };
+        let outcome = Outcome { created, ..Outcome::of([Change::Put(user.row())]) };
+        self.0.insert(Arc::clone(&user.name), user);
+        outcome
+    }
+
+    pub(super) fn delete(&mut self, name: &str) -> Result<Outcome, AmqpError> {
+        let user = self.0.remove(name).ok_or_else(|| errors::no_user(name))?;
+        Ok(Outcome::of(user.rows().map(|row| Change::delete(&row))))
+    }
+
+    /// Removes all permissions in a deleted vhost.
+    pub(super) fn remove_vhost(&mut self, vhost: &str) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for user in self.0.values_mut() {
+            let Some(rights) = user.permissions.remove(vhost) else { continue };
+            changes.extend(user.permission_rows_in(vhost, &rights).iter().map(Change::delete));
+        }
+        changes.sort_by_cached_key(Change::key);
+        changes
     }
 }

@@ -1,19 +1,24 @@
-//! Vhosts: separate namespaces with predeclared exchanges.
+//! Vhosts: separate namespaces with predeclared exchanges, settings and limits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
+use crate::broker::arguments::QueueType;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::maps::Map;
+use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
 
 use super::bindings::Binding;
+use super::errors::precondition_failed;
 use super::exchanges::{ExchangeEntry, Exchanges};
 use super::large_arguments::LargeArguments;
 use super::policies::Policies;
 use super::queues::Queues;
-use super::settings::VhostSettings;
-use super::{Change, Outcome, QueueEntry, Row, Topology, errors};
+
+use super::{Change, Outcome, QueueEntry, Row};
 
 /// Name, type, and whether the exchange is internal. The default exchange is built into the routing.
 const PREDECLARED: [(&str, ExchangeKind, bool); 6] = [
@@ -31,6 +36,38 @@ pub const EVENT_VHOST: &str = "/";
 pub const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 /// The exchange for log lines (RabbitMQ: Logging to Exchange).
 pub const LOG_EXCHANGE: &str = "amq.rabbitmq.log";
+
+/// Settings of a vhost.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VhostSettings {
+    /// Free text for users.
+    pub description: String,
+    /// Tags, separated by commas.
+    pub tags: String,
+    /// The type of queues declared without one, if it is not `classic`.
+    pub default_queue_type: Option<String>,
+    pub limits: VhostLimits,
+    /// Whether the vhost is protected from deletion.
+    pub is_protected: bool,
+}
+
+/// Limits of a vhost; `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VhostLimits {
+    /// Maximum number of connections.
+    pub max_connections: Option<u64>,
+    /// Maximum number of queues.
+    pub max_queues: Option<u64>,
+}
+
+/// Checks that a vhost can have this default queue type.
+pub(super) fn check_default_queue_type(name: &str, version: ClusterVersion) -> Result<(), AmqpError> {
+    match QueueType::ALL.iter().find(|supported| supported.name() == name) {
+        None => Err(precondition_failed(format!("unsupported queue type '{name}'"))),
+        Some(QueueType::Stream) => versions::require(version, versions::QUEUE_TABLES, "a stream"),
+        Some(_) => Ok(()),
+    }
+}
 
 /// The objects declared in a vhost.
 #[derive(Debug)]
@@ -67,7 +104,7 @@ impl Vhost {
         }
     }
 
-    fn row(&self) -> Row {
+    pub(super) fn row(&self) -> Row {
         Row::Vhost { name: self.name.to_string() }
     }
 
@@ -82,59 +119,61 @@ impl Vhost {
         let persisted = self.bindings.iter().filter(|binding| queues.persists(self.is_durable(binding)));
         out.extend(persisted.map(|binding| self.binding_row(binding, queues)));
     }
-}
 
-impl Topology {
-    pub(super) fn create_vhost(&mut self, name: &str) -> Outcome {
-        if self.has_vhost(name) {
-            return Outcome::default();
+    /// Fails if the vhost has reached its limit of queues.
+    pub(super) fn check_queue_limit(&self, name: &str) -> Result<(), AmqpError> {
+        match self.settings.limits.max_queues {
+            Some(limit) if self.queues.len() as u64 >= limit => Err(precondition_failed(format!(
+                "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",
+                self.name
+            ))),
+            _ => Ok(()),
         }
-        let vhost = Vhost::new(name);
-        let changes = vec![Change::Put(vhost.row())];
-        self.vhosts.insert(Arc::clone(&vhost.name), vhost);
-        self.version += 1;
-        Outcome { created: true, changes, ..Outcome::default() }
     }
 
-    pub(super) fn delete_vhost(&mut self, name: &str) -> Result<Outcome, AmqpError> {
-        if self.vhost(name)?.settings.is_protected {
-            let text = "Refusing to delete virtual host";
-            return Err(errors::precondition_failed(format!(
-                "{text} '{name}' because it is protected from deletion"
-            )));
+    /// Returns the row of the settings, if any are set.
+    fn settings_row(&self) -> Option<Row> {
+        let is_set = self.settings != VhostSettings::default();
+        is_set.then(|| Row::VhostSettings { vhost: self.name.to_string(), settings: self.settings.clone() })
+    }
+
+    pub(super) fn update_settings(&mut self, update: impl FnOnce(&mut VhostSettings)) -> Outcome {
+        let before = self.settings_row();
+        update(&mut self.settings);
+        let after = self.settings_row();
+        if before == after { Outcome::default() } else { Outcome::of(Change::between(before, after)) }
+    }
+
+    /// Fails if the vhost is protected from deletion.
+    pub(super) fn check_deletable(&self) -> Result<(), AmqpError> {
+        if !self.settings.is_protected {
+            return Ok(());
         }
-        let vhost = self.vhosts.remove(name).ok_or_else(|| errors::no_vhost(name))?;
-        let mut changes = Vec::new();
-        let entry = |binding| (Arc::clone(&vhost.name), vhost.binding_entry(binding, &self.queues));
-        let deleted_bindings = vhost.bindings.iter().map(entry).collect();
-        let name_of = |exchange: &ExchangeEntry| (Arc::clone(&vhost.name), Arc::clone(&exchange.name));
-        let deleted_exchanges = vhost.exchanges.iter().map(name_of).collect();
-        let persisted =
-            vhost.bindings.iter().filter(|binding| self.queues.persists(vhost.is_durable(binding)));
-        changes.extend(persisted.map(|binding| Change::delete(&vhost.binding_row(binding, &self.queues))));
-        let mut deleted_queues: Vec<_> = vhost.queues.values().cloned().collect();
+        let text = "Refusing to delete virtual host";
+        Err(precondition_failed(format!("{text} '{}' because it is protected from deletion", self.name)))
+    }
+
+    /// Deletes the vhost with its objects. `dependent` deletes rows outside the vhost that refer to it.
+    pub(super) fn delete(self, queues: &mut Queues, dependent: Vec<Change>) -> Outcome {
+        let entry = |binding| (Arc::clone(&self.name), self.binding_entry(binding, queues));
+        let deleted_bindings = self.bindings.iter().map(entry).collect();
+        let name_of = |exchange: &ExchangeEntry| (Arc::clone(&self.name), Arc::clone(&exchange.name));
+        let deleted_exchanges = self.exchanges.iter().map(name_of).collect();
+        let persisted = self.bindings.iter().filter(|binding| queues.persists(self.is_durable(binding)));
+        let mut changes: Vec<_> =
+            persisted.map(|binding| Change::delete(&self.binding_row(binding, queues))).collect();
+        let mut deleted_queues: Vec<_> = self.queues.values().cloned().collect();
         deleted_queues.sort_unstable_by_key(|queue| queue.id);
-        let persisted = deleted_queues.iter().filter(|queue| self.queues.persists(queue.durable));
-        changes.extend(persisted.map(|queue| Change::delete(&queue.row(&self.queues))));
-        let predecessors: Vec<_> =
-            vhost.queues.values().filter_map(|queue| self.queues.predecessor(queue).cloned()).collect();
-        deleted_queues.extend(predecessors);
-        let internal_queues = vhost
-            .exchanges
-            .iter()
-            .flat_map(|exchange| [&exchange.delay_queue, &exchange.internal_queue, &exchange.half_queue]);
-        deleted_queues.extend(internal_queues.flatten().cloned());
-        deleted_queues.iter().for_each(|queue| self.queues.remove(queue));
-        for exchange in vhost.exchanges.iter() {
-            let rows = exchange.rows(&vhost.name, &self.queues).rev();
-            changes.extend(rows.map(|row| Change::delete(&row)));
-        }
-        changes.extend(vhost.policies.rows(name).map(|row| Change::delete(&row)));
-        changes.extend(self.remove_permissions(name));
-        changes.extend(self.remove_shovels(name));
-        changes.extend(vhost.settings_row().map(|row| Change::delete(&row)));
-        changes.push(Change::delete(&vhost.row()));
-        self.version += 1;
-        Ok(Outcome { changes, deleted_queues, deleted_exchanges, deleted_bindings, ..Outcome::default() })
+        let persisted = deleted_queues.iter().filter(|queue| queues.persists(queue.durable));
+        changes.extend(persisted.map(|queue| Change::delete(&queue.row(queues))));
+        deleted_queues.extend(self.queues.values().filter_map(|queue| queues.predecessor(queue).cloned()));
+        deleted_queues.extend(self.exchanges.iter().flat_map(ExchangeEntry::own_queues).cloned());
+        deleted_queues.iter().for_each(|queue| queues.remove(queue));
+        let rows = self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues).rev());
+        changes.extend(rows.chain(self.policies.rows(&self.name)).map(|row| Change::delete(&row)));
+        changes.extend(dependent);
+        changes.extend(self.settings_row().map(|row| Change::delete(&row)));
+        changes.push(Change::delete(&self.row()));
+        Outcome { changes, deleted_queues, deleted_exchanges, deleted_bindings, ..Outcome::default() }
     }
 }

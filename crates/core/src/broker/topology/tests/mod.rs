@@ -16,6 +16,8 @@ mod rows;
 mod scale;
 mod single_destination;
 
+use std::collections::BTreeMap;
+
 use amq_protocol::types::{AMQPValue, FieldTable, LongString};
 
 use crate::broker::ids::ConnectionId;
