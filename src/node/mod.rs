@@ -36,15 +36,15 @@ mod timer;
 mod upgrade;
 
 pub use admin::control::{
-    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication, VhostSearchResult,
+    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
 pub use admin::control::{
-    BindingSpec, Control, ControlError, ExchangeInfo, ExchangeSpec, PolicyInfo, QueueSpec,
+    ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
 };
 pub use admin::control::{
-    ClusterResult, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo, QueueState,
+    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
+    QueueState,
 };
-pub use admin::control::{NewPassword, PermissionInfo, TopicPermissionInfo, UserInfo};
 pub use admin::events::log_lines::{LineWriter, LogLines, LogWriter};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,

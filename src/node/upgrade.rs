@@ -119,7 +119,7 @@ pub(super) fn record_version(shared: &Shared, version: ClusterVersion) -> Result
 
 /// Finalizes an upgrade when its time has come. Returns when the newest version is in use.
 pub(super) async fn finalize_when_due(shared: Arc<Shared>) {
-    let control = Control::new(Arc::clone(&shared));
+    let cluster = Control::new(Arc::clone(&shared)).cluster();
     let is_pending = || own_versions(&shared).in_use < versions::NEWEST && !shared.is_stopping();
     if is_pending() {
         tracing::info!(
@@ -129,8 +129,8 @@ pub(super) async fn finalize_when_due(shared: Arc<Shared>) {
     }
     while is_pending() {
         if own_versions(&shared).finalize_in_s == Some(0)
-            && control.cluster_status(false).await.is_ok_and(|status| status.finalize_in_s() == Some(0))
-            && let Err(error) = control.run_cluster_command(ClusterRequest::FinalizeUpgrade).await
+            && cluster.status(false).await.is_ok_and(|status| status.finalize_in_s() == Some(0))
+            && let Err(error) = cluster.run(ClusterRequest::FinalizeUpgrade).await
         {
             tracing::debug!(%error, "cannot finalize the upgrade yet");
         }

@@ -8,7 +8,9 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
-use warren::broker::policy::{PolicyScope, PolicySpec};
+use warren::broker::policy::{EffectivePolicy, PolicyScope, PolicySpec};
+use warren::broker::rights::PermissionSpec;
+use warren::broker::topology::Command;
 use warren::config::Config;
 use warren::node::{Control, Node};
 
@@ -69,17 +71,47 @@ impl TestBroker {
 
     pub(crate) async fn set_policy(&self, name: &str, pattern: &str, pairs: &[(&str, AMQPValue)]) {
         let scope = PolicyScope::User;
-        self.control.set_policy("/", scope, name, spec(pattern, "all", 0, pairs)).await.unwrap();
+        self.control.apply(set_policy("/", scope, name, spec(pattern, "all", 0, pairs))).await.unwrap();
     }
 
     pub(crate) async fn set_operator_policy(&self, name: &str, pattern: &str, pairs: &[(&str, AMQPValue)]) {
         let scope = PolicyScope::Operator;
-        self.control.set_policy("/", scope, name, spec(pattern, "all", 0, pairs)).await.unwrap();
+        self.control.apply(set_policy("/", scope, name, spec(pattern, "all", 0, pairs))).await.unwrap();
     }
 
     pub(crate) async fn clear_policy(&self, name: &str) {
-        self.control.clear_policy("/", PolicyScope::User, name).await.unwrap();
+        self.control.apply(clear_policy(PolicyScope::User, name)).await.unwrap();
     }
+
+    pub(crate) async fn allow_all(&self, user: &str, vhost: &str) {
+        let (user, vhost, spec) = (user.to_owned(), vhost.to_owned(), PermissionSpec::all());
+        self.control.apply(Command::SetPermissions { user, vhost, spec }).await.unwrap();
+    }
+
+    pub(crate) fn queue_policy(&self, vhost: &str, name: &str) -> Option<String> {
+        policy_name(self.control.topology().queue(vhost, name).unwrap().effective_policy.as_deref())
+    }
+
+    pub(crate) fn exchange_policy(&self, name: &str) -> Option<String> {
+        policy_name(self.control.topology().exchange("/", name).unwrap().effective_policy.as_deref())
+    }
+}
+
+fn policy_name(effective: Option<&EffectivePolicy>) -> Option<String> {
+    Some(effective?.policy.as_ref()?.name.to_string())
+}
+
+pub(crate) fn set_policy(vhost: &str, scope: PolicyScope, name: &str, spec: PolicySpec) -> Command {
+    Command::SetPolicy { vhost: vhost.into(), scope, name: name.into(), spec }
+}
+
+pub(crate) fn clear_policy(scope: PolicyScope, name: &str) -> Command {
+    Command::ClearPolicy { vhost: "/".into(), scope, name: name.into() }
+}
+
+pub(crate) fn vhost_metadata(name: &str, description: &str, tags: &str, queue_type: Option<&str>) -> Command {
+    let [name, description, tags] = [name, description, tags].map(str::to_owned);
+    Command::UpdateVhostMetadata { name, description, tags, default_queue_type: queue_type.map(Into::into) }
 }
 
 pub(crate) fn spec(pattern: &str, apply_to: &str, priority: i64, pairs: &[(&str, AMQPValue)]) -> PolicySpec {

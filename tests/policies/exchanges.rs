@@ -23,18 +23,18 @@ async fn a_policy_sets_the_alternate_exchange_immediately() {
     broker.set_policy("p", "^e$", &[("alternate-exchange", text("amq.fanout"))]).await;
     assert!(client.publish_to("e", "k", "found").await, "the channel must not use its cached empty route");
     assert_eq!(client.get("unrouted").await.as_deref(), Some("found"));
-    assert_eq!(broker.control.exchange_policy("/", "e").unwrap().policy.as_deref(), Some("p"));
+    assert_eq!(broker.exchange_policy("e").as_deref(), Some("p"));
     broker.clear_policy("p").await;
     assert!(client.publish_to("e", "k", "lost").await);
     assert_eq!(client.get("unrouted").await, None);
-    assert_eq!(broker.control.exchange_policy("/", "e").unwrap().policy, None);
+    assert_eq!(broker.exchange_policy("e"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queue_settings_do_not_affect_exchanges() {
     let broker = TestBroker::new().await;
     broker.set_policy("p", "^amq\\.direct$", &[("max-length", int(1))]).await;
-    assert_eq!(broker.control.exchange_policy("/", "amq.direct").unwrap().policy.as_deref(), Some("p"));
-    assert_eq!(broker.control.exchange_policy("/", "amq.topic").unwrap().policy, None);
-    assert_eq!(broker.control.exchange_policy("/", "missing"), None);
+    assert_eq!(broker.exchange_policy("amq.direct").as_deref(), Some("p"));
+    assert_eq!(broker.exchange_policy("amq.topic"), None);
+    assert!(broker.control.topology().exchange("/", "missing").is_none());
 }

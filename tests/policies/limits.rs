@@ -7,11 +7,10 @@ use lapin::types::FieldTable;
 use lapin::{Connection, ErrorKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use warren::broker::rights::PermissionSpec;
-use warren::broker::topology::{UserLimits, VhostLimits};
+use warren::broker::topology::{Command, UserLimits, VhostLimits};
 use warren::node::{ControlError, NewPassword};
 
-use super::broker::{TIMEOUT, TestBroker, int};
+use super::broker::{TIMEOUT, TestBroker, int, vhost_metadata};
 
 fn connection_error(result: lapin::Result<Connection>) -> String {
     result.map(drop).unwrap_err().to_string()
@@ -38,9 +37,9 @@ async fn await_close(connection: &Connection) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn vhosts_are_isolated() {
     let broker = TestBroker::new().await;
-    assert!(broker.control.create_vhost("other").await.unwrap());
-    assert!(!broker.control.create_vhost("other").await.unwrap());
-    broker.control.set_permissions("guest", "other", PermissionSpec::all()).await.unwrap();
+    assert!(broker.control.apply(Command::CreateVhost { name: "other".into() }).await.unwrap());
+    assert!(!broker.control.apply(Command::CreateVhost { name: "other".into() }).await.unwrap());
+    broker.allow_all("guest", "other").await;
     let client = broker.client().await;
     client.declare("q", &[]).await;
     broker.set_policy("p", "", &[("max-length", int(1))]).await;
@@ -48,9 +47,9 @@ async fn vhosts_are_isolated() {
     let channel = connection.create_channel().await.unwrap();
     let declare = QueueDeclareOptions::default();
     channel.queue_declare("q".into(), declare, FieldTable::default()).await.unwrap();
-    assert_eq!(broker.control.queue_policy("/", "q").unwrap().policy.as_deref(), Some("p"));
-    assert_eq!(broker.control.queue_policy("other", "q").unwrap().policy, None);
-    let names: Vec<_> = broker.control.vhosts().into_iter().map(|(name, _)| name.to_string()).collect();
+    assert_eq!(broker.queue_policy("/", "q").as_deref(), Some("p"));
+    assert_eq!(broker.queue_policy("other", "q"), None);
+    let names: Vec<_> = broker.control.topology().vhosts().into_iter().map(|name| name.to_string()).collect();
     assert_eq!(names, ["/", "other"]);
 }
 
@@ -58,17 +57,17 @@ async fn vhosts_are_isolated() {
 async fn a_vhost_limits_its_connections() {
     let broker = TestBroker::new().await;
     let limit = |max_connections| VhostLimits { max_connections, max_queues: None };
-    broker.control.set_vhost_limits("/", limit(Some(1))).await.unwrap();
+    broker.control.apply(Command::SetVhostLimits { name: "/".into(), limits: limit(Some(1)) }).await.unwrap();
     let first = broker.connect().await;
     let refused = connection_error(broker.try_connect("guest", "guest", "%2f").await);
     let expected = "access to vhost '/' refused for user 'guest': connection limit (1) is reached";
     assert!(refused.contains(expected), "{refused}");
     first.close(200, "done".into()).await.unwrap();
     let again = broker.connect().await;
-    broker.control.set_vhost_limits("/", limit(None)).await.unwrap();
+    broker.control.apply(Command::SetVhostLimits { name: "/".into(), limits: limit(None) }).await.unwrap();
     let more = broker.connect().await;
     assert!(again.status().connected() && more.status().connected());
-    broker.control.set_vhost_limits("/", limit(Some(0))).await.unwrap();
+    broker.control.apply(Command::SetVhostLimits { name: "/".into(), limits: limit(Some(0)) }).await.unwrap();
     assert!(
         connection_error(broker.try_connect("guest", "guest", "%2f").await).contains("connection limit (0)")
     );
@@ -78,7 +77,7 @@ async fn a_vhost_limits_its_connections() {
 async fn a_vhost_limits_its_queues() {
     let broker = TestBroker::new().await;
     let limits = VhostLimits { max_connections: None, max_queues: Some(1) };
-    broker.control.set_vhost_limits("/", limits).await.unwrap();
+    broker.control.apply(Command::SetVhostLimits { name: "/".into(), limits }).await.unwrap();
     let client = broker.client().await;
     client.declare("one", &[]).await;
     client.declare("one", &[]).await;
@@ -91,11 +90,15 @@ async fn a_vhost_limits_its_queues() {
 async fn a_user_has_limits_for_connections_and_channels() {
     let broker = TestBroker::new().await;
     assert!(broker.control.put_user("ann", NewPassword::Clear("secret"), "").await.unwrap());
-    broker.control.set_permissions("ann", "/", PermissionSpec::all()).await.unwrap();
+    broker.allow_all("ann", "/").await;
     let limits = UserLimits { max_connections: Some(1), max_channels: Some(2) };
-    broker.control.set_user_limits("ann", limits).await.unwrap();
+    broker.control.apply(Command::SetUserLimits { name: "ann".into(), limits }).await.unwrap();
     assert!(!broker.control.put_user("ann", NewPassword::Clear("secret"), "management").await.unwrap());
-    assert_eq!(broker.control.user_limits("ann"), Some(limits), "a new password keeps the limits");
+    assert_eq!(
+        broker.control.topology().user("ann").map(|user| user.limits),
+        Some(limits),
+        "a new password keeps the limits"
+    );
     let connection = broker.try_connect("ann", "secret", "%2f").await.unwrap();
     let refused = connection_error(broker.try_connect("ann", "secret", "%2f").await);
     let expected = "connection refused for user 'ann': user connection limit (1) is reached";
@@ -131,7 +134,7 @@ async fn receive(socket: &mut TcpStream) -> (u8, u8) {
 async fn unopened_channels_do_not_count_towards_the_limit() {
     let broker = TestBroker::new().await;
     let limits = UserLimits { max_connections: None, max_channels: Some(1) };
-    broker.control.set_user_limits("guest", limits).await.unwrap();
+    broker.control.apply(Command::SetUserLimits { name: "guest".into(), limits }).await.unwrap();
     let mut socket = TcpStream::connect(broker.node.addresses()[0].0).await.unwrap();
     socket.write_all(b"AMQP\0\0\x09\x01").await.unwrap();
     assert_eq!(receive(&mut socket).await, (10, 10));
@@ -156,17 +159,17 @@ async fn unopened_channels_do_not_count_towards_the_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_a_vhost_closes_its_connections() {
     let broker = TestBroker::new().await;
-    broker.control.create_vhost("v").await.unwrap();
-    broker.control.set_permissions("guest", "v", PermissionSpec::all()).await.unwrap();
+    broker.control.apply(Command::CreateVhost { name: "v".into() }).await.unwrap();
+    broker.allow_all("guest", "v").await;
     let (inside, outside) =
         (broker.try_connect("guest", "guest", "v").await.unwrap(), broker.connect().await);
-    broker.control.delete_vhost("v").await.unwrap();
+    broker.control.apply(Command::DeleteVhost { name: "v".into() }).await.unwrap();
     let text = await_close(&inside).await;
     assert!(text.is_empty() || text.contains("vhost 'v' is deleted"), "{text}");
     assert!(outside.create_channel().await.is_ok());
     let refused = connection_error(broker.try_connect("guest", "guest", "v").await);
     assert!(refused.contains("vhost v not found"), "{refused}");
-    let missing = broker.control.delete_vhost("v").await;
+    let missing = broker.control.apply(Command::DeleteVhost { name: "v".into() }).await;
     assert!(matches!(missing, Err(ControlError::NotFound(_))), "{missing:?}");
 }
 
@@ -174,9 +177,9 @@ async fn deleting_a_vhost_closes_its_connections() {
 async fn deleting_a_user_closes_its_connections() {
     let broker = TestBroker::new().await;
     broker.control.put_user("ann", NewPassword::Clear("secret"), "").await.unwrap();
-    broker.control.set_permissions("ann", "/", PermissionSpec::all()).await.unwrap();
+    broker.allow_all("ann", "/").await;
     let (hers, others) = (broker.try_connect("ann", "secret", "%2f").await.unwrap(), broker.connect().await);
-    broker.control.delete_user("ann").await.unwrap();
+    broker.control.apply(Command::DeleteUser { name: "ann".into() }).await.unwrap();
     let text = await_close(&hers).await;
     assert!(text.is_empty() || text.contains("user 'ann' is deleted"), "{text}");
     assert!(others.create_channel().await.is_ok());
@@ -186,13 +189,13 @@ async fn deleting_a_user_closes_its_connections() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_queue_type_applies_to_queues_without_a_type() {
     let broker = TestBroker::new().await;
-    broker.control.update_vhost_metadata("/", "orders", "prod", Some("quorum")).await.unwrap();
+    broker.control.apply(vhost_metadata("/", "orders", "prod", Some("quorum"))).await.unwrap();
     let client = broker.client().await;
     client.declare("q", &[]).await;
     client.declare("q", &[("x-queue-type", super::broker::text("quorum"))]).await;
     client.declare("q", &[]).await;
     let refused = client.try_declare("q", &[("x-queue-type", super::broker::text("classic"))]).await;
     assert!(refused.unwrap_err().to_string().contains("inequivalent arg 'x-queue-type'"));
-    let wrong = broker.control.update_vhost_metadata("/", "", "", Some("unknown")).await;
+    let wrong = broker.control.apply(vhost_metadata("/", "", "", Some("unknown"))).await;
     assert!(matches!(wrong, Err(ControlError::Invalid(_))), "{wrong:?}");
 }

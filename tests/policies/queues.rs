@@ -7,7 +7,7 @@ use lapin::types::FieldTable;
 use warren::broker::policy::PolicyScope;
 use warren::node::ControlError;
 
-use super::broker::{TIMEOUT, TestBroker, int, spec, text};
+use super::broker::{TIMEOUT, TestBroker, clear_policy, int, set_policy, spec, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn message_ttl_applies_to_existing_and_new_messages() {
@@ -119,7 +119,7 @@ async fn a_policy_sets_the_delivery_limit() {
     let client = broker.client().await;
     client.declare("q", &[]).await;
     let limit = spec("^q$", "classic_queues", 0, &[("delivery-limit", int(1))]);
-    broker.control.set_policy("/", PolicyScope::User, "p", limit).await.unwrap();
+    broker.control.apply(set_policy("/", PolicyScope::User, "p", limit)).await.unwrap();
     assert!(client.publish("q", "1").await);
     for _ in 0..2 {
         let got = client.channel.basic_get("q".into(), BasicGetOptions::default()).await.unwrap().unwrap();
@@ -153,18 +153,18 @@ async fn the_highest_priority_applies_within_the_operator_policy() {
     client.declare("q", &[]).await;
     broker.set_policy("low", "", &[("max-length", int(1))]).await;
     let high = spec("q", "queues", 7, &[("max-length", int(4)), ("message-ttl", int(60_000))]);
-    broker.control.set_policy("/", PolicyScope::User, "high", high).await.unwrap();
+    broker.control.apply(set_policy("/", PolicyScope::User, "high", high)).await.unwrap();
     broker.set_operator_policy("op", "^q$", &[("max-length", int(3))]).await;
     for body in ["1", "2", "3", "4", "5"] {
         assert!(client.publish("q", body).await);
     }
     assert_eq!(client.count("q").await, 3);
-    let effective = broker.control.queue_policy("/", "q").unwrap();
-    assert_eq!(effective.policy.as_deref(), Some("high"));
-    assert_eq!(effective.operator_policy.as_deref(), Some("op"));
+    let effective = broker.control.topology().queue("/", "q").unwrap().effective_policy.clone().unwrap();
+    assert_eq!(&*effective.policy.as_ref().unwrap().name, "high");
+    assert_eq!(&*effective.operator_policy.as_ref().unwrap().name, "op");
     let expected = super::broker::table(&[("max-length", int(3)), ("message-ttl", int(60_000))]);
     assert_eq!(effective.definition, expected);
-    broker.control.clear_policy("/", PolicyScope::Operator, "op").await.unwrap();
+    broker.control.apply(clear_policy(PolicyScope::Operator, "op")).await.unwrap();
     assert!(client.publish("q", "6").await);
     assert_eq!(client.count("q").await, 4);
 }
@@ -184,8 +184,8 @@ async fn apply_to_selects_the_objects_of_a_policy() {
         ("all", true, true),
     ] {
         let policy = spec("", apply_to, 0, &[("max-length", int(9))]);
-        broker.control.set_policy("/", PolicyScope::User, "p", policy).await.unwrap();
-        let holds = |name| broker.control.queue_policy("/", name).unwrap().policy.is_some();
+        broker.control.apply(set_policy("/", PolicyScope::User, "p", policy)).await.unwrap();
+        let holds = |name| broker.queue_policy("/", name).is_some();
         assert_eq!((holds("classic"), holds("quorum")), (classic, quorum), "{apply_to}");
     }
 }
@@ -202,15 +202,15 @@ async fn invalid_policies_are_rejected_with_rabbitmqs_texts() {
             "pattern should be regular expression but is invalid: {\"missing closing parenthesis\",1}",
         ),
     ] {
-        let refused = broker.control.set_policy("/", PolicyScope::User, "p", policy).await;
+        let refused = broker.control.apply(set_policy("/", PolicyScope::User, "p", policy)).await;
         assert_eq!(refused, Err(ControlError::Invalid(expected.to_owned())));
     }
-    let missing = broker.control.clear_policy("/", PolicyScope::User, "p").await;
+    let missing = broker.control.apply(clear_policy(PolicyScope::User, "p")).await;
     assert!(matches!(missing, Err(ControlError::NotFound(_))), "{missing:?}");
     let policy = spec("", "all", 0, &[("message-ttl", int(1))]);
-    let elsewhere = broker.control.set_policy("gone", PolicyScope::User, "p", policy).await;
+    let elsewhere = broker.control.apply(set_policy("gone", PolicyScope::User, "p", policy)).await;
     assert!(matches!(elsewhere, Err(ControlError::NotFound(_))), "{elsewhere:?}");
-    assert!(broker.control.policies("/", PolicyScope::User).is_empty());
+    assert!(broker.control.topology().policies("/", PolicyScope::User).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

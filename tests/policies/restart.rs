@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use warren::broker::policy::PolicyScope;
-use warren::broker::topology::{UserLimits, VhostLimits};
+use warren::broker::topology::{Command, UserLimits, VhostLimits};
 
-use super::broker::{TestBroker, int, start, text};
+use super::broker::{TestBroker, clear_policy, int, start, text, vhost_metadata};
 
 const USER_LIMITS: UserLimits = UserLimits { max_connections: Some(4), max_channels: Some(5) };
 const VHOST_LIMITS: VhostLimits = VhostLimits { max_connections: Some(6), max_queues: Some(7) };
@@ -19,29 +19,29 @@ async fn declare(broker: &TestBroker) {
     broker.clear_policy("deleted").await;
     broker.set_operator_policy("op", "^q$", &[("max-length", int(1))]).await;
     let control = &broker.control;
-    control.create_vhost("v").await.unwrap();
-    control.update_vhost_metadata("v", "for tests", "a,b", Some("quorum")).await.unwrap();
-    control.set_vhost_limits("v", VHOST_LIMITS).await.unwrap();
-    control.set_user_limits("guest", USER_LIMITS).await.unwrap();
+    control.apply(Command::CreateVhost { name: "v".into() }).await.unwrap();
+    control.apply(vhost_metadata("v", "for tests", "a,b", Some("quorum"))).await.unwrap();
+    control.apply(Command::SetVhostLimits { name: "v".into(), limits: VHOST_LIMITS }).await.unwrap();
+    control.apply(Command::SetUserLimits { name: "guest".into(), limits: USER_LIMITS }).await.unwrap();
 }
 
 async fn check(broker: &TestBroker) {
     let control = &broker.control;
     let names = |scope| {
-        let policies = control.policies("/", scope);
+        let policies = control.topology().policies("/", scope);
         policies.iter().map(|policy| policy.name.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(names(PolicyScope::User), ["p"]);
     assert_eq!(names(PolicyScope::Operator), ["op"]);
-    let vhost = control.vhost("v").unwrap();
+    let vhost = control.topology().vhost_settings("v").cloned().unwrap();
     assert_eq!((vhost.description.as_str(), vhost.tags.as_str()), ("for tests", "a,b"));
     assert_eq!((vhost.default_queue_type.as_deref(), vhost.limits), (Some("quorum"), VHOST_LIMITS));
-    assert_eq!(control.user_limits("guest"), Some(USER_LIMITS));
+    assert_eq!(control.topology().user("guest").map(|user| user.limits), Some(USER_LIMITS));
     let client = broker.client().await;
     assert!(client.publish("q", "1").await);
     assert!(!client.publish("q", "2").await, "the operator policy applies");
     broker.clear_policy("p").await;
-    control.clear_policy("/", PolicyScope::Operator, "op").await.unwrap();
+    control.apply(clear_policy(PolicyScope::Operator, "op")).await.unwrap();
     assert!(client.publish("q", "3").await);
     assert_eq!(client.count("q").await, 2, "without policies only the declaration applies");
 }
@@ -64,7 +64,11 @@ async fn settings_survive_a_crash() {
     let node = start(dir.path()).await;
     let copy_broker = TestBroker { control: node.control(), node, dir };
     check(&copy_broker).await;
-    assert_eq!(broker.control.policies("/", PolicyScope::User).len(), 1, "the first node still works");
+    assert_eq!(
+        broker.control.topology().policies("/", PolicyScope::User).len(),
+        1,
+        "the first node still works"
+    );
 }
 
 fn copy(from: &Path, to: &Path) {

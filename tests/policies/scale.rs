@@ -99,6 +99,5 @@ async fn a_policy_for_100_000_queues_applies_within_seconds() {
     broker.set_policy("none", "^no-match$", &[("max-length", int(10))]).await;
     println!("100,000 queues: all changed in {all:?}, none changed in {:?}", start.elapsed());
     assert!(all < Duration::from_secs(5), "{all:?}");
-    let effective = broker.control.queue_policy("/", "service.7.events.7").unwrap();
-    assert_eq!(effective.policy.as_deref(), Some("p"));
+    assert_eq!(broker.queue_policy("/", "service.7.events.7").as_deref(), Some("p"));
 }

@@ -13,12 +13,12 @@ use serde_json::Value;
 
 use super::common::{Table, exchange_name, percent_encode};
 use super::rights::Rights;
-use crate::broker::topology::{BindingEntry, Destination};
+use crate::broker::topology::{BindingEntry, Command, Destination};
 use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, VisibleVhost, reply,
 };
 use crate::management::json::{table_from_json, table_to_json};
-use crate::node::BindingSpec;
+use crate::node::NO_CONNECTION;
 
 pub(super) fn routes() -> Router<Api> {
     let all = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}";
@@ -81,14 +81,15 @@ pub(in crate::management) fn properties_key(routing_key: &str, arguments: &Field
 
 /// Returns the selected bindings of a virtual host, starting with those of the default exchange.
 fn bindings(api: &Api, vhost: &Arc<str>, is_selected: impl Fn(&BindingEntry) -> bool) -> Vec<Row> {
-    let queues = api.control.queue_names(vhost);
+    let queues = api.control.topology().queues(vhost);
+    let declared = api.control.topology().bindings(vhost);
     let default = queues.into_iter().map(|queue| BindingEntry {
         source: "".into(),
-        routing_key: queue.to_string(),
-        destination: Destination::Queue(queue.to_string()),
+        routing_key: queue.name.to_string(),
+        destination: Destination::Queue(queue.name.to_string()),
         arguments: FieldTable::default(),
     });
-    let all = default.chain(api.control.bindings(vhost)).filter(|binding| is_selected(binding));
+    let all = default.chain(declared).filter(|binding| is_selected(binding));
     all.map(|binding| Row { vhost: Arc::clone(vhost), binding }).collect()
 }
 
@@ -212,7 +213,8 @@ async fn create(
     // The key contains escape sequences, so it must be encoded again.
     let key = properties_key(&routing_key, &arguments).replace('%', "%25").replace('+', "%2B");
     let location = format!("{}/{key}", percent_encode(destination.name()));
-    caller.control(&api).bind(&vhost, BindingSpec { source, destination, routing_key, arguments }).await?;
+    let command = Command::Bind { vhost, source, destination, routing_key, arguments, owner: NO_CONNECTION };
+    caller.control(&api).apply(command).await?;
     Ok(reply::created_at(&location))
 }
 
@@ -237,10 +239,9 @@ async fn delete(
     if source.is_empty() {
         return Err(ApiError::not_authorised("Access refused."));
     }
-    let source = source.to_string();
-    caller
-        .control(&api)
-        .unbind(&ends.vhost, BindingSpec { source, destination, routing_key, arguments })
-        .await?;
+    let (vhost, source) = (ends.vhost, source.to_string());
+    let command =
+        Command::Unbind { vhost, source, destination, routing_key, arguments, owner: NO_CONNECTION };
+    caller.control(&api).apply(command).await?;
     Ok(reply::no_content())
 }

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 
-use super::common::{ConnectionSummary, GarbageCollection, Reductions};
+use super::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, Object, Reductions};
 use super::connections;
 use super::consumers::ConsumerRow;
 use super::numbers::{Histories, MessageStats, time_text};
@@ -37,41 +37,6 @@ pub(super) struct Row {
     histories: Histories,
 }
 
-#[derive(Serialize)]
-struct ChannelFields<'a> {
-    acks_uncommitted: u64,
-    confirm: bool,
-    connection_details: ConnectionSummary,
-    consumer_count: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    consumer_details: Option<&'a [ConsumerRow]>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    deliveries: Option<[(); 0]>,
-    garbage_collection: GarbageCollection,
-    global_prefetch_count: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    idle_since: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message_stats: Option<MessageStats>,
-    messages_unacknowledged: u64,
-    messages_uncommitted: u64,
-    messages_unconfirmed: u64,
-    name: String,
-    node: &'a str,
-    number: u16,
-    pending_raft_commands: u64,
-    prefetch_count: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    publishes: Option<[(); 0]>,
-    reductions: u64,
-    reductions_details: Reductions,
-    state: &'static str,
-    transactional: bool,
-    user: &'a str,
-    user_who_performed_action: &'a str,
-    vhost: &'a str,
-}
-
 impl Row {
     fn name(&self) -> String {
         format!("{} ({})", self.connection.name(), self.channel.number)
@@ -85,35 +50,34 @@ impl Serialize for Row {
         let stats =
             (!channel.counts.is_zero()).then(|| MessageStats::new(&channel.counts, rates).with(histories));
         let is_idle = now_ms.saturating_sub(channel.active_ms) >= IDLE_MS && channel.active_ms > 0;
-        let fields = ChannelFields {
-            acks_uncommitted: channel.acks_uncommitted,
-            confirm: channel.confirm,
-            connection_details: ConnectionSummary::of(connection),
-            consumer_count: channel.consumer_count,
-            consumer_details: consumers.as_deref(),
-            deliveries: consumers.as_ref().map(|_| []),
-            garbage_collection: GarbageCollection::default(),
-            global_prefetch_count: channel.global_prefetch,
-            idle_since: is_idle.then(|| time_text(channel.active_ms)),
-            message_stats: stats,
-            messages_unacknowledged: channel.unacked,
-            messages_uncommitted: channel.uncommitted,
-            messages_unconfirmed: channel.unconfirmed,
-            name: self.name(),
-            node: &connection.node,
-            number: channel.number,
-            pending_raft_commands: 0,
-            prefetch_count: channel.prefetch,
-            publishes: consumers.as_ref().map(|_| []),
-            reductions: 0,
-            reductions_details: Reductions::default(),
-            state: "running",
-            transactional: channel.transactional,
-            user: &connection.user,
-            user_who_performed_action: &connection.user,
-            vhost: &connection.vhost,
-        };
-        fields.serialize(serializer)
+        let mut object = Object::new(serializer)?;
+        object.field("acks_uncommitted", channel.acks_uncommitted)?;
+        object.field("confirm", channel.confirm)?;
+        object.field("connection_details", ConnectionSummary::of(connection))?;
+        object.field("consumer_count", channel.consumer_count)?;
+        object.optional("consumer_details", consumers.as_deref())?;
+        object.optional("deliveries", consumers.as_ref().map(|_| EMPTY_LIST))?;
+        object.field("garbage_collection", GarbageCollection::default())?;
+        object.field("global_prefetch_count", channel.global_prefetch)?;
+        object.optional("idle_since", is_idle.then(|| time_text(channel.active_ms)))?;
+        object.optional("message_stats", stats)?;
+        object.field("messages_unacknowledged", channel.unacked)?;
+        object.field("messages_uncommitted", channel.uncommitted)?;
+        object.field("messages_unconfirmed", channel.unconfirmed)?;
+        object.field("name", self.name())?;
+        object.field("node", &connection.node)?;
+        object.field("number", channel.number)?;
+        object.field("pending_raft_commands", 0)?;
+        object.field("prefetch_count", channel.prefetch)?;
+        object.optional("publishes", consumers.as_ref().map(|_| EMPTY_LIST))?;
+        object.field("reductions", 0)?;
+        object.field("reductions_details", Reductions::default())?;
+        object.field("state", "running")?;
+        object.field("transactional", channel.transactional)?;
+        object.field("user", &connection.user)?;
+        object.field("user_who_performed_action", &connection.user)?;
+        object.field("vhost", &connection.vhost)?;
+        object.end()
     }
 }
 
@@ -159,7 +123,7 @@ async fn show(
     let connection = connections::find(&api, &caller, connection).await?;
     let mut rows = channel_rows(connection, api.control.now_ms());
     let mut row = rows.find(|row| row.name() == name).ok_or_else(ApiError::object_not_found)?;
-    let consumers = api.control.consumer_list(None).await.value.into_iter();
+    let consumers = api.control.statistics().consumer_list(None).await.value.into_iter();
     let own_consumers = consumers.filter(|consumer| {
         consumer.details.connection == row.connection.id && consumer.details.channel == row.channel.number
     });

@@ -23,7 +23,7 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 async fn status(State(api): State<Api>, Monitoring(_): Monitoring, parameters: Parameters) -> ApiResult {
-    let status = api.control.cluster_status(parameters.is_set("queues")).await?;
+    let status = api.control.cluster().status(parameters.is_set("queues")).await?;
     Ok(reply::json(&status))
 }
 
@@ -68,7 +68,7 @@ fn node(body: &Body) -> Result<String, ApiError> {
 }
 
 async fn execute(api: &Api, request: ClusterRequest) -> ApiResult {
-    let message = api.control.run_cluster_command(request).await?;
+    let message = api.control.cluster().run(request).await?;
     Ok(message_reply(&message))
 }
 

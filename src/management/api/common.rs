@@ -2,6 +2,7 @@
 
 use amq_protocol::types::FieldTable;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
@@ -30,6 +31,38 @@ fn name_missing_values(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(name_missing_values),
         Value::Object(fields) => fields.values_mut().for_each(name_missing_values),
         _ => {}
+    }
+}
+
+/// A list that RabbitMQ fills and Warren does not.
+pub(super) const EMPTY_LIST: [(); 0] = [];
+/// JSON's `null`.
+pub(super) const NULL: () = ();
+
+/// Writes a JSON object field by field. Unlike the keys of a map, the names are selected without copies.
+pub(super) struct Object<S: Serializer>(S::SerializeStruct);
+
+impl<S: Serializer> Object<S> {
+    pub(super) fn new(serializer: S) -> Result<Self, S::Error> {
+        // JSON only needs to know that the number of fields is not 0.
+        serializer.serialize_struct("Object", 1).map(Self)
+    }
+
+    pub(super) fn field(&mut self, name: &'static str, value: impl Serialize) -> Result<(), S::Error> {
+        self.0.serialize_field(name, &value)
+    }
+
+    /// Omits the field if it has no value.
+    pub(super) fn optional(
+        &mut self,
+        name: &'static str,
+        value: Option<impl Serialize>,
+    ) -> Result<(), S::Error> {
+        value.map_or(Ok(()), |value| self.field(name, value))
+    }
+
+    pub(super) fn end(self) -> Result<S::Ok, S::Error> {
+        self.0.end()
     }
 }
 

@@ -7,8 +7,8 @@ use hyper::HeaderMap;
 use serde::{Serialize, Serializer};
 
 use super::channels::channel_rows;
-use super::common::{GarbageCollection, Reductions, Table};
-use super::numbers::{Histories, Rate, rounded};
+use super::common::{GarbageCollection, NULL, Object, Reductions, Table};
+use super::numbers::{Histories, rounded};
 use crate::management::http::{
     Api, ApiError, ApiResult, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
 };
@@ -34,96 +34,51 @@ struct Row {
     histories: Histories,
 }
 
-#[derive(Serialize)]
-struct ConnectionFields<'a> {
-    auth_mechanism: &'a str,
-    channel_max: u16,
-    channels: usize,
-    client_properties: Table<'a>,
-    connected_at: u64,
-    frame_max: u32,
-    garbage_collection: GarbageCollection,
-    host: String,
-    name: String,
-    node: &'a str,
-    peer_cert_issuer: Option<&'a str>,
-    peer_cert_subject: Option<&'a str>,
-    peer_cert_validity: Option<&'a str>,
-    peer_host: String,
-    peer_port: u16,
-    port: u16,
-    protocol: &'a str,
-    recv_cnt: u64,
-    recv_oct: u64,
-    recv_oct_details: Rate,
-    reductions: u64,
-    reductions_details: Reductions,
-    send_cnt: u64,
-    send_oct: u64,
-    send_oct_details: Rate,
-    send_pend: u64,
-    ssl: bool,
-    ssl_cipher: Option<&'a str>,
-    ssl_hash: Option<&'a str>,
-    ssl_key_exchange: Option<&'a str>,
-    ssl_protocol: Option<&'a str>,
-    state: &'a str,
-    timeout: u16,
-    #[serde(rename = "type")]
-    kind: &'static str,
-    user: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user_provided_name: Option<&'a str>,
-    user_who_performed_action: &'a str,
-    vhost: &'a str,
-}
-
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { connection: ConnectionInfo { details, stats }, histories } = self;
         let tls = details.tls.as_ref();
         let certificate = |field: fn(&TlsDetails) -> Option<&str>| tls.and_then(field);
-        let fields = ConnectionFields {
-            auth_mechanism: &details.auth_mechanism,
-            channel_max: details.channel_max,
-            channels: stats.channels.len(),
-            client_properties: Table(&details.client_properties),
-            connected_at: details.connected_at_ms,
-            frame_max: details.frame_max,
-            garbage_collection: GarbageCollection::default(),
-            host: details.local.ip().to_string(),
-            name: details.name(),
-            node: &details.node,
-            peer_cert_issuer: certificate(|tls| tls.peer_issuer.as_deref()),
-            peer_cert_subject: certificate(|tls| tls.peer_subject.as_deref()),
-            peer_cert_validity: certificate(|tls| tls.peer_validity.as_deref()),
-            peer_host: details.peer.ip().to_string(),
-            peer_port: details.peer.port(),
-            port: details.local.port(),
-            protocol: &details.protocol,
-            recv_cnt: stats.traffic.recv_cnt,
-            recv_oct: stats.traffic.recv_oct,
-            recv_oct_details: histories.rate("recv_oct", rounded(stats.rates.recv_oct)),
-            reductions: 0,
-            reductions_details: Reductions::default(),
-            send_cnt: stats.traffic.send_cnt,
-            send_oct: stats.traffic.send_oct,
-            send_oct_details: histories.rate("send_oct", rounded(stats.rates.send_oct)),
-            send_pend: 0,
-            ssl: tls.is_some(),
-            ssl_cipher: tls.map(|tls| tls.cipher.as_str()),
-            ssl_hash: None,
-            ssl_key_exchange: None,
-            ssl_protocol: tls.map(|tls| tls.protocol.as_str()),
-            state: stats.state.as_str(),
-            timeout: details.timeout_s,
-            kind: "network",
-            user: &details.user,
-            user_provided_name: details.user_provided_name(),
-            user_who_performed_action: &details.user,
-            vhost: &details.vhost,
-        };
-        fields.serialize(serializer)
+        let mut object = Object::new(serializer)?;
+        object.field("auth_mechanism", &details.auth_mechanism)?;
+        object.field("channel_max", details.channel_max)?;
+        object.field("channels", stats.channels.len())?;
+        object.field("client_properties", Table(&details.client_properties))?;
+        object.field("connected_at", details.connected_at_ms)?;
+        object.field("frame_max", details.frame_max)?;
+        object.field("garbage_collection", GarbageCollection::default())?;
+        object.field("host", details.local.ip().to_string())?;
+        object.field("name", details.name())?;
+        object.field("node", &details.node)?;
+        object.field("peer_cert_issuer", certificate(|tls| tls.peer_issuer.as_deref()))?;
+        object.field("peer_cert_subject", certificate(|tls| tls.peer_subject.as_deref()))?;
+        object.field("peer_cert_validity", certificate(|tls| tls.peer_validity.as_deref()))?;
+        object.field("peer_host", details.peer.ip().to_string())?;
+        object.field("peer_port", details.peer.port())?;
+        object.field("port", details.local.port())?;
+        object.field("protocol", &details.protocol)?;
+        object.field("recv_cnt", stats.traffic.recv_cnt)?;
+        object.field("recv_oct", stats.traffic.recv_oct)?;
+        object.field("recv_oct_details", histories.rate("recv_oct", rounded(stats.rates.recv_oct)))?;
+        object.field("reductions", 0)?;
+        object.field("reductions_details", Reductions::default())?;
+        object.field("send_cnt", stats.traffic.send_cnt)?;
+        object.field("send_oct", stats.traffic.send_oct)?;
+        object.field("send_oct_details", histories.rate("send_oct", rounded(stats.rates.send_oct)))?;
+        object.field("send_pend", 0)?;
+        object.field("ssl", tls.is_some())?;
+        object.field("ssl_cipher", tls.map(|tls| tls.cipher.as_str()))?;
+        object.field("ssl_hash", NULL)?;
+        object.field("ssl_key_exchange", NULL)?;
+        object.field("ssl_protocol", tls.map(|tls| tls.protocol.as_str()))?;
+        object.field("state", stats.state.as_str())?;
+        object.field("timeout", details.timeout_s)?;
+        object.field("type", "network")?;
+        object.field("user", &details.user)?;
+        object.optional("user_provided_name", details.user_provided_name())?;
+        object.field("user_who_performed_action", &details.user)?;
+        object.field("vhost", &details.vhost)?;
+        object.end()
     }
 }
 
@@ -138,7 +93,7 @@ pub(super) async fn visible(
     caller: &Caller,
     filter: impl Fn(&ConnectionDetails) -> bool,
 ) -> impl Iterator<Item = ConnectionInfo> {
-    let all = api.control.connection_list().await.value.into_iter();
+    let all = api.control.statistics().connection_list().await.value.into_iter();
     all.filter(move |connection| is_visible(caller, &connection.details) && filter(&connection.details))
 }
 
@@ -169,7 +124,8 @@ async fn list_of_user(
 }
 
 pub(super) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<ConnectionInfo, ApiError> {
-    let connection = api.control.connection_detail(name).await.ok_or_else(ApiError::object_not_found)?;
+    let connection =
+        api.control.statistics().connection_detail(name).await.ok_or_else(ApiError::object_not_found)?;
     if is_visible(caller, &connection.details) {
         return Ok(connection);
     }
@@ -236,6 +192,6 @@ async fn close_one(
 ) -> Result<(), ApiError> {
     caller.require_user(&details.user)?;
     let reason = headers.get("x-reason").and_then(|reason| reason.to_str().ok()).unwrap_or(REASON);
-    let existed = api.control.close_connection(details.id, reason).await;
+    let existed = api.control.statistics().close_connection(details.id, reason).await;
     if existed { Ok(()) } else { Err(ApiError::object_not_found()) }
 }

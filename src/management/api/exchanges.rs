@@ -3,22 +3,24 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use amq_protocol::types::FieldTable;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::common::{Table, exchange_name};
+use super::common::{EMPTY_LIST, Object, Table, exchange_name};
 use super::numbers::{Histories, Rate, rounded};
 use super::rights::Rights;
 use crate::broker::queue::{Operation, OperationResult};
+use crate::broker::topology::{Command, ExchangeEntry};
 use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::statistics::{ExchangeStats, HistoryOf};
-use crate::node::{ExchangeInfo, ExchangeSpec, MessageSource, QueueName};
+use crate::node::{MessageSource, QueueName};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -27,13 +29,56 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/exchanges/{vhost}/{exchange}", get(show).put(declare).delete(delete))
 }
 
+#[derive(Default)]
 struct Row {
     vhost: Arc<str>,
-    exchange: ExchangeInfo,
-    policy: Option<String>,
+    name: Arc<str>,
+    kind: &'static str,
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+    arguments: FieldTable,
+    is_predeclared: bool,
+    /// Whether the exchange can have half messages.
+    is_transactional: bool,
+    policy: Option<Arc<str>>,
     stats: Option<ExchangeMessageStats>,
     is_detail: bool,
-    is_transactional: bool,
+}
+
+impl Row {
+    fn new(vhost: &Arc<str>, entry: &ExchangeEntry) -> Self {
+        let policy = entry.effective_policy.as_ref().and_then(|effective| effective.policy.as_ref());
+        Self {
+            vhost: Arc::clone(vhost),
+            name: Arc::clone(&entry.name),
+            kind: entry.type_name(),
+            durable: entry.durable,
+            auto_delete: entry.auto_delete,
+            internal: entry.internal,
+            arguments: entry.arguments.clone(),
+            is_predeclared: entry.predeclared,
+            is_transactional: entry.half_queue.is_some(),
+            policy: policy.map(|policy| Arc::clone(&policy.name)),
+            stats: None,
+            is_detail: false,
+        }
+    }
+
+    /// Returns the default exchange, which is built into routing.
+    fn default_exchange(vhost: &Arc<str>) -> Self {
+        Self {
+            vhost: Arc::clone(vhost),
+            kind: "direct",
+            durable: true,
+            is_predeclared: true,
+            ..Self::default()
+        }
+    }
+
+    fn with_stats(self, all: &mut StatsByExchange) -> Self {
+        Self { stats: all.remove(&(self.vhost.to_string(), self.name.to_string())), ..self }
+    }
 }
 
 /// Message statistics of an exchange.
@@ -73,7 +118,7 @@ impl ExchangeMessageStats {
 type StatsByExchange = HashMap<(String, String), ExchangeMessageStats>;
 
 async fn fetch_stats(api: &Api) -> StatsByExchange {
-    let all = api.control.exchange_stats().await.value;
+    let all = api.control.statistics().exchange_stats().await.value;
     all.into_iter()
         .map(|stats| {
             let message_stats = ExchangeMessageStats::of(&stats);
@@ -82,71 +127,30 @@ async fn fetch_stats(api: &Api) -> StatsByExchange {
         .collect()
 }
 
-#[derive(Serialize)]
-struct ExchangeFields<'a> {
-    arguments: Table<'a>,
-    auto_delete: bool,
-    durable: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    incoming: Option<[(); 0]>,
-    internal: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message_stats: Option<&'a ExchangeMessageStats>,
-    name: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    outgoing: Option<[(); 0]>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<&'a str>,
-    /// The exchange can have half messages.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    transactional: bool,
-    #[serde(rename = "type")]
-    kind: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user_who_performed_action: Option<&'static str>,
-    vhost: &'a str,
-}
-
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let ExchangeInfo { name, spec, predeclared, .. } = &self.exchange;
-        let fields = ExchangeFields {
-            arguments: Table(&spec.arguments),
-            auto_delete: spec.auto_delete,
-            durable: spec.durable,
-            incoming: self.is_detail.then_some([]),
-            internal: spec.internal,
-            message_stats: self.stats.as_ref(),
-            name,
-            outgoing: self.is_detail.then_some([]),
-            policy: self.policy.as_deref(),
-            transactional: self.is_transactional,
-            kind: &spec.kind,
-            user_who_performed_action: predeclared.then_some("rmq-internal"),
-            vhost: &self.vhost,
-        };
-        fields.serialize(serializer)
+        let mut object = Object::new(serializer)?;
+        object.field("arguments", Table(&self.arguments))?;
+        object.field("auto_delete", self.auto_delete)?;
+        object.field("durable", self.durable)?;
+        object.optional("incoming", self.is_detail.then_some(EMPTY_LIST))?;
+        object.field("internal", self.internal)?;
+        object.optional("message_stats", self.stats.as_ref())?;
+        object.field("name", &*self.name)?;
+        object.optional("outgoing", self.is_detail.then_some(EMPTY_LIST))?;
+        object.optional("policy", self.policy.as_deref())?;
+        object.optional("transactional", self.is_transactional.then_some(true))?;
+        object.field("type", self.kind)?;
+        object.optional("user_who_performed_action", self.is_predeclared.then_some("rmq-internal"))?;
+        object.field("vhost", &*self.vhost)?;
+        object.end()
     }
 }
 
-/// Returns the default exchange, which is built into routing.
-fn default_exchange() -> ExchangeInfo {
-    let spec = ExchangeSpec { kind: "direct".to_owned(), durable: true, ..ExchangeSpec::default() };
-    ExchangeInfo { name: "".into(), spec, predeclared: true }
-}
-
-fn row(api: &Api, vhost: &Arc<str>, exchange: ExchangeInfo, all_stats: &mut StatsByExchange) -> Row {
-    let stats = all_stats.remove(&(vhost.to_string(), exchange.name.to_string()));
-    let policy = api.control.exchange_policy(vhost, &exchange.name).and_then(|found| found.policy);
-    let is_transactional = api.control.with_topology(|topology| {
-        topology.exchange(vhost, &exchange.name).is_some_and(|entry| entry.half_queue.is_some())
-    });
-    Row { vhost: Arc::clone(vhost), exchange, is_transactional, policy, stats, is_detail: false }
-}
-
 fn rows(api: &Api, vhost: &Arc<str>, all_stats: &mut StatsByExchange) -> Vec<Row> {
-    let all = std::iter::once(default_exchange()).chain(api.control.exchanges(vhost));
-    all.map(|exchange| row(api, vhost, exchange, all_stats)).collect()
+    let mut rows = vec![Row::default_exchange(vhost)];
+    rows.extend(api.control.topology().exchanges(vhost).into_iter().map(|entry| Row::new(vhost, entry)));
+    rows.into_iter().map(|row| row.with_stats(all_stats)).collect()
 }
 
 async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
@@ -160,11 +164,13 @@ async fn list(State(api): State<Api>, VisibleVhost(_, vhost): VisibleVhost, quer
     query.reply(rows(&api, &vhost.into(), &mut all_stats))
 }
 
-fn find(api: &Api, vhost: &str, name: &str) -> Result<ExchangeInfo, ApiError> {
+fn find(api: &Api, vhost: &str, name: &str) -> Result<Row, ApiError> {
+    let vhost = vhost.into();
     if name.is_empty() {
-        return Ok(default_exchange());
+        return Ok(Row::default_exchange(&vhost));
     }
-    api.control.exchange(vhost, name).ok_or_else(ApiError::object_not_found)
+    let row = api.control.topology().exchange(&vhost, name).map(|entry| Row::new(&vhost, entry));
+    row.ok_or_else(ApiError::object_not_found)
 }
 
 async fn show(
@@ -176,8 +182,7 @@ async fn show(
 ) -> ApiResult {
     caller.require_visible(&api, &vhost)?;
     let name = exchange_name(name);
-    let exchange = find(&api, &vhost, &name)?;
-    let row = row(&api, &vhost.as_str().into(), exchange, &mut fetch_stats(&api).await);
+    let row = find(&api, &vhost, &name)?.with_stats(&mut fetch_stats(&api).await);
     let histories =
         Histories::fetch(&api, HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() }, &parameters)
             .await;
@@ -191,7 +196,7 @@ async fn show(
 async fn add_waiting_messages(api: &Api, vhost: &str, name: &str, shown: &mut Value) {
     let fetch = |source| async move {
         let name = QueueName { vhost: vhost.to_owned(), queue: name.to_owned(), source };
-        match api.control.operate(name, None, Operation::Statistics).await {
+        match api.control.messages().operate(name, None, Operation::Statistics).await {
             Ok(OperationResult::Statistics(stats)) => stats.waiting,
             _ => None,
         }
@@ -201,31 +206,24 @@ async fn add_waiting_messages(api: &Api, vhost: &str, name: &str, shown: &mut Va
         shown["next_deliver_at_ms"] = json!(delayed.next_due_at_ms);
     }
     if let Some(halves) = fetch(MessageSource::Transactions).await {
-        let check_queue = api.control.with_topology(|topology| {
-            topology
-                .exchange(vhost, name)?
-                .half_queue
-                .as_ref()?
-                .settings
-                .features()
-                .transactions
-                .as_ref()?
-                .check_queue
-                .clone()
+        let check_queue = api.control.topology().exchange(vhost, name).and_then(|exchange| {
+            exchange.half_queue.as_ref()?.settings.features().transactions.as_ref()?.check_queue.clone()
         });
+        let exists =
+            check_queue.as_ref().is_some_and(|queue| api.control.topology().queue(vhost, queue).is_some());
         shown["transactions"] = json!({
             "pending": halves.pending,
             "in_doubt": halves.in_doubt,
             "failed_resolutions": halves.failed_resolutions,
             "check_queue": check_queue,
-            "check_queue_exists": check_queue.as_ref().is_some_and(|queue| api.control.has_queue(vhost, queue)),
+            "check_queue_exists": exists,
         });
     }
 }
 
 /// Checks that the virtual host exists and that the user has access to it.
 pub(super) fn require_vhost(api: &Api, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
-    if api.control.vhost(vhost).is_none() {
+    if !api.control.topology().has_vhost(vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
     caller.require_access(api, vhost)
@@ -240,15 +238,14 @@ async fn declare(
     require_vhost(&api, &caller, &vhost)?;
     let name = exchange_name(name);
     let arguments = Value::Object(body.object("arguments")?);
-    let spec = ExchangeSpec {
-        kind: body.text("type")?.unwrap_or("direct").to_owned(),
-        durable: body.boolean("durable")?,
-        auto_delete: body.boolean("auto_delete")?,
-        internal: body.boolean("internal")?,
-        arguments: table_from_json(&arguments).map_err(ApiError::bad_request)?,
-    };
-    Rights::new(&api, &caller, &vhost).declare_exchange(&name, &spec.arguments)?;
-    Ok(reply::put(caller.control(&api).declare_exchange(&vhost, &name, spec).await?))
+    let kind = body.text("type")?.unwrap_or("direct").to_owned();
+    let (durable, auto_delete) = (body.boolean("durable")?, body.boolean("auto_delete")?);
+    let (internal, passive) = (body.boolean("internal")?, false);
+    let arguments = table_from_json(&arguments).map_err(ApiError::bad_request)?;
+    Rights::new(&api, &caller, &vhost).declare_exchange(&name, &arguments)?;
+    let command =
+        Command::DeclareExchange { vhost, name, kind, passive, durable, auto_delete, internal, arguments };
+    Ok(reply::put(caller.control(&api).apply(command).await?))
 }
 
 async fn delete(
@@ -261,6 +258,7 @@ async fn delete(
     let name = exchange_name(name);
     find(&api, &vhost, &name)?;
     Rights::new(&api, &caller, &vhost).configure_exchange(&name)?;
-    caller.control(&api).delete_exchange(&vhost, &name, parameters.is_set("if-unused")).await?;
+    let if_unused = parameters.is_set("if-unused");
+    caller.control(&api).apply(Command::DeleteExchange { vhost, name, if_unused }).await?;
     Ok(reply::no_content())
 }

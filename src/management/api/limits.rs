@@ -6,7 +6,8 @@ use axum::routing::{get, put};
 use serde_json::{Map, Value, json};
 
 use super::policies::invalid;
-use crate::broker::topology::{UserLimits, VhostLimits};
+use super::vhosts;
+use crate::broker::topology::{Command, User, UserLimits, VhostLimits};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, ListQuery, Manager, VisibleVhost, reply,
 };
@@ -54,8 +55,7 @@ fn row(kind: &str, name: &str, limits: Limits) -> Option<Value> {
 }
 
 async fn list_vhost_limits(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let vhosts = api.control.vhosts().into_iter();
-    let visible = vhosts.filter(|(name, _)| caller.is_monitoring() || caller.may_access_vhost(&api, name));
+    let visible = vhosts::visible_settings(&api, &caller).into_iter();
     let rows = visible.filter_map(|(name, settings)| row("vhost", &name, vhost_limits(settings.limits)));
     query.reply(rows.collect::<Vec<_>>())
 }
@@ -65,7 +65,7 @@ async fn show_vhost_limits(
     VisibleVhost(_, vhost): VisibleVhost,
     query: ListQuery,
 ) -> ApiResult {
-    let limits = api.control.vhost(&vhost).ok_or_else(ApiError::object_not_found)?.limits;
+    let limits = vhosts::settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
     query.reply(row("vhost", &vhost, vhost_limits(limits)).into_iter().collect::<Vec<_>>())
 }
 
@@ -75,12 +75,12 @@ async fn set_vhost_limit(
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    let Some(settings) = api.control.vhost(&vhost) else {
+    let Some(settings) = vhosts::settings(&api, &vhost) else {
         return Err(ApiError::not_found("vhost_not_found"));
     };
     let mut limits = settings.limits;
     *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
-    caller.control(&api).set_vhost_limits(&vhost, limits).await?;
+    caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     Ok(reply::no_content())
 }
 
@@ -89,12 +89,16 @@ async fn clear_vhost_limit(
     Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
-    let mut limits = api.control.vhost(&vhost).ok_or_else(ApiError::object_not_found)?.limits;
+    let mut limits = vhosts::settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
     if let Some(limit) = vhost_limit(&mut limits, &name) {
         *limit = None;
-        caller.control(&api).set_vhost_limits(&vhost, limits).await?;
+        caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     }
     Ok(reply::no_content())
+}
+
+fn limits_of(api: &Api, user: &str) -> Option<UserLimits> {
+    api.control.topology().user(user).map(|user| user.limits)
 }
 
 async fn list_user_limits(
@@ -102,10 +106,9 @@ async fn list_user_limits(
     Administrator(_): Administrator,
     query: ListQuery,
 ) -> ApiResult {
-    let users = api.control.user_names();
-    let limits = |name: &str| api.control.user_limits(name).map(user_limits);
-    let rows = users.iter().filter_map(|name| row("user", name, limits(name)?));
-    query.reply(rows.collect::<Vec<_>>())
+    let row = |user: &User| row("user", &user.name, user_limits(user.limits));
+    let rows: Vec<_> = api.control.topology().users().into_iter().filter_map(row).collect();
+    query.reply(rows)
 }
 
 async fn show_user_limits(
@@ -114,7 +117,7 @@ async fn show_user_limits(
     Path(user): Path<String>,
     query: ListQuery,
 ) -> ApiResult {
-    let limits = api.control.user_limits(&user).ok_or_else(ApiError::object_not_found)?;
+    let limits = limits_of(&api, &user).ok_or_else(ApiError::object_not_found)?;
     query.reply(row("user", &user, user_limits(limits)).into_iter().collect::<Vec<_>>())
 }
 
@@ -124,9 +127,9 @@ async fn set_user_limit(
     Path((user, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    let mut limits = api.control.user_limits(&user).ok_or_else(|| ApiError::not_found("user_not_found"))?;
+    let mut limits = limits_of(&api, &user).ok_or_else(|| ApiError::not_found("user_not_found"))?;
     *user_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
-    caller.control(&api).set_user_limits(&user, limits).await?;
+    caller.control(&api).apply(Command::SetUserLimits { name: user, limits }).await?;
     Ok(reply::no_content())
 }
 
@@ -135,10 +138,10 @@ async fn clear_user_limit(
     Administrator(caller): Administrator,
     Path((user, name)): Path<(String, String)>,
 ) -> ApiResult {
-    let mut limits = api.control.user_limits(&user).ok_or_else(ApiError::object_not_found)?;
+    let mut limits = limits_of(&api, &user).ok_or_else(ApiError::object_not_found)?;
     if let Some(limit) = user_limit(&mut limits, &name) {
         *limit = None;
-        caller.control(&api).set_user_limits(&user, limits).await?;
+        caller.control(&api).apply(Command::SetUserLimits { name: user, limits }).await?;
     }
     Ok(reply::no_content())
 }

@@ -93,7 +93,7 @@ async fn require_this_node(api: &Api, node: &str) -> Result<(), ApiError> {
     if node == api.config.node.name {
         return Ok(());
     }
-    let nodes = api.control.node_list().await;
+    let nodes = api.control.statistics().node_list().await;
     let is_known =
         nodes.value.iter().map(|node| &node.name).chain(&nodes.missing_nodes).any(|name| name == node);
     if !is_known {

@@ -29,10 +29,11 @@ pub(super) fn routes() -> Router<Api> {
 /// Returns all nodes. Nodes that do not answer are reported as not running.
 async fn rows(api: &Api, parameters: &Parameters) -> Vec<Value> {
     let mut histories = match node_spans(parameters) {
-        Some(spans) => api.control.histories(HistoryOf::Node, spans).await,
+        Some(spans) => api.control.statistics().histories(HistoryOf::Node, spans).await,
         None => Vec::new(),
     };
-    let (nodes, status) = tokio::join!(api.control.node_list(), api.control.cluster_status(false));
+    let (statistics, cluster) = (api.control.statistics(), api.control.cluster());
+    let (nodes, status) = tokio::join!(statistics.node_list(), cluster.status(false));
     let members = status.map(|status| status.nodes).unwrap_or_default();
     let is_drained = |name: &str| members.iter().any(|node| node.name == name && node.is_draining);
     let mut rows: Vec<_> = nodes
@@ -56,12 +57,12 @@ fn row(api: &Api, node: &NodeStats, is_drained: bool, histories: &Histories) -> 
     let details = json!({
         "partitions": [],
         "os_pid": node.process_id.to_string(),
-        "fd_total": node.fds_max,
-        "sockets_total": node.connections_max,
-        "mem_limit": node.memory_limit_bytes,
-        "mem_alarm": node.memory_alarm,
-        "disk_free_limit": node.disk_free_limit_bytes,
-        "disk_free_alarm": node.disk_alarm,
+        "fd_total": node.resources.fds_max,
+        "sockets_total": node.clients.connections_max,
+        "mem_limit": node.resources.memory_limit_bytes,
+        "mem_alarm": node.resources.memory_alarm,
+        "disk_free_limit": node.resources.disk_free_limit_bytes,
+        "disk_free_alarm": node.resources.disk_alarm,
         "proc_total": 1_048_576,
         "rates_mode": "basic",
         "uptime": node.now_ms.saturating_sub(node.started_ms),
@@ -99,11 +100,11 @@ fn row(api: &Api, node: &NodeStats, is_drained: bool, histories: &Histories) -> 
         "io_seek_avg_time_details": {"rate": 0.0},
     });
     let counts = [
-        ("mem_used", node.memory_bytes),
-        ("fd_used", node.fds),
-        ("sockets_used", node.connections),
-        ("proc_used", node.connections + node.channels),
-        ("disk_free", node.disk_free_bytes),
+        ("mem_used", node.resources.memory_bytes),
+        ("fd_used", node.resources.fds),
+        ("sockets_used", node.clients.connections),
+        ("proc_used", node.clients.connections + node.clients.channels),
+        ("disk_free", node.resources.disk_free_bytes),
         ("gc_num", 0),
         ("gc_bytes_reclaimed", 0),
         ("context_switches", 0),
@@ -162,13 +163,13 @@ async fn show(
 
 /// Returns the memory use of a node: queues and the rest.
 async fn memory_parts(api: &Api, name: &str) -> Result<[(&'static str, u64); 4], ApiError> {
-    let nodes = api.control.node_list().await.value;
+    let nodes = api.control.statistics().node_list().await.value;
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
     let (classic, quorum) =
         (node.classic.in_memory_bytes, node.quorum.in_memory_bytes + node.stream.in_memory_bytes);
-    let rest = node.memory_bytes.saturating_sub(classic + quorum);
+    let rest = node.resources.memory_bytes.saturating_sub(classic + quorum);
     Ok([
-        ("total", node.memory_bytes),
+        ("total", node.resources.memory_bytes),
         ("queue_procs", classic),
         ("quorum_queue_procs", quorum),
         ("other_system", rest),

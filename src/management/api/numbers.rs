@@ -70,7 +70,7 @@ impl Histories {
     pub(super) async fn fetch(api: &Api, of: HistoryOf, parameters: &Parameters) -> Self {
         let mut sum = Self::default();
         if let Some(spans) = spans(parameters) {
-            for (_, series) in api.control.histories(of, spans).await {
+            for (_, series) in api.control.statistics().histories(of, spans).await {
                 sum.add(Self(series.0));
             }
         }

@@ -4,9 +4,10 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
+use super::common::Object;
 use super::connections;
 use super::numbers::{Histories, MessageStats, Rate};
 use super::parameters::cluster_tags;
@@ -35,33 +36,47 @@ pub(super) fn routes() -> Router<Api> {
     Router::new().route("/api/overview", get(overview)).route("/api/version", get(version))
 }
 
-#[derive(Serialize)]
-struct OverviewFields {
-    management_version: &'static str,
-    rates_mode: &'static str,
-    sample_retention_policies: Value,
-    exchange_types: Vec<ExchangeType>,
-    product_version: &'static str,
-    product_name: &'static str,
-    rabbitmq_version: &'static str,
-    cluster_name: String,
-    cluster_tags: Value,
-    erlang_version: &'static str,
-    erlang_full_version: &'static str,
-    release_series_support_status: &'static str,
-    disable_stats: bool,
-    enable_queue_totals: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message_stats: Option<MessageStats>,
-    churn_rates: Map<String, Value>,
-    queue_totals: Map<String, Value>,
-    object_totals: ObjectTotals,
-    statistics_db_event_queue: u64,
-    node: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    listeners: Option<Vec<Value>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    contexts: Option<Vec<Value>>,
+struct Row {
+    api: Api,
+    overview: Overview,
+    histories: Histories,
+    totals: Totals,
+    is_monitoring: bool,
+}
+
+impl Serialize for Row {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { api, overview, histories, totals, is_monitoring } = self;
+        let (message_stats, queue_totals, object_totals) = totals;
+        let ages_s = [60, 3600, 28800];
+        let retention = json!({"global": ages_s, "basic": ages_s, "detailed": ages_s});
+        let types =
+            EXCHANGE_TYPES.map(|(name, description)| ExchangeType { name, description, enabled: true });
+        let mut object = Object::new(serializer)?;
+        object.field("management_version", COMPATIBLE_VERSION)?;
+        object.field("rates_mode", "basic")?;
+        object.field("sample_retention_policies", retention)?;
+        object.field("exchange_types", types.as_slice())?;
+        object.field("product_version", env!("CARGO_PKG_VERSION"))?;
+        object.field("product_name", "Warren")?;
+        object.field("rabbitmq_version", COMPATIBLE_VERSION)?;
+        object.field("cluster_name", api.control.cluster_name())?;
+        object.field("cluster_tags", cluster_tags(api))?;
+        object.field("erlang_version", "")?;
+        object.field("erlang_full_version", "")?;
+        object.field("release_series_support_status", "supported")?;
+        object.field("disable_stats", false)?;
+        object.field("enable_queue_totals", false)?;
+        object.field("message_stats", message_stats)?;
+        object.field("churn_rates", churn(&overview.nodes, histories))?;
+        object.field("queue_totals", queue_totals)?;
+        object.field("object_totals", object_totals)?;
+        object.field("statistics_db_event_queue", 0)?;
+        object.field("node", &overview.node)?;
+        object.optional("listeners", is_monitoring.then(|| listeners(api, &overview.node)))?;
+        object.optional("contexts", is_monitoring.then(|| contexts(api, &overview.node)))?;
+        object.end()
+    }
 }
 
 #[derive(Serialize)]
@@ -94,38 +109,12 @@ async fn overview(
     parameters: Parameters,
     query: ListQuery,
 ) -> Response {
-    let overview = api.control.overview().await.value;
+    let overview = api.control.statistics().overview().await.value;
     let histories = Histories::fetch(&api, HistoryOf::Node, &parameters).await;
     let is_monitoring = caller.is_monitoring();
-    let (message_stats, queue_totals, object_totals) =
+    let totals =
         if is_monitoring { all_totals(&overview, &histories) } else { visible_totals(&api, &caller).await };
-    let fields = OverviewFields {
-        management_version: COMPATIBLE_VERSION,
-        rates_mode: "basic",
-        sample_retention_policies: json!({"global": [60, 3600, 28800], "basic": [60, 3600, 28800], "detailed": [60, 3600, 28800]}),
-        exchange_types: EXCHANGE_TYPES
-            .map(|(name, description)| ExchangeType { name, description, enabled: true })
-            .into(),
-        product_version: env!("CARGO_PKG_VERSION"),
-        product_name: "Warren",
-        rabbitmq_version: COMPATIBLE_VERSION,
-        cluster_name: api.control.cluster_name(),
-        cluster_tags: cluster_tags(&api),
-        erlang_version: "",
-        erlang_full_version: "",
-        release_series_support_status: "supported",
-        disable_stats: false,
-        enable_queue_totals: false,
-        message_stats: Some(message_stats),
-        churn_rates: churn(&overview.nodes, &histories),
-        queue_totals,
-        object_totals,
-        statistics_db_event_queue: 0,
-        node: overview.node.clone(),
-        listeners: is_monitoring.then(|| listeners(&api, &overview.node)),
-        contexts: is_monitoring.then(|| contexts(&api, &overview.node)),
-    };
-    query.reply_one(&fields)
+    query.reply_one(&Row { api, overview, histories, totals, is_monitoring })
 }
 
 type Totals = (MessageStats, Map<String, Value>, ObjectTotals);
@@ -137,9 +126,9 @@ fn all_totals(overview: &Overview, histories: &Histories) -> Totals {
     let unacked = sum(|node| node.queues().unacked);
     let messages = sum(|node| node.queues().messages());
     let object_totals = ObjectTotals {
-        channels: sum(|node| node.channels),
-        connections: sum(|node| node.connections),
-        consumers: sum(|node| node.consumers),
+        channels: sum(|node| node.clients.channels),
+        connections: sum(|node| node.clients.connections),
+        consumers: sum(|node| node.clients.consumers),
         exchanges: overview.exchanges,
         queues: overview.queues,
     };
@@ -161,7 +150,7 @@ async fn visible_totals(api: &Api, caller: &Caller) -> Totals {
         connections,
         consumers: totals.consumers,
         // The default exchange has no entry.
-        exchanges: vhosts.iter().map(|vhost| api.control.exchanges(vhost).len() as u64 + 1).sum(),
+        exchanges: vhosts.iter().map(|vhost| api.control.topology().exchanges(vhost).len() as u64 + 1).sum(),
         queues: totals.queues,
     };
     let histories = Histories::default();
@@ -173,8 +162,8 @@ fn message_stats(nodes: &[NodeStats], histories: &Histories) -> MessageStats {
     let mut counts = MessageCounts::default();
     let mut rates = [0.0; MessageCounts::COUNT];
     for node in nodes {
-        counts.add(&node.messages);
-        rates.iter_mut().zip(&node.message_rates).for_each(|(sum, rate)| *sum += rate);
+        counts.add(&node.clients.messages);
+        rates.iter_mut().zip(&node.clients.message_rates).for_each(|(sum, rate)| *sum += rate);
     }
     let writes = nodes.iter().map(|node| node.storage.log_syncs).sum();
     MessageStats::new(&counts, &rates).with_disk(0, writes).with(histories)

@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 
 use super::limits::{parse_vhost_limits, vhost_limits_object};
 use super::policies::{self, invalid, validation_error};
+use super::{shovels, vhosts};
 use crate::broker::policy::PolicyScope;
 use crate::broker::shovel;
-use crate::broker::topology::VhostLimits;
+use crate::broker::topology::{Command, VhostLimits};
 use crate::management::definitions::{policy_parameter, shovel_parameter};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Policymaker, reply,
@@ -62,17 +63,18 @@ impl Component {
     fn rows(self, api: &Api, vhost: &str) -> Vec<Value> {
         match self {
             Self::VhostLimits => {
-                let limits = api.control.vhost(vhost).map(|settings| vhost_limits_object(settings.limits));
+                let limits =
+                    vhosts::settings(api, vhost).map(|settings| vhost_limits_object(settings.limits));
                 let row =
                     |value| json!({"value": value, "vhost": vhost, "component": self.name(), "name": LIMITS});
                 limits.filter(|limits| !limits.is_empty()).map(row).into_iter().collect()
             }
             Self::Policy(scope) => {
-                let policies = api.control.policies(vhost, scope).into_iter();
+                let policies = api.control.topology().policies(vhost, scope).into_iter();
                 policies.map(|policy| policy_parameter(self.name(), vhost, &policy)).collect()
             }
             Self::Shovel => {
-                api.control.shovels(vhost).iter().map(|shovel| shovel_parameter(shovel)).collect()
+                shovels::of_vhost(api, vhost).iter().map(|shovel| shovel_parameter(shovel)).collect()
             }
         }
     }
@@ -124,7 +126,7 @@ async fn put(
     Path((component, vhost, name)): Path<(String, String, String)>,
     body: Body,
 ) -> ApiResult {
-    if api.control.vhost(&vhost).is_none() {
+    if !api.control.topology().has_vhost(&vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
     caller.require_access(&api, &vhost)?;
@@ -136,7 +138,8 @@ async fn put(
     match found {
         Component::VhostLimits if name == LIMITS => {
             let is_new = found.rows(&api, &vhost).is_empty();
-            caller.control(&api).set_vhost_limits(&vhost, parse_vhost_limits(value)?).await?;
+            let limits = parse_vhost_limits(value)?;
+            caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
             Ok(reply::put(is_new))
         }
         Component::VhostLimits => Err(invalid(&format!("the only parameter of {component} is '{LIMITS}'"))),
@@ -169,7 +172,8 @@ async fn delete(
     require_tag(&caller, found)?;
     match found {
         Component::VhostLimits => {
-            caller.control(&api).set_vhost_limits(&vhost, VhostLimits::default()).await?;
+            let limits = VhostLimits::default();
+            caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
             Ok(reply::no_content())
         }
         Component::Policy(scope) => policies::clear(&caller.control(&api), &vhost, scope, &name).await,
@@ -191,13 +195,20 @@ fn require_tag(caller: &Caller, component: Component) -> Result<(), ApiError> {
 }
 
 /// Parses the value of a parameter; invalid JSON becomes a string.
-fn value_of(text: String) -> Value {
-    serde_json::from_str(&text).unwrap_or(Value::String(text))
+fn value_of(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|_| text.into())
+}
+
+fn global_parameter(api: &Api, name: &str) -> Option<String> {
+    api.control.topology().parameter(name).map(str::to_owned)
 }
 
 async fn list_global(State(api): State<Api>, Policymaker(_): Policymaker, query: ListQuery) -> ApiResult {
-    let all = api.control.global_parameters().into_iter();
-    query.reply(all.map(|(name, value)| json!({"name": name, "value": value_of(value)})).collect::<Vec<_>>())
+    let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    let all: Vec<_> = api.control.topology().parameters().map(owned).collect();
+    query.reply(
+        all.iter().map(|(name, value)| json!({"name": name, "value": value_of(value)})).collect::<Vec<_>>(),
+    )
 }
 
 async fn show_global(
@@ -205,8 +216,7 @@ async fn show_global(
     Policymaker(_): Policymaker,
     Path(name): Path<String>,
 ) -> ApiResult {
-    let value = api.control.global_parameter(&name);
-    reply::found(value.map(|value| json!({"name": name, "value": value_of(value)})))
+    reply::found(global_parameter(&api, &name).map(|value| json!({"name": name, "value": value_of(&value)})))
 }
 
 async fn put_global(
@@ -216,8 +226,8 @@ async fn put_global(
     body: Body,
 ) -> ApiResult {
     body.require(&["value"])?;
-    let is_new = caller.control(&api).set_global_parameter(&name, &body.0["value"].to_string()).await?;
-    Ok(reply::put(is_new))
+    let value = Some(body.0["value"].to_string());
+    Ok(reply::put(caller.control(&api).apply(Command::PutParameter { name, value }).await?))
 }
 
 async fn delete_global(
@@ -225,16 +235,16 @@ async fn delete_global(
     Policymaker(caller): Policymaker,
     Path(name): Path<String>,
 ) -> ApiResult {
-    if api.control.global_parameter(&name).is_none() {
+    if global_parameter(&api, &name).is_none() {
         return Err(ApiError::object_not_found());
     }
-    caller.control(&api).clear_global_parameter(&name).await?;
+    caller.control(&api).apply(Command::PutParameter { name, value: None }).await?;
     Ok(reply::no_content())
 }
 
 /// Returns the tags that operators have set for the cluster.
 pub(super) fn cluster_tags(api: &Api) -> Value {
-    api.control.global_parameter(CLUSTER_TAGS).map_or_else(|| json!({}), value_of)
+    global_parameter(api, CLUSTER_TAGS).as_deref().map_or_else(|| json!({}), value_of)
 }
 
 async fn show_cluster_name(State(api): State<Api>, Manager(_): Manager) -> axum::response::Response {
@@ -248,6 +258,7 @@ async fn put_cluster_name(
 ) -> ApiResult {
     body.require(&["name"])?;
     let name = body.text("name")?.ok_or_else(|| ApiError::bad_request("name should be a string"))?;
-    caller.control(&api).set_global_parameter(CLUSTER_NAME, &Value::from(name).to_string()).await?;
+    let value = Some(Value::from(name).to_string());
+    caller.control(&api).apply(Command::PutParameter { name: CLUSTER_NAME.to_owned(), value }).await?;
     Ok(reply::no_content())
 }

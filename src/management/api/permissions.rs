@@ -7,11 +7,11 @@ use fancy_regex::Regex;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
+use crate::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
+use crate::broker::topology::Command;
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, reply,
 };
-use crate::node::{PermissionInfo, TopicPermissionInfo};
 
 pub(super) fn routes() -> Router<Api> {
     let topics = "/api/topic-permissions/{vhost}/{user}";
@@ -29,8 +29,18 @@ pub(super) fn routes() -> Router<Api> {
 
 /// A row in a list of permissions or topic permissions.
 trait PermissionRow: Serialize + Sized {
+    /// Returns the rows for the rights of a user in a virtual host.
+    fn of(user: &str, vhost: &str, rights: &VhostRights) -> impl Iterator<Item = Self>;
+
     /// Returns the rows for all users and virtual hosts, or for selected ones.
-    fn rows(api: &Api, user: Option<&str>, vhost: Option<&str>) -> Vec<Self>;
+    fn rows(api: &Api, user: Option<&str>, vhost: Option<&str>) -> Vec<Self> {
+        let topology = api.control.topology();
+        let users = topology.users().into_iter().filter(|known| user.is_none_or(|user| *known.name == *user));
+        let all =
+            users.flat_map(|user| user.permissions.iter().map(|(name, rights)| (&user.name, name, rights)));
+        let selected = all.filter(|(_, name, _)| vhost.is_none_or(|vhost| ***name == *vhost));
+        selected.flat_map(|(user, vhost, rights)| Self::of(user, vhost, rights)).collect()
+    }
 }
 
 #[derive(Serialize)]
@@ -43,12 +53,11 @@ struct Row {
 }
 
 impl PermissionRow for Row {
-    fn rows(api: &Api, user: Option<&str>, vhost: Option<&str>) -> Vec<Self> {
-        let row = |info: PermissionInfo| {
-            let PermissionSpec { configure, write, read } = info.spec;
-            Self { user: info.user.to_string(), vhost: info.vhost.to_string(), configure, write, read }
-        };
-        api.control.permissions(user, vhost).into_iter().map(row).collect()
+    fn of(user: &str, vhost: &str, rights: &VhostRights) -> impl Iterator<Item = Self> {
+        rights.permission.iter().map(|permission| {
+            let PermissionSpec { configure, write, read } = permission.spec();
+            Self { user: user.to_owned(), vhost: vhost.to_owned(), configure, write, read }
+        })
     }
 }
 
@@ -62,13 +71,11 @@ struct TopicRow {
 }
 
 impl PermissionRow for TopicRow {
-    fn rows(api: &Api, user: Option<&str>, vhost: Option<&str>) -> Vec<Self> {
-        let row = |info: TopicPermissionInfo| {
-            let TopicPermissionSpec { write, read } = info.spec;
-            let (user, vhost) = (info.user.to_string(), info.vhost.to_string());
-            Self { user, vhost, exchange: info.exchange, write, read }
-        };
-        api.control.topic_permissions(user, vhost).into_iter().map(row).collect()
+    fn of(user: &str, vhost: &str, rights: &VhostRights) -> impl Iterator<Item = Self> {
+        rights.topics.iter().map(|(exchange, topic)| {
+            let TopicPermissionSpec { write, read } = topic.spec().clone();
+            Self { user: user.to_owned(), vhost: vhost.to_owned(), exchange: exchange.clone(), write, read }
+        })
     }
 }
 
@@ -79,11 +86,11 @@ fn rows_of<T: PermissionRow>(api: &Api, vhost: &str, user: &str) -> Result<Vec<T
 }
 
 fn require_user(api: &Api, user: &str) -> Result<(), ApiError> {
-    api.control.user(user).map(drop).ok_or_else(ApiError::object_not_found)
+    api.control.topology().user(user).map(drop).ok_or_else(ApiError::object_not_found)
 }
 
 fn require_vhost(api: &Api, vhost: &str) -> Result<(), ApiError> {
-    api.control.vhost(vhost).map(drop).ok_or_else(ApiError::object_not_found)
+    api.control.topology().vhost_settings(vhost).map(drop).ok_or_else(ApiError::object_not_found)
 }
 
 fn require_both(api: &Api, vhost: &str, user: &str) -> Result<(), ApiError> {
@@ -141,7 +148,7 @@ async fn put(
     let spec =
         PermissionSpec { configure: pattern("configure")?, write: pattern("write")?, read: pattern("read")? };
     require_both(&api, &vhost, &user).map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
-    Ok(reply::put(caller.control(&api).set_permissions(&user, &vhost, spec).await?))
+    Ok(reply::put(caller.control(&api).apply(Command::SetPermissions { user, vhost, spec }).await?))
 }
 
 /// Parses a regular expression in a request body.
@@ -161,7 +168,7 @@ async fn delete(
     Path((vhost, user)): Path<(String, String)>,
 ) -> ApiResult {
     rows_of::<Row>(&api, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
-    caller.control(&api).clear_permissions(&user, &vhost).await?;
+    caller.control(&api).apply(Command::ClearPermissions { user, vhost }).await?;
     Ok(reply::no_content())
 }
 
@@ -193,10 +200,11 @@ async fn put_topic(
     body: Body,
 ) -> ApiResult {
     body.require(&["exchange", "write", "read"])?;
-    let exchange = body.text("exchange")?.unwrap_or_default();
+    let exchange = body.text("exchange")?.unwrap_or_default().to_owned();
     let spec = TopicPermissionSpec { write: pattern(&body, "write")?, read: pattern(&body, "read")? };
     require_both(&api, &vhost, &user).map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
-    Ok(reply::put(caller.control(&api).set_topic_permissions(&user, &vhost, exchange, spec).await?))
+    let command = Command::SetTopicPermissions { user, vhost, exchange, spec };
+    Ok(reply::put(caller.control(&api).apply(command).await?))
 }
 
 async fn delete_topics(
@@ -204,7 +212,7 @@ async fn delete_topics(
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
 ) -> ApiResult {
-    clear_topics(&api, &caller, (&vhost, &user), None).await
+    clear_topics(&api, &caller, (vhost, user), None).await
 }
 
 async fn delete_topic(
@@ -212,19 +220,19 @@ async fn delete_topic(
     Administrator(caller): Administrator,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
 ) -> ApiResult {
-    clear_topics(&api, &caller, (&vhost, &user), Some(&exchange)).await
+    clear_topics(&api, &caller, (vhost, user), Some(exchange)).await
 }
 
 async fn clear_topics(
     api: &Api,
     caller: &Caller,
-    (vhost, user): (&str, &str),
-    exchange: Option<&str>,
+    (vhost, user): (String, String),
+    exchange: Option<String>,
 ) -> ApiResult {
-    let rows = rows_of::<TopicRow>(api, vhost, user)?;
-    if !rows.iter().any(|row| exchange.is_none_or(|exchange| exchange == row.exchange)) {
+    let rows = rows_of::<TopicRow>(api, &vhost, &user)?;
+    if !rows.iter().any(|row| exchange.as_ref().is_none_or(|exchange| *exchange == row.exchange)) {
         return Err(ApiError::object_not_found());
     }
-    caller.control(api).clear_topic_permissions(user, vhost, exchange).await?;
+    caller.control(api).apply(Command::ClearTopicPermissions { user, vhost, exchange }).await?;
     Ok(reply::no_content())
 }

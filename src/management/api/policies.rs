@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::common::Table;
 use crate::broker::policy::{Policy, PolicyScope, PolicySpec};
+use crate::broker::topology::Command;
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Policymaker, reply,
 };
@@ -62,7 +63,7 @@ impl Serialize for Row {
 
 /// Returns the policies of a virtual host, sorted by name.
 fn rows(api: &Api, vhost: &Arc<str>, scope: PolicyScope) -> Vec<Row> {
-    let mut policies = api.control.policies(vhost, scope);
+    let mut policies = api.control.topology().policies(vhost, scope);
     policies.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     policies.into_iter().map(|policy| Row { vhost: Arc::clone(vhost), policy }).collect()
 }
@@ -87,7 +88,7 @@ fn list(scope: PolicyScope) -> MethodRouter<Api> {
 }
 
 fn require_policy_access(api: &Api, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
-    if api.control.vhost(vhost).is_none() {
+    if !api.control.topology().has_vhost(vhost) {
         return Err(ApiError::object_not_found());
     }
     if caller.is_administrator() || caller.may_access_vhost(api, vhost) {
@@ -122,7 +123,8 @@ fn show(
     query: &ListQuery,
 ) -> ApiResult {
     require_policy_access(api, caller, &vhost)?;
-    let policy = api.control.policy(&vhost, scope, &name).ok_or_else(ApiError::object_not_found)?;
+    let policy = api.control.topology().policy(&vhost, scope, &name).cloned();
+    let policy = policy.ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&Row { vhost: vhost.into(), policy }))
 }
 
@@ -151,7 +153,7 @@ async fn put(
     scope: PolicyScope,
     body: &Body,
 ) -> ApiResult {
-    if api.control.vhost(&vhost).is_none() {
+    if !api.control.topology().has_vhost(&vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
     require_policy_access(api, caller, &vhost)?;
@@ -166,8 +168,9 @@ pub(super) async fn set(
     name: &str,
     body: &Body,
 ) -> ApiResult {
-    let is_new = control.set_policy(vhost, scope, name, spec(body)?).await.map_err(validation_error)?;
-    Ok(reply::put(is_new))
+    let command =
+        Command::SetPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned(), spec: spec(body)? };
+    control.apply(command).await.map(reply::put).map_err(validation_error)
 }
 
 /// Parses the policy in a request body.
@@ -232,7 +235,8 @@ async fn delete(
 
 /// Deletes a policy.
 pub(super) async fn clear(control: &Control, vhost: &str, scope: PolicyScope, name: &str) -> ApiResult {
-    control.clear_policy(vhost, scope, name).await.map_err(|error| match error {
+    let command = Command::ClearPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned() };
+    control.apply(command).await.map_err(|error| match error {
         ControlError::NotFound(_) => ApiError::object_not_found(),
         other => other.into(),
     })?;

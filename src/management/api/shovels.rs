@@ -23,7 +23,7 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let shovels = caller.vhosts(&api).iter().flat_map(|vhost| api.control.shovels(vhost)).collect();
+    let shovels = caller.vhosts(&api).iter().flat_map(|vhost| of_vhost(&api, vhost)).collect();
     query.reply(rows(&api, shovels).await)
 }
 
@@ -32,7 +32,7 @@ async fn list_of_vhost(
     VisibleVhost(_, vhost): VisibleVhost,
     query: ListQuery,
 ) -> ApiResult {
-    query.reply(rows(&api, api.control.shovels(&vhost)).await)
+    query.reply(rows(&api, of_vhost(&api, &vhost)).await)
 }
 
 async fn show(
@@ -67,17 +67,20 @@ async fn restart(
     Ok(reply::no_content())
 }
 
+/// Returns the shovels of a virtual host, sorted by name.
+pub(super) fn of_vhost(api: &Api, vhost: &str) -> Vec<Arc<Shovel>> {
+    api.control.topology().shovels().filter(|shovel| shovel.vhost() == vhost).cloned().collect()
+}
+
 fn find(api: &Api, vhost: &str, name: &str) -> Result<Arc<Shovel>, ApiError> {
-    api.control
-        .with_topology(|topology| topology.shovel(vhost, name).cloned())
-        .ok_or_else(ApiError::object_not_found)
+    api.control.topology().shovel(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
 }
 
 async fn rows(api: &Api, shovels: Vec<Arc<Shovel>>) -> Vec<Value> {
     if shovels.is_empty() {
         return Vec::new();
     }
-    let running = api.control.running_shovels().await;
+    let running = api.control.statistics().running_shovels().await;
     let not_started = ShovelStatus { since_ms: api.control.now_ms(), ..ShovelStatus::default() };
     let status_of = |shovel: &Shovel| running.get(&(shovel.vhost().to_owned(), shovel.name().to_owned()));
     shovels.iter().map(|shovel| row(shovel, status_of(shovel).unwrap_or(&not_started))).collect()

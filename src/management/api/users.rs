@@ -1,7 +1,5 @@
 //! Users.
 
-use std::collections::BTreeSet;
-
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -12,8 +10,9 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::limits::user_limits_object;
+use crate::broker::topology::{Command, User};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, Manager, reply};
-use crate::node::{NewPassword, UserInfo};
+use crate::node::{Control, NewPassword};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -33,20 +32,25 @@ struct Row {
     limits: Map<String, Value>,
 }
 
-impl From<UserInfo> for Row {
-    fn from(user: UserInfo) -> Self {
+impl From<&User> for Row {
+    fn from(user: &User) -> Self {
+        let (hashing_algorithm, hash) = Control::split_password_hash(&user.password_hash);
         Self {
             name: user.name.to_string(),
-            password_hash: user.password_hash,
-            hashing_algorithm: user.hashing_algorithm,
-            tags: user.tags,
+            password_hash: hash.to_owned(),
+            hashing_algorithm,
+            tags: user.tag_list().map(str::to_owned).collect(),
             limits: user_limits_object(user.limits),
         }
     }
 }
 
+fn rows(api: &Api, filter: impl Fn(&User) -> bool) -> Vec<Row> {
+    api.control.topology().users().into_iter().filter(|user| filter(user)).map(Row::from).collect()
+}
+
 async fn list(State(api): State<Api>, Administrator(_): Administrator, query: ListQuery) -> ApiResult {
-    query.reply(api.control.users().into_iter().map(Row::from).collect())
+    query.reply(rows(&api, |_| true))
 }
 
 async fn list_without_permissions(
@@ -54,10 +58,7 @@ async fn list_without_permissions(
     Administrator(_): Administrator,
     query: ListQuery,
 ) -> ApiResult {
-    let with_permissions: BTreeSet<_> =
-        api.control.permissions(None, None).into_iter().map(|permission| permission.user).collect();
-    let without = api.control.users().into_iter().filter(|user| !with_permissions.contains(&user.name));
-    query.reply(without.map(Row::from).collect())
+    query.reply(rows(&api, |user| user.permissions.values().all(|rights| rights.permission.is_none())))
 }
 
 /// Users can see themselves. A user with a token may have the same name as an internal user, but is a
@@ -72,8 +73,8 @@ async fn show(
     if caller.identity.token.is_some() && !caller.is_administrator() {
         return Err(ApiError::no_access());
     }
-    let user = api.control.user(&name).ok_or_else(ApiError::object_not_found)?;
-    Ok(query.reply_one(&Row::from(user)))
+    let row = api.control.topology().user(&name).map(Row::from).ok_or_else(ApiError::object_not_found)?;
+    Ok(query.reply_one(&row))
 }
 
 async fn put(
@@ -121,10 +122,10 @@ async fn delete(
     Administrator(caller): Administrator,
     Path(name): Path<String>,
 ) -> ApiResult {
-    if api.control.user(&name).is_none() {
+    if api.control.topology().user(&name).is_none() {
         return Err(ApiError::object_not_found());
     }
-    caller.control(&api).delete_user(&name).await?;
+    caller.control(&api).apply(Command::DeleteUser { name }).await?;
     Ok(reply::no_content())
 }
 
@@ -133,11 +134,11 @@ async fn delete_many(State(api): State<Api>, Administrator(caller): Administrato
     let names = body.0["users"].as_array().map(|names| names.iter().map(Value::as_str).collect());
     let names: Option<Option<Vec<_>>> = names;
     let names = names.flatten().ok_or_else(|| ApiError::bad_request("users should be an array of names"))?;
-    if let Some(unknown) = names.iter().find(|name| api.control.user(name).is_none()) {
+    if let Some(unknown) = names.iter().find(|name| api.control.topology().user(name).is_none()) {
         return Err(ApiError::bad_request(json!(["no_such_user", unknown])));
     }
     for name in names {
-        caller.control(&api).delete_user(name).await?;
+        caller.control(&api).apply(Command::DeleteUser { name: name.to_owned() }).await?;
     }
     Ok(reply::no_content())
 }

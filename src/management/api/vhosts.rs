@@ -9,10 +9,10 @@ use axum::routing::{get, post};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::common::split_tags;
+use super::common::{Object, split_tags};
 use super::numbers::{Histories, MessageStats, Rate, rounded};
 use crate::broker::rights::PermissionSpec;
-use crate::broker::topology::VhostSettings;
+use crate::broker::topology::{Command, VhostSettings};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, reply,
 };
@@ -25,30 +25,6 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/vhosts/{vhost}", get(show).put(put).delete(delete))
         .route("/api/vhosts/{vhost}/start/{node}", post(start))
         .route("/api/vhosts/{vhost}/deletion/protection", post(protect).delete(unprotect))
-}
-
-#[derive(Serialize)]
-struct VhostFields<'a> {
-    name: &'a str,
-    description: &'a str,
-    tags: Vec<&'a str>,
-    default_queue_type: &'a str,
-    metadata: Metadata<'a>,
-    protected_from_deletion: bool,
-    tracing: bool,
-    cluster_state: &'a BTreeMap<String, &'static str>,
-    messages: u64,
-    messages_details: Rate,
-    messages_ready: u64,
-    messages_ready_details: Rate,
-    messages_unacknowledged: u64,
-    messages_unacknowledged_details: Rate,
-    recv_oct: u64,
-    recv_oct_details: Rate,
-    send_oct: u64,
-    send_oct_details: Rate,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message_stats: Option<MessageStats>,
 }
 
 /// Totals of the queues and clients of virtual hosts.
@@ -65,14 +41,15 @@ pub(super) struct VhostTotals {
 
 /// Returns the totals of all virtual hosts, or of one.
 async fn fetch_totals(api: &Api, vhost: Option<&str>) -> HashMap<String, VhostTotals> {
-    let (queues, vhosts) = tokio::join!(api.control.queue_list(vhost), api.control.vhost_stats(vhost));
+    let statistics = api.control.statistics();
+    let (queues, vhosts) = tokio::join!(statistics.queue_list(vhost), statistics.vhost_stats(vhost));
     let totals = |(name, clients)| (name, VhostTotals { clients, ..VhostTotals::default() });
     let mut totals: HashMap<_, _> = vhosts.into_iter().map(totals).collect();
     for queue in queues.value {
         let sum = totals.entry(queue.entry.vhost.to_string()).or_default();
         sum.queues += 1;
         let Some(stats) = queue.stats else { continue };
-        sum.consumers += u64::from(stats.consumers);
+        sum.consumers += u64::from(stats.consumers.count);
         sum.ready += stats.ready;
         sum.unacked += stats.unacked;
         sum.messages += stats.messages();
@@ -121,34 +98,41 @@ impl Serialize for Row {
         let Self { totals, histories, .. } = self;
         let clients = &totals.clients;
         let sum = histories.sum(&["messages_ready", "messages_unacknowledged"]);
-        let fields = VhostFields {
-            name: &self.name,
-            description,
-            tags: split_tags(tags),
-            default_queue_type: default_queue_type.as_deref().unwrap_or("undefined"),
-            metadata: Metadata {
+        let mut object = Object::new(serializer)?;
+        object.field("name", &*self.name)?;
+        object.field("description", description)?;
+        object.field("tags", split_tags(tags))?;
+        object.field("default_queue_type", default_queue_type.as_deref().unwrap_or("undefined"))?;
+        object.field(
+            "metadata",
+            Metadata {
                 description,
                 tags: split_tags(tags),
                 default_queue_type: default_queue_type.as_deref(),
                 protected_from_deletion: *is_protected,
             },
-            protected_from_deletion: *is_protected,
-            tracing: self.is_traced,
-            cluster_state: &self.nodes,
-            messages: totals.messages,
-            messages_details: sum.map_or_else(Rate::default, Rate::History),
-            messages_ready: totals.ready,
-            messages_ready_details: histories.rate("messages_ready", 0.0),
-            messages_unacknowledged: totals.unacked,
-            messages_unacknowledged_details: histories.rate("messages_unacknowledged", 0.0),
-            recv_oct: clients.recv_oct,
-            recv_oct_details: histories.rate("recv_oct", rounded(clients.traffic_rates.recv_oct)),
-            send_oct: clients.send_oct,
-            send_oct_details: histories.rate("send_oct", rounded(clients.traffic_rates.send_oct)),
-            message_stats: (!clients.counts.is_zero())
+        )?;
+        object.field("protected_from_deletion", *is_protected)?;
+        object.field("tracing", self.is_traced)?;
+        object.field("cluster_state", &self.nodes)?;
+        object.field("messages", totals.messages)?;
+        object.field("messages_details", sum.map_or_else(Rate::default, Rate::History))?;
+        object.field("messages_ready", totals.ready)?;
+        object.field("messages_ready_details", histories.rate("messages_ready", 0.0))?;
+        object.field("messages_unacknowledged", totals.unacked)?;
+        object.field("messages_unacknowledged_details", histories.rate("messages_unacknowledged", 0.0))?;
+        object.field("recv_oct", clients.recv_oct)?;
+        object
+            .field("recv_oct_details", histories.rate("recv_oct", rounded(clients.traffic_rates.recv_oct)))?;
+        object.field("send_oct", clients.send_oct)?;
+        object
+            .field("send_oct_details", histories.rate("send_oct", rounded(clients.traffic_rates.send_oct)))?;
+        object.optional(
+            "message_stats",
+            (!clients.counts.is_zero())
                 .then(|| MessageStats::new(&clients.counts, &clients.rates).with(histories)),
-        };
-        fields.serialize(serializer)
+        )?;
+        object.end()
     }
 }
 
@@ -156,11 +140,21 @@ fn nodes(api: &Api) -> BTreeMap<String, &'static str> {
     BTreeMap::from([(api.config.node.name.clone(), "running")])
 }
 
+/// Returns the settings of the virtual hosts that the user may monitor or access.
+pub(super) fn visible_settings(api: &Api, caller: &Caller) -> Vec<(Arc<str>, VhostSettings)> {
+    let mut names = api.control.topology().vhosts();
+    names.retain(|name| caller.is_monitoring() || caller.may_access_vhost(api, name));
+    names.into_iter().filter_map(|name| settings(api, &name).map(|settings| (name, settings))).collect()
+}
+
+pub(super) fn settings(api: &Api, vhost: &str) -> Option<VhostSettings> {
+    api.control.topology().vhost_settings(vhost).cloned()
+}
+
 async fn list(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
     let nodes = nodes(&api);
     let mut all_totals = fetch_totals(&api, None).await;
-    let all = api.control.vhosts().into_iter();
-    let visible = all.filter(|(name, _)| caller.is_monitoring() || caller.may_access_vhost(&api, name));
+    let visible = visible_settings(&api, &caller).into_iter();
     let row = |(name, settings): (Arc<str>, VhostSettings)| {
         let totals = all_totals.remove(&*name).unwrap_or_default();
         let is_traced = api.control.is_traced(&name);
@@ -176,7 +170,7 @@ async fn show(
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let settings = api.control.vhost(&vhost).ok_or_else(ApiError::object_not_found)?;
+    let settings = settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?;
     caller.require_visible(&api, &vhost)?;
     let totals = fetch_totals(&api, Some(&vhost)).await.remove(&vhost).unwrap_or_default();
     let is_traced = api.control.is_traced(&vhost);
@@ -198,8 +192,8 @@ async fn put(
     let default_queue_type = body.text("default_queue_type")?.or(body.text("defaultqueuetype")?);
     let default_queue_type = default_queue_type.filter(|name| *name != "undefined");
     let control = caller.control(&api);
-    let before = api.control.vhost(&vhost);
-    let is_new = before.is_none() && control.create_vhost(&vhost).await?;
+    let before = settings(&api, &vhost);
+    let is_new = before.is_none() && control.apply(Command::CreateVhost { name: vhost.clone() }).await?;
     let before = before.unwrap_or_default();
     let has_metadata = ["description", "tags", "default_queue_type", "defaultqueuetype"]
         .iter()
@@ -209,18 +203,19 @@ async fn put(
         let tags = tags.unwrap_or(before.tags);
         let default_queue_type = default_queue_type.map(str::to_owned).or(before.default_queue_type);
         let update =
-            control.update_vhost_metadata(&vhost, &description, &tags, default_queue_type.as_deref());
-        if let Err(error) = update.await {
+            Command::UpdateVhostMetadata { name: vhost.clone(), description, tags, default_queue_type };
+        if let Err(error) = control.apply(update).await {
             if is_new {
-                control.delete_vhost(&vhost).await?;
+                control.apply(Command::DeleteVhost { name: vhost }).await?;
             }
             return Err(error.into());
         }
     }
-    if is_new && control.user(caller.name()).is_some() {
+    if is_new && control.topology().user(caller.name()).is_some() {
         // As in RabbitMQ, the creator gets all permissions. Users with a token are limited by its scopes
         // instead.
-        control.set_permissions(caller.name(), &vhost, PermissionSpec::all()).await?;
+        let (user, vhost) = (caller.name().to_owned(), vhost.clone());
+        control.apply(Command::SetPermissions { user, vhost, spec: PermissionSpec::all() }).await?;
     }
     if let Some(tracing) = tracing {
         api.control.set_tracing(&vhost, tracing)?;
@@ -251,10 +246,10 @@ async fn delete(
     Administrator(caller): Administrator,
     Path(vhost): Path<String>,
 ) -> ApiResult {
-    if api.control.vhost(&vhost).is_none() {
+    if !api.control.topology().has_vhost(&vhost) {
         return Err(ApiError::object_not_found());
     }
-    caller.control(&api).delete_vhost(&vhost).await.map_err(|error| match error {
+    caller.control(&api).apply(Command::DeleteVhost { name: vhost }).await.map_err(|error| match error {
         ControlError::Invalid(reason) => ApiError::precondition_failed(reason),
         other => other.into(),
     })?;
@@ -274,8 +269,8 @@ async fn unprotect(
 }
 
 async fn set_protected(api: &Api, caller: &Caller, vhost: &str, is_protected: bool) -> ApiResult {
-    api.control.vhost(vhost).ok_or_else(ApiError::object_not_found)?;
-    caller.control(api).set_vhost_protection(vhost, is_protected).await?;
+    settings(api, vhost).ok_or_else(ApiError::object_not_found)?;
+    caller.control(api).apply(Command::ProtectVhost { name: vhost.to_owned(), is_protected }).await?;
     Ok(reply::no_content())
 }
 
@@ -285,5 +280,5 @@ async fn start(
     Administrator(_): Administrator,
     Path((vhost, _node)): Path<(String, String)>,
 ) -> ApiResult {
-    api.control.vhost(&vhost).map(|_| reply::no_content()).ok_or_else(ApiError::object_not_found)
+    settings(&api, &vhost).map(|_| reply::no_content()).ok_or_else(ApiError::object_not_found)
 }

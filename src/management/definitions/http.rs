@@ -30,7 +30,8 @@ pub fn routes() -> Router<Api> {
 }
 
 async fn show(Administrator(_): Administrator, State(api): State<Api>, parameters: Parameters) -> Response {
-    as_download(reply::json(&api.control.with_topology(export)), &parameters)
+    let file = export(&api.control.topology());
+    as_download(reply::json(&file), &parameters)
 }
 
 async fn show_vhost(
@@ -39,7 +40,7 @@ async fn show_vhost(
     Path(vhost): Path<String>,
     parameters: Parameters,
 ) -> ApiResult {
-    let file = api.control.with_topology(|topology| export_vhost(topology, &vhost));
+    let file = export_vhost(&api.control.topology(), &vhost);
     Ok(as_download(reply::found(file)?, &parameters))
 }
 
@@ -69,7 +70,7 @@ async fn import_vhost(
     parameters: Parameters,
     request: Request,
 ) -> ApiResult {
-    if api.control.vhost(&vhost).is_none() {
+    if !api.control.topology().has_vhost(&vhost) {
         return Err(ApiError::object_not_found());
     }
     import_file(&api, &caller, Some(&vhost), &parameters, request).await

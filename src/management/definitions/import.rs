@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
 use super::section::{BINDING, SECTIONS, Section, unknown_keys};
 use super::step::{Context, ImportStep, parse_object};
+use crate::broker::ids::MailboxLayout;
 use crate::broker::topology::{Command, Topology};
 use crate::node::{Control, ControlError};
 
@@ -42,12 +43,16 @@ pub async fn import(
     mode: Mode,
 ) -> Result<ImportReport, String> {
     let file = sections(file)?;
-    if let Some(vhost) = only.filter(|vhost| control.vhost(vhost).is_none()) {
+    if let Some(vhost) = only.filter(|vhost| !control.topology().has_vhost(vhost)) {
         return Err(format!("vhost '{vhost}' does not exist"));
     }
     let mut target = match mode {
         Mode::Import => Target::Node(control.clone()),
-        Mode::DryRun => Target::Copy(Box::new(control.topology_copy().map_err(|error| error.to_string())?)),
+        Mode::DryRun => {
+            let rows = control.topology().rows();
+            let copy = Topology::restore(MailboxLayout::single_node(1), rows.into_iter());
+            Target::Copy(Box::new(copy.map_err(|error| error.to_string())?))
+        }
     };
     let mut report = ImportReport { dry_run: mode == Mode::DryRun, ..ImportReport::default() };
     for (section, name, kind) in SECTIONS {
@@ -151,7 +156,7 @@ impl Target {
             vhosts.filter(|name| has_default(name).unwrap_or(false)).map(|name| name.to_string()).collect()
         };
         match self {
-            Self::Node(control) => control.with_topology(with_default_type),
+            Self::Node(control) => with_default_type(&control.topology()),
             Self::Copy(topology) => with_default_type(topology),
         }
     }

@@ -90,8 +90,9 @@ impl Caller {
     /// Returns the virtual hosts whose objects are visible to the user in lists.
     #[must_use]
     pub fn vhosts(&self, api: &Api) -> Vec<Arc<str>> {
-        let names = api.control.vhosts().into_iter().map(|(name, _)| name);
-        names.filter(|name| self.is_administrator() || self.may_access_vhost(api, name)).collect()
+        let mut names = api.control.topology().vhosts();
+        names.retain(|name| self.is_administrator() || self.may_access_vhost(api, name));
+        names
     }
 
     /// Allows access for users with permissions in the virtual host and for administrators.
@@ -99,7 +100,7 @@ impl Caller {
     /// # Errors
     /// 404 if the virtual host does not exist, 401 without access.
     pub fn require_access(&self, api: &Api, vhost: &str) -> Result<(), ApiError> {
-        if api.control.vhost(vhost).is_none() {
+        if !api.control.topology().has_vhost(vhost) {
             return Err(ApiError::object_not_found());
         }
         self.require_access_if_exists(api, vhost)
@@ -111,7 +112,7 @@ impl Caller {
     /// 401 without access.
     pub fn require_access_if_exists(&self, api: &Api, vhost: &str) -> Result<(), ApiError> {
         let is_allowed = self.is_administrator()
-            || api.control.vhost(vhost).is_none()
+            || !api.control.topology().has_vhost(vhost)
             || self.may_access_vhost(api, vhost);
         if is_allowed {
             Ok(())
@@ -125,7 +126,7 @@ impl Caller {
     /// # Errors
     /// 404 if the virtual host does not exist, 401 without access.
     pub fn require_visible(&self, api: &Api, vhost: &str) -> Result<(), ApiError> {
-        if self.is_monitoring() && api.control.vhost(vhost).is_some() {
+        if self.is_monitoring() && api.control.topology().has_vhost(vhost) {
             return Ok(());
         }
         self.require_access(api, vhost)

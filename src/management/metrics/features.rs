@@ -1,8 +1,11 @@
 //! Metrics of Warren's own features. Only objects that use a feature have samples, so they are also in `/metrics`.
 
+use std::sync::Arc;
+
 use super::text::{Kind, Text, to_f64};
 use super::{ObjectQuery, fetch_queues};
 use crate::broker::queue::{FeatureStats, Operation, OperationResult, TenantInfo};
+use crate::broker::topology::{QueueEntry, Topology};
 use crate::node::{Control, MessageSource, QueueName};
 
 const PREFIX: &str = "warren_";
@@ -46,11 +49,17 @@ const OF_TENANTS: &[Family<TenantInfo>] = &[
 
 /// Returns the queues with features that this node leads.
 async fn fetch(control: &Control, query: &ObjectQuery) -> Vec<(QueueName, Box<FeatureStats>)> {
-    let mut entries = control.declared_queues();
+    let mut entries = control.statistics().declared_queues();
     entries.retain(|entry| entry.settings.features.is_some());
-    entries.extend(control.exchange_queues());
+    entries.extend(exchange_queues(&control.topology()));
     let queues = fetch_queues(control, entries, query).await.into_iter();
     queues.filter_map(|(entry, stats)| Some((QueueName::of(&entry), stats.features?))).collect()
+}
+
+/// Returns the internal queues with the delayed messages and half messages of all exchanges.
+fn exchange_queues(topology: &Topology) -> Vec<Arc<QueueEntry>> {
+    let exchanges = topology.vhosts().into_iter().flat_map(|vhost| topology.exchanges(&vhost));
+    exchanges.flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue)).cloned().collect()
 }
 
 pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuery) {
@@ -93,7 +102,7 @@ pub(super) async fn write_tenants(text: &mut Text, control: &Control, query: &Ob
     for (name, stats) in fetch(control, query).await {
         if stats.tenants.is_some()
             && let Ok(OperationResult::Tenants(tenants)) =
-                control.operate(name.clone(), None, Operation::Tenants(TENANTS_MAX)).await
+                control.messages().operate(name.clone(), None, Operation::Tenants(TENANTS_MAX)).await
         {
             queues.push((name, tenants));
         }

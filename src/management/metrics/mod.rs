@@ -56,7 +56,7 @@ async fn index() -> Html<&'static str> {
 
 /// Metrics of the whole node.
 async fn aggregated(State(control): State<Control>) -> Response {
-    let node = control.own_node().await;
+    let node = control.statistics().own_node().await;
     let mut text = Text::default();
     node::write_identity(&mut text, &node, &control.cluster_name(), "aggregated");
     node::write(&mut text, &node, |_| false);
@@ -69,7 +69,7 @@ async fn aggregated(State(control): State<Control>) -> Response {
 /// Metrics of each queue, connection and channel of the node.
 async fn per_object(State(control): State<Control>) -> Response {
     stream::respond(CONTENT_TYPE, |writer| async move {
-        let node = control.own_node().await;
+        let node = control.statistics().own_node().await;
         let mut text = Text::default();
         node::write_identity(&mut text, &node, &control.cluster_name(), "per-object");
         node::write(&mut text, &node, clients::has_family);
@@ -126,7 +126,7 @@ async fn detailed(State(control): State<Control>, RawQuery(query): RawQuery) -> 
     let query = ObjectQuery::parse(&query.unwrap_or_default());
     stream::respond(CONTENT_TYPE, |writer| async move {
         let mut text = Text::default();
-        let node = control.own_node().await;
+        let node = control.statistics().own_node().await;
         node::write_identity(&mut text, &node, &control.cluster_name(), "detailed");
         writer.write(&mut text).await?;
         write_objects(&control, "rabbitmq_detailed_", &query, &writer).await
@@ -135,10 +135,10 @@ async fn detailed(State(control): State<Control>, RawQuery(query): RawQuery) -> 
 
 async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, writer: &Writer) -> Option<()> {
     let mut text = Text::default();
-    let mut connections = control.own_connections();
+    let mut connections = control.statistics().own_connections();
     connections.retain(|connection| query.has_vhost(&connection.details.vhost));
     if query.wants_queues() {
-        let queues = fetch_queues(control, control.declared_queues(), query).await;
+        let queues = fetch_queues(control, control.statistics().declared_queues(), query).await;
         for at in 0..queues::family_count() {
             queues::write(&mut text, at, prefix, |group| query.wants(group), &queues);
             writer.write(&mut text).await?;
@@ -155,7 +155,7 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
     }
     clients::write(&mut text, prefix, |group| query.wants(group), &connections);
     if query.wants("exchange_metrics") {
-        let mut exchanges = control.own_exchange_stats();
+        let mut exchanges = control.statistics().own_exchange_stats();
         exchanges.retain(|exchange| query.has_vhost(&exchange.vhost));
         clients::write_exchanges(&mut text, prefix, &exchanges);
     }
@@ -170,7 +170,7 @@ async fn fetch_queues(
     entries.retain(|entry| query.has_vhost(&entry.vhost));
     let mut queues = Vec::with_capacity(entries.len());
     for batch in entries.chunks(QUEUE_BATCH_SIZE) {
-        let stats = control.own_queue_stats(batch).await;
+        let stats = control.statistics().own_queue_stats(batch).await;
         let by_id: std::collections::HashMap<u64, &Arc<QueueEntry>> =
             batch.iter().map(|entry| (entry.id.0, entry)).collect();
         let with_entry = |stats: QueueStats| Some((Arc::clone(by_id.get(&stats.id)?), stats));

@@ -11,8 +11,8 @@ type NodeFamily = (&'static str, Kind, &'static str, fn(&NodeStats) -> u64);
 #[rustfmt::skip]
 const NODE_FAMILIES: &[NodeFamily] = &[
     ("alarms_file_descriptor_limit", Kind::Untyped, "Always 0, because connections are rejected before file descriptors run out", |_| 0),
-    ("alarms_free_disk_space_watermark", Kind::Untyped, "1 while the disk space alarm is active", |node| node.disk_alarm.into()),
-    ("alarms_memory_used_watermark", Kind::Untyped, "1 while the memory alarm is active", |node| node.memory_alarm.into()),
+    ("alarms_free_disk_space_watermark", Kind::Untyped, "1 while the disk space alarm is active", |node| node.resources.disk_alarm.into()),
+    ("alarms_memory_used_watermark", Kind::Untyped, "1 while the memory alarm is active", |node| node.resources.memory_alarm.into()),
     ("connections_opened_total", Kind::Counter, "Connections opened", |node| node.churn.connection_created),
     ("connections_closed_total", Kind::Counter, "Connections closed or lost", |node| node.churn.connection_closed),
     ("channels_opened_total", Kind::Counter, "Channels opened", |node| node.churn.channel_created),
@@ -20,36 +20,36 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("queues_declared_total", Kind::Counter, "Declarations of queues", |node| node.churn.queue_declared),
     ("queues_created_total", Kind::Counter, "Queues created", |node| node.churn.queue_created),
     ("queues_deleted_total", Kind::Counter, "Queues deleted", |node| node.churn.queue_deleted),
-    ("process_open_fds", Kind::Gauge, "Open file descriptors", |node| node.fds),
-    ("process_open_tcp_sockets", Kind::Gauge, "Open connections of clients", |node| node.connections),
-    ("process_resident_memory_bytes", Kind::Gauge, "Memory used in bytes", |node| node.memory_bytes),
-    ("disk_space_available_bytes", Kind::Gauge, "Disk space available in bytes", |node| node.disk_free_bytes),
-    ("process_max_fds", Kind::Gauge, "Limit of open file descriptors", |node| node.fds_max),
-    ("process_max_tcp_sockets", Kind::Gauge, "Limit of connections of clients", |node| node.connections_max),
-    ("resident_memory_limit_bytes", Kind::Gauge, "Memory use in bytes above which publishers are blocked", |node| node.memory_limit_bytes),
-    ("disk_space_available_limit_bytes", Kind::Gauge, "Free disk space in bytes below which publishers are blocked", |node| node.disk_free_limit_bytes),
+    ("process_open_fds", Kind::Gauge, "Open file descriptors", |node| node.resources.fds),
+    ("process_open_tcp_sockets", Kind::Gauge, "Open connections of clients", |node| node.clients.connections),
+    ("process_resident_memory_bytes", Kind::Gauge, "Memory used in bytes", |node| node.resources.memory_bytes),
+    ("disk_space_available_bytes", Kind::Gauge, "Disk space available in bytes", |node| node.resources.disk_free_bytes),
+    ("process_max_fds", Kind::Gauge, "Limit of open file descriptors", |node| node.resources.fds_max),
+    ("process_max_tcp_sockets", Kind::Gauge, "Limit of connections of clients", |node| node.clients.connections_max),
+    ("resident_memory_limit_bytes", Kind::Gauge, "Memory use in bytes above which publishers are blocked", |node| node.resources.memory_limit_bytes),
+    ("disk_space_available_limit_bytes", Kind::Gauge, "Free disk space in bytes below which publishers are blocked", |node| node.resources.disk_free_limit_bytes),
     ("erlang_uptime_seconds", Kind::Gauge, "Node uptime", uptime_s),
     ("io_write_bytes_total", Kind::Counter, "Bytes written to the log", |node| node.storage.log_written_bytes),
     ("io_sync_ops_total", Kind::Counter, "Syncs of the log", |node| node.storage.log_syncs),
-    ("connections", Kind::Gauge, "Connections currently open", |node| node.connections),
-    ("channels", Kind::Gauge, "Channels currently open", |node| node.channels),
-    ("consumers", Kind::Gauge, "Consumers currently connected", |node| node.consumers),
+    ("connections", Kind::Gauge, "Connections currently open", |node| node.clients.connections),
+    ("channels", Kind::Gauge, "Channels currently open", |node| node.clients.channels),
+    ("consumers", Kind::Gauge, "Consumers currently connected", |node| node.clients.consumers),
     ("queues", Kind::Gauge, "Queues hosted on this node", |node| node.queues().queues),
-    ("connection_incoming_bytes_total", Kind::Counter, "Bytes received on connections", |node| node.traffic.recv_oct),
-    ("connection_outgoing_bytes_total", Kind::Counter, "Bytes sent on connections", |node| node.traffic.send_oct),
-    ("connection_incoming_packets_total", Kind::Counter, "Reads from connections", |node| node.traffic.recv_cnt),
-    ("connection_outgoing_packets_total", Kind::Counter, "Writes to connections", |node| node.traffic.send_cnt),
-    ("channel_messages_published_total", Kind::Counter, "Messages published on channels", |node| node.messages.publish),
-    ("channel_messages_confirmed_total", Kind::Counter, "Messages confirmed on channels", |node| node.messages.confirm),
-    ("channel_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.messages.return_unroutable),
-    ("channel_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.messages.drop_unroutable),
-    ("channel_get_ack_total", Kind::Counter, "Messages fetched with basic.get and manual acknowledgement", |node| node.messages.get),
-    ("channel_get_total", Kind::Counter, "Messages fetched with basic.get and automatic acknowledgement", |node| node.messages.get_no_ack),
-    ("channel_messages_delivered_ack_total", Kind::Counter, "Messages delivered to consumers with manual acknowledgement", |node| node.messages.deliver),
-    ("channel_messages_delivered_total", Kind::Counter, "Messages delivered to consumers with automatic acknowledgement", |node| node.messages.deliver_no_ack),
-    ("channel_messages_redelivered_total", Kind::Counter, "Messages redelivered", |node| node.messages.redeliver),
-    ("channel_messages_acked_total", Kind::Counter, "Messages acknowledged by consumers", |node| node.messages.ack),
-    ("channel_get_empty_total", Kind::Counter, "basic.get requests on an empty queue", |node| node.messages.get_empty),
+    ("connection_incoming_bytes_total", Kind::Counter, "Bytes received on connections", |node| node.clients.traffic.recv_oct),
+    ("connection_outgoing_bytes_total", Kind::Counter, "Bytes sent on connections", |node| node.clients.traffic.send_oct),
+    ("connection_incoming_packets_total", Kind::Counter, "Reads from connections", |node| node.clients.traffic.recv_cnt),
+    ("connection_outgoing_packets_total", Kind::Counter, "Writes to connections", |node| node.clients.traffic.send_cnt),
+    ("channel_messages_published_total", Kind::Counter, "Messages published on channels", |node| node.clients.messages.publish),
+    ("channel_messages_confirmed_total", Kind::Counter, "Messages confirmed on channels", |node| node.clients.messages.confirm),
+    ("channel_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.clients.messages.return_unroutable),
+    ("channel_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.clients.messages.drop_unroutable),
+    ("channel_get_ack_total", Kind::Counter, "Messages fetched with basic.get and manual acknowledgement", |node| node.clients.messages.get),
+    ("channel_get_total", Kind::Counter, "Messages fetched with basic.get and automatic acknowledgement", |node| node.clients.messages.get_no_ack),
+    ("channel_messages_delivered_ack_total", Kind::Counter, "Messages delivered to consumers with manual acknowledgement", |node| node.clients.messages.deliver),
+    ("channel_messages_delivered_total", Kind::Counter, "Messages delivered to consumers with automatic acknowledgement", |node| node.clients.messages.deliver_no_ack),
+    ("channel_messages_redelivered_total", Kind::Counter, "Messages redelivered", |node| node.clients.messages.redeliver),
+    ("channel_messages_acked_total", Kind::Counter, "Messages acknowledged by consumers", |node| node.clients.messages.ack),
+    ("channel_get_empty_total", Kind::Counter, "basic.get requests on an empty queue", |node| node.clients.messages.get_empty),
     ("raft_term_total", Kind::Counter, "Sum of the terms of all Raft groups", |node| raft(node, |group| group.term)),
     ("raft_term", Kind::Counter, "Sum of the terms of all Raft groups", |node| raft(node, |group| group.term)),
     ("raft_log_snapshot_index", Kind::Gauge, "Sum of the applied log entries of all Raft groups", |node| raft(node, |group| group.applied)),
@@ -64,14 +64,14 @@ const NODE_FAMILIES: &[NodeFamily] = &[
 /// Metrics with the protocol as the only label.
 #[rustfmt::skip]
 const GLOBAL_FAMILIES: &[NodeFamily] = &[
-    ("global_publishers", Kind::Gauge, "Channels that have published", |node| node.publishers),
-    ("global_consumers", Kind::Gauge, "Current number of consumers", |node| node.consumers),
-    ("global_messages_received_total", Kind::Counter, "Messages received from publishers", |node| node.messages.publish),
-    ("global_messages_received_confirm_total", Kind::Counter, "Messages received from publishers that expect confirms", |node| node.received_confirm),
-    ("global_messages_confirmed_total", Kind::Counter, "Messages confirmed to publishers", |node| node.messages.confirm),
-    ("global_messages_routed_total", Kind::Counter, "Messages routed to queues", |node| node.routed),
-    ("global_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.messages.drop_unroutable),
-    ("global_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.messages.return_unroutable),
+    ("global_publishers", Kind::Gauge, "Channels that have published", |node| node.clients.publishers),
+    ("global_consumers", Kind::Gauge, "Current number of consumers", |node| node.clients.consumers),
+    ("global_messages_received_total", Kind::Counter, "Messages received from publishers", |node| node.clients.messages.publish),
+    ("global_messages_received_confirm_total", Kind::Counter, "Messages received from publishers that expect confirms", |node| node.clients.received_confirm),
+    ("global_messages_confirmed_total", Kind::Counter, "Messages confirmed to publishers", |node| node.clients.messages.confirm),
+    ("global_messages_routed_total", Kind::Counter, "Messages routed to queues", |node| node.clients.routed),
+    ("global_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.clients.messages.drop_unroutable),
+    ("global_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.clients.messages.return_unroutable),
 ];
 
 type ByType = (&'static str, &'static str, fn(&QueueTotals) -> u64);
@@ -149,10 +149,13 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
     }
     write_dead_letters(text, node);
     text.family(PREFIX, "message_size_bytes", Kind::Histogram, "Size of messages received from publishers");
-    let buckets: Vec<_> =
-        SIZE_BOUNDS_BYTES.iter().zip(&node.sizes).map(|(bound, count)| (to_f64(*bound), *count)).collect();
-    let total = node.sizes.last().copied().unwrap_or(0);
-    text.histogram(&[PROTOCOL], &buckets, total, to_f64(node.size_sum));
+    let buckets: Vec<_> = SIZE_BOUNDS_BYTES
+        .iter()
+        .zip(&node.clients.sizes)
+        .map(|(bound, count)| (to_f64(*bound), *count))
+        .collect();
+    let total = node.clients.sizes.last().copied().unwrap_or(0);
+    text.histogram(&[PROTOCOL], &buckets, total, to_f64(node.clients.size_sum));
 }
 
 fn write_dead_letters(text: &mut Text, node: &NodeStats) {
@@ -211,7 +214,7 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
         "alarms_majority_missing",
         Kind::Gauge,
         help,
-        f64::from(u8::from(node.majority_alarm)),
+        f64::from(u8::from(node.resources.majority_alarm)),
     );
     let help = "Dead letters dropped because of the limits for copies of a message and for routing";
     text.one(WARREN_PREFIX, "dead_letters_dropped_total", Kind::Counter, help, to_f64(node.deaths.dropped));

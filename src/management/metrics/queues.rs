@@ -53,12 +53,12 @@ const FAMILIES: &[Family] = &[
     family!(COARSE, "queue_process_reductions_total", Counter, "Always 0, because queues are not Erlang processes",
         |_: &Q| 0, |_: &T| 0),
     family!(CONSUMERS, "queue_consumers", Gauge, "Consumers on a queue",
-        |queue: &Q| u64::from(queue.consumers), |totals: &T| totals.consumers),
+        |queue: &Q| u64::from(queue.consumers.count), |totals: &T| totals.consumers),
     Family { group: FINE, name: "queue_consumer_capacity", kind: Kind::Gauge,
         help: "Fraction of time in which consumers could receive messages immediately",
-        each: |queue| f64::from(queue.consumer_capacity), total: None },
+        each: |queue| f64::from(queue.consumers.capacity), total: None },
     Family { group: FINE, name: "queue_consumer_utilisation", kind: Kind::Gauge, help: "Same as consumer capacity",
-        each: |queue| f64::from(queue.consumer_capacity), total: None },
+        each: |queue| f64::from(queue.consumers.capacity), total: None },
     family!(FINE, "queue_process_memory_bytes", Gauge, "Memory used by queues and their messages",
         |queue: &Q| queue.memory_bytes, |totals: &T| totals.in_memory_bytes),
     family!(FINE, "queue_messages_ram", Gauge, "Messages in memory",
@@ -149,7 +149,7 @@ pub(super) fn write_ages(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats
     }
     let help = "Time by which the consumers of a queue lag behind";
     text.family("warren_", "queue_time_lag_seconds", Kind::Gauge, help);
-    for (entry, stats) in queues.iter().filter(|(_, stats)| stats.consumers > 0) {
+    for (entry, stats) in queues.iter().filter(|(_, stats)| stats.consumers.count > 0) {
         text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], age_s(stats));
     }
 }
@@ -170,7 +170,7 @@ pub(super) fn write_unacked_ages(
     }
     let help = "Age of the oldest unacknowledged delivery to a client of this node";
     text.family("warren_", "queue_unacked_oldest_age_seconds", Kind::Gauge, help);
-    for entry in control.declared_queues() {
+    for entry in control.statistics().declared_queues() {
         if let Some(age_ms) = ages_ms.get(&entry.id.0) {
             text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], to_f64(*age_ms) / 1000.0);
         }

@@ -96,7 +96,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         let mut missing = shovels.stop_unwanted(wanted);
         if !missing.is_empty() {
             // A shovel that moves waits until its previous node has stopped it. This keeps the messages in order.
-            let running = control.running_shovels().await;
+            let running = control.statistics().running_shovels().await;
             missing.retain(|key, _| !running.contains_key(key));
         }
         missing.into_iter().for_each(|(key, shovel)| shovels.start(&shared, key, shovel));

@@ -25,6 +25,7 @@ use super::inputs::ShardInput;
 use super::shared::{METADATA_SHARD, Shared};
 use super::upgrade;
 use crate::broker::ids::MailboxLayout;
+use crate::broker::topology::Command;
 use crate::broker::versions;
 use crate::config::Config;
 use crate::node::admin::control::Control;
@@ -223,7 +224,7 @@ impl Node {
         }
         let control = self.control();
         let result = if skip_default_user {
-            control.create_vhost("/").await.map(drop)
+            control.apply(Command::CreateVhost { name: "/".to_owned() }).await.map(drop)
         } else {
             control.create_default_user().await
         };

@@ -68,8 +68,11 @@ async fn always_ok(Manager(_): Manager) -> Response {
 }
 
 fn alarms_of(node: &NodeStats) -> impl Iterator<Item = Value> {
-    let all =
-        [(node.memory_alarm, "memory"), (node.disk_alarm, "disk"), (node.majority_alarm, "cluster_majority")];
+    let all = [
+        (node.resources.memory_alarm, "memory"),
+        (node.resources.disk_alarm, "disk"),
+        (node.resources.majority_alarm, "cluster_majority"),
+    ];
     let name = node.name.clone();
     all.into_iter()
         .filter(|(is_on, _)| *is_on)
@@ -77,7 +80,7 @@ fn alarms_of(node: &NodeStats) -> impl Iterator<Item = Value> {
 }
 
 async fn alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
-    let nodes = api.control.node_list().await.value;
+    let nodes = api.control.statistics().node_list().await.value;
     let alarms: Vec<_> = nodes.iter().flat_map(alarms_of).collect();
     if alarms.is_empty() {
         return ok();
@@ -86,7 +89,7 @@ async fn alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
 }
 
 async fn local_alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
-    let alarms: Vec<_> = alarms_of(&api.control.own_node().await).collect();
+    let alarms: Vec<_> = alarms_of(&api.control.statistics().own_node().await).collect();
     if alarms.is_empty() {
         return ok();
     }
@@ -94,7 +97,7 @@ async fn local_alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
 }
 
 async fn node_by_name(Manager(_): Manager, State(api): State<Api>, Path(name): Path<String>) -> ApiResult {
-    let nodes = api.control.node_list().await.value;
+    let nodes = api.control.statistics().node_list().await.value;
     let node = nodes.iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
     let alarms: Vec<_> = alarms_of(node).collect();
     if alarms.is_empty() {
@@ -169,7 +172,7 @@ fn protocol(name: &str) -> String {
 /// Checks whether Raft groups would lose their majority without this node, or have already lost it. All users
 /// see the result, but only the queues of virtual hosts that they have access to.
 async fn node_is_quorum_critical(Manager(caller): Manager, State(api): State<Api>) -> ApiResult {
-    let status = api.control.cluster_status(true).await?;
+    let status = api.control.cluster().status(true).await?;
     if status.nodes.len() < 2 {
         return Ok(reply::json(&json!({"status": "ok", "reason": "single node cluster"})));
     }
@@ -225,7 +228,7 @@ async fn without_leaders_in(
 
 async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> ApiResult {
     let pattern = NamePattern::new(pattern.unwrap_or(""))?;
-    let status = api.control.cluster_status(true).await?;
+    let status = api.control.cluster().status(true).await?;
     let has_leader =
         |group| status.groups.iter().any(|overview| overview.group == group && overview.leader != 0);
     let is_leaderless =
@@ -241,7 +244,7 @@ async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> Ap
 
 /// A running node has loaded its metadata. In a cluster, the metadata group must also have a leader.
 async fn metadata_store(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
-    let status = api.control.cluster_status(false).await?;
+    let status = api.control.cluster().status(false).await?;
     if status.groups.iter().all(|overview| overview.group != 0 || overview.leader != 0) {
         return Ok(ok());
     }
@@ -260,28 +263,28 @@ async fn ready_to_serve_clients(Manager(_): Manager, State(api): State<Api>) -> 
     if is_drained(&api).await? {
         return Ok(failed("this node is in maintenance mode", json!({})));
     }
-    let node = api.control.own_node().await;
+    let node = api.control.statistics().own_node().await;
     Ok(connections(&node))
 }
 
 async fn below_connection_limit(Manager(_): Manager, State(api): State<Api>) -> Response {
-    connections(&api.control.own_node().await)
+    connections(&api.control.statistics().own_node().await)
 }
 
 fn connections(node: &NodeStats) -> Response {
-    if node.connections_max == 0 || node.connections < node.connections_max {
+    if node.clients.connections_max == 0 || node.clients.connections < node.clients.connections_max {
         return reply::json(
-            &json!({"status": "ok", "current": node.connections, "limit": node.connections_max}),
+            &json!({"status": "ok", "current": node.clients.connections, "limit": node.clients.connections_max}),
         );
     }
-    let counts = json!({"current": node.connections, "limit": node.connections_max});
+    let counts = json!({"current": node.clients.connections, "limit": node.clients.connections_max});
     failed("node connection limit is reached", counts)
 }
 
 /// The seeds are the initial nodes of the cluster, so their number is the target size.
 async fn reached_target_cluster_size(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
     let target = api.config.cluster.as_ref().map_or(1, |cluster| cluster.seeds.len());
-    let online = api.control.cluster_status(false).await?.nodes.iter().filter(|node| node.is_up).count();
+    let online = api.control.cluster().status(false).await?.nodes.iter().filter(|node| node.is_up).count();
     if online >= target {
         return Ok(ok());
     }
@@ -290,7 +293,7 @@ async fn reached_target_cluster_size(Manager(_): Manager, State(api): State<Api>
 }
 
 async fn is_drained(api: &Api) -> Result<bool, ApiError> {
-    let status = api.control.cluster_status(false).await?;
+    let status = api.control.cluster().status(false).await?;
     let this_node = status.nodes.iter().find(|node| node.node == status.reporting_node);
     Ok(this_node.is_some_and(|node| node.is_draining || node.is_leaving))
 }
@@ -300,7 +303,7 @@ async fn aliveness(Manager(caller): Manager, State(api): State<Api>, Path(vhost)
     caller.require_access(&api, &vhost)?;
     let queue = "aliveness-test";
     Rights::new(&api, &caller, &vhost).configure_queue(queue)?;
-    caller.control(&api).declare_queue(&vhost, queue, QueueSpec::default()).await?;
+    caller.control(&api).apply(QueueSpec::default().declare(&vhost, queue)).await?;
     let publication = Publication {
         vhost: vhost.clone(),
         exchange: String::new(),
@@ -308,8 +311,9 @@ async fn aliveness(Manager(caller): Manager, State(api): State<Api>, Path(vhost)
         properties: MessageProperties::default(),
         body: b"test_message".to_vec(),
     };
-    caller.control(&api).publish(&publication).await?;
-    let messages = caller.control(&api).get((&vhost, queue), 1, AckMode::AckRequeueFalse, None).await?;
+    caller.control(&api).messages().publish(&publication).await?;
+    let messages =
+        caller.control(&api).messages().get((&vhost, queue), 1, AckMode::AckRequeueFalse, None).await?;
     if messages.is_empty() {
         return Ok(failed("the test message was not received", json!({})));
     }

@@ -93,7 +93,7 @@ pub(super) async fn search_vhost(
     let encoding = Encoding::of(body.text("encoding")?)?;
     // Positions have a meaning in one queue only.
     let search = SearchParameters { from: None, offset: None, ..SearchParameters::of(&body)? }.search(filter);
-    let result = caller.control(&api).search_vhost(vhost, search).await?;
+    let result = caller.control(&api).messages().search_vhost(vhost, search).await?;
     let bytes = result.messages.iter().map(|(_, message)| message.content_bytes()).sum();
     caller_cell.reserve_memory(bytes, &api.message_memory).await;
     Ok(reply::json(&ShownVhostResult {
@@ -185,7 +185,7 @@ async fn show(
     caller_cell: &CallerCell,
 ) -> ApiResult {
     let mut result =
-        source.control.search(&source.name, search).await.map_err(|error| source.error(error))?;
+        source.control.messages().search(&source.name, search).await.map_err(|error| source.error(error))?;
     let (source, now_ms) = (source.name.source, api.control.now_ms());
     if source == MessageSource::Delayed {
         result.messages.sort_by_key(|message| message.expires_at_ms);

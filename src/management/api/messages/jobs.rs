@@ -37,7 +37,7 @@ pub(super) async fn redrive(source: Source, body: Body) -> ApiResult {
 }
 
 pub(super) async fn list(Manager(caller): Manager, State(api): State<Api>) -> ApiResult {
-    let jobs = api.control.jobs().await;
+    let jobs = api.control.messages().jobs().await;
     let visible = jobs.iter().filter(|job| is_visible(&caller, &api, job));
     Ok(reply::json(&visible.map(show_job).collect::<Vec<_>>()))
 }
@@ -47,7 +47,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     Path(id): Path<String>,
 ) -> ApiResult {
-    let job = api.control.job(&id).await?;
+    let job = api.control.messages().job(&id).await?;
     if is_visible(&caller, &api, &job) {
         Ok(reply::json(&show_job(&job)))
     } else {
@@ -60,10 +60,10 @@ pub(super) async fn cancel(
     State(api): State<Api>,
     Path(id): Path<String>,
 ) -> ApiResult {
-    let job = api.control.job(&id).await?;
+    let job = api.control.messages().job(&id).await?;
     caller.require_access(&api, &job.spec.name.vhost)?;
     caller.require_user(&job.spec.user)?;
-    Ok(reply::json(&show_job(&api.control.cancel_job(&id).await?)))
+    Ok(reply::json(&show_job(&api.control.messages().cancel_job(&id).await?)))
 }
 
 fn is_visible(caller: &Caller, api: &Api, job: &JobStatus) -> bool {
@@ -76,9 +76,7 @@ async fn start_job(
     action: impl FnOnce(&Body) -> Result<JobAction, ApiError>,
 ) -> Result<Response, ApiError> {
     let (name, action) = (source.name.clone(), action(body)?);
-    let is_stream = source
-        .control
-        .with_topology(|topology| name.find(topology).is_ok_and(|queue| queue.settings.is_stream()));
+    let is_stream = name.find(&source.control.topology()).is_ok_and(|queue| queue.settings.is_stream());
     if is_stream && !matches!(action, JobAction::Copy(_)) {
         let text = "messages in a stream can only be searched and copied";
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", text));
@@ -94,7 +92,7 @@ async fn start_job(
         dry_run: body.boolean("dry_run")?,
         user: source.caller.name().to_owned(),
     };
-    let job = source.control.start_job(spec).await.map_err(|error| source.error(error))?;
+    let job = source.control.messages().start_job(spec).await.map_err(|error| source.error(error))?;
     Ok(reply::with_status(StatusCode::CREATED, &show_job(&job)))
 }
 

@@ -51,5 +51,5 @@ pub(super) fn routes() -> Router<Api> {
 /// Checks that the queue exists and that the user has access to its virtual host.
 fn require_queue(caller: &Caller, api: &Api, vhost: &str, queue: &str) -> Result<(), ApiError> {
     caller.require_access(api, vhost)?;
-    if api.control.queue(vhost, queue).is_some() { Ok(()) } else { Err(ApiError::object_not_found()) }
+    super::queues::find(api, vhost, queue).map(drop)
 }

@@ -50,7 +50,12 @@ async fn operate(
     right: Option<Right>,
     operation: Operation,
 ) -> Result<OperationResult, ApiError> {
-    source.control.operate(source.name.clone(), right, operation).await.map_err(|error| source.error(error))
+    source
+        .control
+        .messages()
+        .operate(source.name.clone(), right, operation)
+        .await
+        .map_err(|error| source.error(error))
 }
 
 /// Changes the item in the path.
@@ -102,7 +107,7 @@ fn lacks(source: &Source, feature: &str) -> ApiError {
 
 /// Returns a function that finds the tags of the queue's consumers.
 async fn consumer_tags(source: &Source) -> impl Fn(Option<ConsumerId>) -> Option<String> + use<> {
-    let detail = source.control.queue_detail(&source.name.vhost, &source.name.queue).await;
+    let detail = source.control.statistics().queue_detail(&source.name.vhost, &source.name.queue).await;
     let consumers = detail.into_iter().flat_map(|detail| detail.consumers);
     let tags: std::collections::HashMap<_, _> =
         consumers.map(|consumer| (consumer.details.id, consumer.details.tag)).collect();

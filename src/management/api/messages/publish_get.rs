@@ -20,7 +20,7 @@ pub(super) async fn publish(
 ) -> ApiResult {
     caller.require_access(&api, &vhost)?;
     let exchange = if exchange == DEFAULT_EXCHANGE { String::new() } else { exchange };
-    if !exchange.is_empty() && api.control.exchange(&vhost, &exchange).is_none() {
+    if !exchange.is_empty() && api.control.topology().exchange(&vhost, &exchange).is_none() {
         return Err(ApiError::object_not_found());
     }
     body.require(&["routing_key", "properties", "payload", "payload_encoding"])?;
@@ -31,7 +31,7 @@ pub(super) async fn publish(
         properties: properties_of(&body)?,
         body: body_of(&body)?,
     };
-    let routed = caller.control(&api).publish(&publication).await?;
+    let routed = caller.control(&api).messages().publish(&publication).await?;
     Ok(reply::json(&json!({ "routed": routed })))
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn get(
     // Reserve memory before messages are removed from the queue: a request that waits may be cancelled.
     let bytes = truncate.map_or(GET_BYTES_MAX, |truncate| count.saturating_mul(truncate).min(GET_BYTES_MAX));
     caller_cell.reserve_memory(bytes, &api.message_memory).await;
-    let messages = caller.control(&api).get((&vhost, &queue), count, mode, truncate).await?;
+    let messages = caller.control(&api).messages().get((&vhost, &queue), count, mode, truncate).await?;
     Ok(reply::json(&JsonMessages(&messages, |message| show(message, encoding))))
 }
 

@@ -3,6 +3,8 @@
 mod quorum;
 mod row;
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::{delete, get, post, put};
@@ -11,6 +13,7 @@ use serde_json::{Value, json};
 use super::exchanges::require_vhost;
 use super::numbers::Histories;
 use super::rights::Rights;
+use crate::broker::topology::QueueEntry;
 use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
 };
@@ -43,7 +46,7 @@ async fn list_all(
     query: ListQuery,
 ) -> ApiResult {
     let vhosts = caller.vhosts(&api);
-    let mut all = api.control.queue_list(None).await.value;
+    let mut all = api.control.statistics().queue_list(None).await.value;
     all.retain(|queue| vhosts.contains(&queue.entry.vhost));
     show_list(&api, all, &parameters, &query)
 }
@@ -54,7 +57,7 @@ async fn list(
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let all = api.control.queue_list(Some(&vhost)).await.value;
+    let all = api.control.statistics().queue_list(Some(&vhost)).await.value;
     show_list(&api, all, &parameters, &query)
 }
 
@@ -67,6 +70,10 @@ fn show_list(api: &Api, all: Vec<QueueInfo>, parameters: &Parameters, query: &Li
     query.reply(all.into_iter().map(|queue| BasicRow { queue, with_totals }).collect())
 }
 
+pub(super) fn find(api: &Api, vhost: &str, name: &str) -> Result<Arc<QueueEntry>, ApiError> {
+    api.control.topology().queue(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
+}
+
 async fn show(
     State(api): State<Api>,
     Manager(caller): Manager,
@@ -75,7 +82,8 @@ async fn show(
     query: ListQuery,
 ) -> ApiResult {
     caller.require_visible(&api, &vhost)?;
-    let detail = api.control.queue_detail(&vhost, &name).await.ok_or_else(ApiError::object_not_found)?;
+    let detail =
+        api.control.statistics().queue_detail(&vhost, &name).await.ok_or_else(ApiError::object_not_found)?;
     let history_of = HistoryOf::Queue(detail.queue.entry.id.0);
     let histories = Histories::fetch(&api, history_of, &parameters).await;
     Ok(query.reply_one(&Row::with_detail(detail, histories, api.control.now_ms())))
@@ -99,8 +107,7 @@ async fn declare(
         return Err(ApiError::bad_request(format!("Node {node} could not be contacted")));
     }
     Rights::new(&api, &caller, &vhost).declare_queue(&name, &spec.arguments)?;
-    let (_, is_new) = caller.control(&api).declare_queue(&vhost, &name, spec).await?;
-    Ok(reply::put(is_new))
+    Ok(reply::put(caller.control(&api).apply(spec.declare(&vhost, &name)).await?))
 }
 
 async fn remove(
@@ -110,9 +117,7 @@ async fn remove(
     parameters: Parameters,
 ) -> ApiResult {
     caller.require_access(&api, &vhost)?;
-    if !api.control.has_queue(&vhost, &name) {
-        return Err(ApiError::object_not_found());
-    }
+    find(&api, &vhost, &name)?;
     Rights::new(&api, &caller, &vhost).configure_queue(&name)?;
     let (if_unused, if_empty) = (parameters.is_set("if-unused"), parameters.is_set("if-empty"));
     caller.control(&api).delete_queue(&vhost, &name, if_unused, if_empty).await?;
@@ -125,9 +130,7 @@ async fn purge(
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
     caller.require_access(&api, &vhost)?;
-    if !api.control.has_queue(&vhost, &name) {
-        return Err(ApiError::object_not_found());
-    }
+    find(&api, &vhost, &name)?;
     Rights::new(&api, &caller, &vhost).read_queue(&name)?;
     api.control.purge_queue(&vhost, &name).await?;
     Ok(reply::no_content())
@@ -141,9 +144,7 @@ async fn mirror_action(
     body: Body,
 ) -> ApiResult {
     caller.require_access(&api, &vhost)?;
-    if !api.control.has_queue(&vhost, &name) {
-        return Err(ApiError::object_not_found());
-    }
+    find(&api, &vhost, &name)?;
     body.require(&["action"])?;
     match body.0["action"].as_str() {
         Some("sync" | "cancel_sync") => Ok(reply::no_content()),
@@ -170,9 +171,7 @@ async fn resume(
 /// LavinMQ has the same paths for this; RabbitMQ does not have them.
 async fn set_paused(api: &Api, caller: &Caller, (vhost, name): (&str, &str), paused: bool) -> ApiResult {
     caller.require_access(api, vhost)?;
-    if !api.control.has_queue(vhost, name) {
-        return Err(ApiError::object_not_found());
-    }
+    find(api, vhost, name)?;
     Rights::new(api, caller, vhost).configure_queue(name)?;
     caller.control(api).pause_queue(vhost, name, paused).await?;
     Ok(reply::no_content())

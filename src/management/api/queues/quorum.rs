@@ -75,12 +75,12 @@ pub(super) async fn status(
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
     caller.require_access(&api, &vhost)?;
-    let queue = api.control.queue(&vhost, &name).ok_or_else(ApiError::object_not_found)?;
+    let queue = super::find(&api, &vhost, &name)?;
     if queue.settings.queue_type != QueueType::Quorum {
         let failed = json!({"status": "failed", "reason": "classic_queue_not_supported"});
         return Ok(reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &failed));
     }
-    let status = api.control.cluster_status(true).await?;
+    let status = api.control.cluster().status(true).await?;
     if status.groups.is_empty() {
         return Ok(reply::json(&[Row::single_replica(api.config.node.name.clone())]));
     }

@@ -1,23 +1,37 @@
 //! Cluster status and administration.
 
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
-use super::{Control, ControlError};
-use crate::node::cluster::handle::Cluster;
+use super::ControlError;
+
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_client::ClusterRequest;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
+use crate::node::shared::Shared;
 use crate::node::upgrade;
 
-impl Control {
+/// Handle for the cluster's status and commands.
+pub struct ClusterAdmin {
+    shared: Arc<Shared>,
+}
+
+impl ClusterAdmin {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Self { shared: Arc::clone(shared) }
+    }
+
     /// Returns the cluster's status, with its replicated queues if `queues` is set. A single node has no groups.
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn cluster_status(&self, queues: bool) -> Result<ClusterStatus, ControlError> {
-        let Some(cluster) = &self.shared.cluster else { return Ok(self.single_node_status()) };
-        match self.ask_manager(cluster, &AdminRequest::Status { queues }).await? {
+    pub async fn status(&self, queues: bool) -> Result<ClusterStatus, ControlError> {
+        if self.shared.cluster.is_none() {
+            return Ok(self.single_node_status());
+        }
+        match ask_manager(&self.shared, &AdminRequest::Status { queues }).await? {
             AdminResponse::Status(status) => Ok(status),
             _ => Err(ControlError::Stopping),
         }
@@ -25,11 +39,10 @@ impl Control {
 
     /// Returns the status of a single node in the form of a cluster with one member.
     fn single_node_status(&self) -> ClusterStatus {
-        let amqp = self.listeners().into_iter().find(|(protocol, _)| *protocol == "amqp");
         let this_node = NodeStatus {
             node: 1,
             name: self.shared.config.node.name.clone(),
-            client_address: amqp.map(|(_, address)| address.to_string()).unwrap_or_default(),
+            client_address: self.shared.config.listener.bind.to_string(),
             is_up: true,
             cluster_versions: upgrade::own_versions(&self.shared),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -43,8 +56,8 @@ impl Control {
     ///
     /// # Errors
     /// Fails if the node is not clustered, or the cluster rejects the command.
-    pub async fn run_cluster_command(&self, command: ClusterRequest) -> Result<String, ControlError> {
-        let Some(cluster) = &self.shared.cluster else {
+    pub async fn run(&self, command: ClusterRequest) -> Result<String, ControlError> {
+        if self.shared.cluster.is_none() {
             if command == ClusterRequest::FinalizeUpgrade {
                 let raise = |version| upgrade::raise(&self.shared, version);
                 return upgrade::finalize(&self.single_node_status(), raise)
@@ -52,7 +65,7 @@ impl Control {
                     .map_err(ControlError::Invalid);
             }
             return Err(ControlError::Invalid("this node is not clustered".to_owned()));
-        };
+        }
         let own = || self.shared.config.node.name.clone();
         let request = match command {
             ClusterRequest::Status { queues } => AdminRequest::Status { queues },
@@ -66,28 +79,29 @@ impl Control {
             ClusterRequest::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,
             ClusterRequest::Drain { node, on } => AdminRequest::Drain { node, on },
         };
-        match self.ask_manager(cluster, &request).await? {
+        match ask_manager(&self.shared, &request).await? {
             AdminResponse::Done(text) => Ok(text),
             _ => Err(ControlError::Stopping),
         }
     }
+}
 
-    async fn ask_manager(
-        &self,
-        cluster: &Cluster,
-        request: &AdminRequest,
-    ) -> Result<AdminResponse, ControlError> {
-        let (reply, answer) = oneshot::channel();
-        cluster.manager.push(ManagerInput::ExternalRequest(encode(request).into(), reply));
-        let stopped = self.shared.stopped();
-        let answer = tokio::select! {
-            answer = answer => answer.ok(),
-            () = stopped => None,
-        };
-        match answer.and_then(|answer| decode(&answer)) {
-            Some(AdminResponse::Rejected(rejected)) => Err(ControlError::Invalid(rejected.reason)),
-            Some(answer) => Ok(answer),
-            None => Err(ControlError::Stopping),
-        }
+/// Sends a request to the cluster manager of this node.
+pub(super) async fn ask_manager(
+    shared: &Shared,
+    request: &AdminRequest,
+) -> Result<AdminResponse, ControlError> {
+    let Some(cluster) = &shared.cluster else { return Err(ControlError::Stopping) };
+    let (reply, answer) = oneshot::channel();
+    cluster.manager.push(ManagerInput::ExternalRequest(encode(request).into(), reply));
+    let stopped = shared.stopped();
+    let answer = tokio::select! {
+        answer = answer => answer.ok(),
+        () = stopped => None,
+    };
+    match answer.and_then(|answer| decode(&answer)) {
+        Some(AdminResponse::Rejected(rejected)) => Err(ControlError::Invalid(rejected.reason)),
+        Some(answer) => Ok(answer),
+        None => Err(ControlError::Stopping),
     }
 }

@@ -1,39 +1,48 @@
-//! Typed interface for administration: policies, vhosts, users, limits and the cluster.
+//! Typed interface for administration. The management layer accesses a node only through this module.
 //!
-//! A change is durable and in effect when its call returns. The management layer accesses a node only through
-//! this module.
+//! [`Control`] reads the topology and applies commands to it. A change is durable and in effect when its call
+//! returns.
+//!
+//! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
+//! - `policies`: checks and side effects of new policies
+//! - `cluster`, `messages`, `permissions`, `statistics`: one handle each, which [`Control`] provides
 
 mod cluster;
-mod definitions;
-mod lookup;
 mod messages;
-mod parameters;
+mod permissions;
 mod policies;
+mod queues;
 mod shovels;
 pub(in crate::node) mod statistics;
-mod streams;
-mod topology;
 mod users;
-mod vhosts;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::pin::pin;
 use std::sync::Arc;
 
+use tokio::io::{AsyncRead, AsyncWrite};
+
+pub use cluster::ClusterAdmin;
 pub use messages::{
-    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Publication, VhostSearchResult,
+    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
-pub use policies::PolicyInfo;
+pub use permissions::Permissions;
+pub use queues::{NO_CONNECTION, QueueSpec};
 pub use statistics::{
-    ClusterResult, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo, QueueState,
+    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
+    QueueState,
 };
-pub use topology::{BindingSpec, ExchangeInfo, ExchangeSpec, QueueSpec};
-pub use users::{NewPassword, PermissionInfo, TopicPermissionInfo, UserInfo};
+pub use users::NewPassword;
 
 use super::events::topology::INTERNAL_USER;
 use super::logging::Logging;
-use crate::broker::topology::Command;
+use crate::broker::topology::{Command, Topology};
 use crate::node::clients::auth::Identity;
+use crate::node::clients::client_endpoint::ClientEndpoint;
+use crate::node::clients::connection::{self, Socket};
 use crate::node::inputs::ShardInput;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
@@ -101,15 +110,57 @@ impl Control {
         self.shared.logging.get().map(|logging| &**logging)
     }
 
+    /// Returns the handle for the cluster's status and commands.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterAdmin {
+        ClusterAdmin::new(&self.shared)
+    }
+
+    /// Returns the handle for statistics and connections.
+    #[must_use]
+    pub fn statistics(&self) -> ClusterStatistics {
+        ClusterStatistics::new(&self.shared)
+    }
+
+    /// Returns the handle for this user's operations on messages.
+    #[must_use]
+    pub fn messages(&self) -> Messages {
+        Messages::new(&self.shared, self.permissions())
+    }
+
+    /// Returns the handle for checks of this user's permissions.
+    #[must_use]
+    pub fn permissions(&self) -> Permissions {
+        Permissions::new(&self.shared, &self.identity)
+    }
+
+    /// Locks the declared objects for reading. Declarations wait until the result is dropped, so drop it soon,
+    /// and before the next call to the node, which could otherwise deadlock.
+    #[must_use]
+    pub fn topology(&self) -> impl Deref<Target = Topology> {
+        self.shared.topology()
+    }
+
     /// Applies a command and waits until it is durable and in effect. Returns whether it created an object.
-    async fn change(&self, command: Command) -> Result<bool, ControlError> {
+    ///
+    /// Must not be used to delete queues, because their messages would remain.
+    ///
+    /// # Errors
+    /// Fails if the command is invalid; nothing has changed then.
+    pub async fn apply(&self, command: Command) -> Result<bool, ControlError> {
         if let Command::SetPolicy { vhost, spec, .. } = &command {
-            self.check_match_time(vhost, &spec.pattern)?;
+            let names = self.topology().object_names(vhost);
+            policies::check_match_time(
+                vhost,
+                &names,
+                &spec.pattern,
+                self.shared.config.limits.policy_match_ms,
+            )?;
         }
         if matches!(command, Command::PutShovel { .. }) {
             self.check_shovels_available()?;
         }
-        let trace_stream = self.missing_trace_stream(&command);
+        let trace_stream = policies::missing_trace_stream(&command, &self.topology());
         let mut applied = self.shared.apply(&self.identity.name, command).await?;
         if let Some(command) = trace_stream {
             applied.log_index =
@@ -127,5 +178,72 @@ impl Control {
         } else {
             Err(ControlError::Stopping)
         }
+    }
+
+    /// Returns the time of the system clock in Unix milliseconds.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        self.shared.clock.to_unix_ms(self.shared.clock.now_ms())
+    }
+
+    /// Returns the node's listeners with RabbitMQ's protocol names.
+    #[must_use]
+    pub fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let config = &self.shared.config;
+        let mut all = vec![("amqp", config.listener.bind)];
+        all.extend(config.listener.additional_binds.iter().map(|bind| ("amqp", *bind)));
+        let optional = [
+            ("amqp/ssl", config.tls.as_ref().and_then(|tls| tls.bind)),
+            ("http", config.management.bind),
+            ("https", config.management.tls_bind),
+            ("http/prometheus", config.metrics.bind),
+            ("https/prometheus", config.metrics.tls_bind),
+            ("clustering", config.cluster.as_ref().map(|cluster| cluster.bind)),
+        ];
+        all.extend(optional.into_iter().filter_map(|(protocol, bind)| Some((protocol, bind?))));
+        all
+    }
+
+    /// Returns the configured cluster name, or by default that of the cluster's first node.
+    #[must_use]
+    pub fn cluster_name(&self) -> String {
+        self.shared.cluster_name()
+    }
+
+    /// Enables or disables copying all messages of a vhost to its trace exchange (RabbitMQ: Firehose Tracer).
+    /// Applies to this node, until it restarts.
+    ///
+    /// # Errors
+    /// Fails if the vhost does not exist.
+    pub fn set_tracing(&self, vhost: &str, is_on: bool) -> Result<(), ControlError> {
+        if !self.shared.topology().has_vhost(vhost) {
+            return Err(ControlError::NotFound(format!("no vhost '{vhost}'")));
+        }
+        self.shared.tracing.set(vhost, is_on);
+        Ok(())
+    }
+
+    /// Returns whether this node traces a vhost.
+    #[must_use]
+    pub fn is_traced(&self, vhost: &str) -> bool {
+        self.shared.tracing.is_on(vhost)
+    }
+
+    /// Serves AMQP over a stream until the connection ends. Returns false if the connection limit is reached.
+    ///
+    /// Set `may_be_foreign_page` if a web page of another host may have opened the stream: users restricted
+    /// to this machine cannot log in over it.
+    pub async fn serve_stream(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        peer: SocketAddr,
+        may_be_foreign_page: bool,
+    ) -> bool {
+        let Some(slot) = self.shared.connection_slots.take().map(Arc::new) else { return false };
+        let client =
+            ClientEndpoint { is_websocket: true, may_be_foreign_page, ..ClientEndpoint::new(peer, None) };
+        let serving =
+            connection::run(Arc::clone(&self.shared), Socket::buffered(stream), client, Arc::clone(&slot));
+        slot.run(pin!(serving)).await.is_some()
     }
 }

@@ -1,17 +1,12 @@
 //! Shovels.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use serde_json::Value;
 
 use super::{Control, ControlError};
 use crate::broker::shovel::{Shovel, ShovelSettings, ShovelSpec};
 use crate::broker::topology::Command;
 use crate::broker::versions;
-use crate::node::admin::statistics::collector::{StatsRequest, StatsResponse};
 use crate::node::clients::auth::VhostAccess;
-use crate::node::shovels::status::ShovelStatus;
 
 impl Control {
     /// Creates or replaces a shovel that has the permissions of this handle's user. Returns true if it is new.
@@ -51,22 +46,6 @@ impl Control {
         self.put_shovel(shovel.vhost(), shovel.name(), spec.clone(), spec).await.map(drop)
     }
 
-    /// Returns the shovels of a vhost, sorted by name.
-    #[must_use]
-    pub fn shovels(&self, vhost: &str) -> Vec<Arc<Shovel>> {
-        self.shared.topology().shovels().filter(|shovel| shovel.vhost() == vhost).cloned().collect()
-    }
-
-    /// Returns the status of the shovels on all nodes that respond, by vhost and name.
-    pub async fn running_shovels(&self) -> BTreeMap<(String, String), ShovelStatus> {
-        let responses = self.query_nodes(StatsRequest::Shovels).await.value;
-        let statuses = responses.into_iter().flat_map(|(_, response)| match response {
-            StatsResponse::Shovels(statuses) => statuses,
-            _ => Vec::new(),
-        });
-        statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
-    }
-
     async fn put_shovel(
         &self,
         vhost: &str,
@@ -75,7 +54,7 @@ impl Control {
         expected: Option<ShovelSpec>,
     ) -> Result<bool, ControlError> {
         let command = Command::PutShovel { vhost: vhost.to_owned(), name: name.to_owned(), spec, expected };
-        self.change(command).await.inspect(|_| self.shared.shovels.notify_change())
+        self.apply(command).await.inspect(|_| self.shared.shovels.notify_change())
     }
 
     fn check_shovel_owner(&self, vhost: &str) -> Result<(), String> {

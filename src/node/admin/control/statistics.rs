@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{Control, PolicyInfo};
+use super::ClusterAdmin;
 use crate::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use crate::broker::maps::Map;
 use crate::broker::queue::ConsumerId;
@@ -19,6 +19,7 @@ use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::inputs::ClientInput;
 use crate::node::shared::Shared;
+use crate::node::shovels::status::ShovelStatus;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -74,14 +75,6 @@ pub struct QueueInfo {
     pub online: Vec<String>,
 }
 
-impl QueueInfo {
-    /// Returns the policies that apply to the queue.
-    #[must_use]
-    pub fn policy(&self) -> PolicyInfo {
-        PolicyInfo::from_applied(self.entry.effective_policy.as_deref())
-    }
-}
-
 /// A queue with its consumers.
 #[derive(Clone, Debug)]
 pub struct QueueDetail {
@@ -128,12 +121,18 @@ pub struct Overview {
     pub vhosts: u64,
 }
 
-impl Control {
+/// Handle for the statistics and connections of all nodes.
+pub struct ClusterStatistics {
+    shared: Arc<Shared>,
+}
+
+impl ClusterStatistics {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Self { shared: Arc::clone(shared) }
+    }
+
     /// Queries this node and all other nodes at the same time.
-    pub(super) async fn query_nodes(
-        &self,
-        request: StatsRequest,
-    ) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
+    async fn query_nodes(&self, request: StatsRequest) -> ClusterResult<Vec<(NodeId, StatsResponse)>> {
         let shared = &self.shared;
         let others = async {
             let Some(cluster) = &shared.cluster else { return Vec::new() };
@@ -180,12 +179,6 @@ impl Control {
         collector::node_stats(&self.shared).await
     }
 
-    /// Returns the configured cluster name, or by default that of the cluster's first node.
-    #[must_use]
-    pub fn cluster_name(&self) -> String {
-        self.shared.cluster_name()
-    }
-
     /// Returns all declared queues of the cluster.
     #[must_use]
     pub fn declared_queues(&self) -> Vec<Arc<QueueEntry>> {
@@ -229,7 +222,7 @@ impl Control {
     /// Returns a queue with its consumers, or `None` if it does not exist.
     pub async fn queue_detail(&self, vhost: &str, name: &str) -> Option<QueueDetail> {
         let queue = self.find_queues(Some(vhost), Some(name)).await.value.pop()?;
-        let ids = queue.stats.as_ref().map(|stats| stats.consumer_ids.clone()).unwrap_or_default();
+        let ids = queue.stats.as_ref().map(|stats| stats.consumers.ids.clone()).unwrap_or_default();
         let consumers = if ids.is_empty() { Vec::new() } else { self.consumers_by_ids(&ids, &queue).await };
         let owner = match queue.entry.exclusive {
             Some(owner) => self.connection_by_id(owner).await.map(|connection| connection.details),
@@ -246,7 +239,7 @@ impl Control {
     }
 
     fn consumer_info(&self, details: ConsumerDetails, queue: Option<&QueueInfo>) -> ConsumerInfo {
-        let only = queue.and_then(|queue| queue.stats.as_ref()?.active_consumer);
+        let only = queue.and_then(|queue| queue.stats.as_ref()?.consumers.active);
         let own_ms =
             details.timeout_ms.or_else(|| queue.and_then(|queue| queue.entry.settings.consumer_timeout_ms));
         ConsumerInfo {
@@ -312,7 +305,7 @@ impl Control {
         if entries.iter().all(|entry| matches!(entry.home, Home::Node(_))) {
             return members;
         }
-        let status = self.cluster_status(false).await.unwrap_or_default();
+        let status = ClusterAdmin::new(&self.shared).status(false).await.unwrap_or_default();
         for group in status.groups {
             members.insert(group.group, group.members.iter().map(|member| member.node).collect());
         }
@@ -397,6 +390,16 @@ impl Control {
             }
         }
         sums
+    }
+
+    /// Returns the status of the shovels on all nodes that respond, by vhost and name.
+    pub async fn running_shovels(&self) -> BTreeMap<(String, String), ShovelStatus> {
+        let responses = self.query_nodes(StatsRequest::Shovels).await.value;
+        let statuses = responses.into_iter().flat_map(|(_, response)| match response {
+            StatsResponse::Shovels(statuses) => statuses,
+            _ => Vec::new(),
+        });
+        statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
     }
 
     /// Closes a connection with a reason. Returns false if there is no such connection.

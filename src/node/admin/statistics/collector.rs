@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::history::{Series, Spans};
 use super::model::{
-    ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats, NodeStats,
-    QueueStats, VhostStats,
+    ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
+    NodeStats, QueueStats, ResourceStats, VhostStats,
 };
 use super::registry::TotalsByType;
 use crate::broker::ids::{ConnectionId, Home, METADATA_GROUP, QueueId};
@@ -323,33 +323,37 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
         now_ms: shared.clock.now_ms(),
         process_id: std::process::id(),
         processors: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
-        memory_bytes: usage.memory_bytes,
-        memory_limit_bytes: usage.memory_limit_bytes,
-        disk_free_bytes: usage.disk_free_bytes,
-        disk_free_limit_bytes: usage.disk_free_limit_bytes,
-        fds: usage.fds,
-        fds_max: usage.fds_max,
-        connections: statistics.connections.len() as u64,
-        connections_max: shared.config.listener.connections_max as u64,
-        channels,
-        consumers: statistics.consumers.len() as u64,
-        publishers,
-        memory_alarm: alarms.is_active(Resource::Memory),
-        disk_alarm: alarms.is_active(Resource::Disk),
-        majority_alarm: alarms.is_active(Resource::Majority),
-        messages: client_counts.messages,
-        received_confirm: client_counts.received_confirm,
-        routed: client_counts.routed,
-        message_rates: shared.statistics.with_histories(|histories| histories.node_rates()),
+        resources: ResourceStats {
+            memory_bytes: usage.memory_bytes,
+            memory_limit_bytes: usage.memory_limit_bytes,
+            disk_free_bytes: usage.disk_free_bytes,
+            disk_free_limit_bytes: usage.disk_free_limit_bytes,
+            fds: usage.fds,
+            fds_max: usage.fds_max,
+            memory_alarm: alarms.is_active(Resource::Memory),
+            disk_alarm: alarms.is_active(Resource::Disk),
+            majority_alarm: alarms.is_active(Resource::Majority),
+        },
+        clients: ClientStats {
+            connections: statistics.connections.len() as u64,
+            connections_max: shared.config.listener.connections_max as u64,
+            channels,
+            consumers: statistics.consumers.len() as u64,
+            publishers,
+            messages: client_counts.messages,
+            received_confirm: client_counts.received_confirm,
+            routed: client_counts.routed,
+            message_rates: shared.statistics.with_histories(|histories| histories.node_rates()),
+            traffic: client_counts.traffic,
+            sizes: cumulative_counts(&client_counts.sizes),
+            size_sum: client_counts.size_sum,
+        },
         deaths: statistics.deaths(),
         churn: statistics.churn(),
-        traffic: client_counts.traffic,
         classic,
         quorum,
         stream,
         storage: statistics.storage_stats(),
-        sizes: cumulative_counts(&client_counts.sizes),
-        size_sum: client_counts.size_sum,
         groups: group_stats(shared).await,
     }
 }
@@ -402,5 +406,21 @@ fn group_stats_of(status: GroupStatus) -> GroupStats {
         applied: status.applied_index,
         queues: status.queues,
         members: members.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json, to_value};
+
+    use super::*;
+
+    #[test]
+    fn nodes_exchange_the_fields_of_all_parts_in_one_object() {
+        let queue = json!({"id": 1, "consumers": 2, "consumer_ids": [3, 4], "active_consumer": 3,
+            "consumer_capacity": 0.5, "active_ms": 5});
+        assert_eq!(to_value(from_value::<QueueStats>(queue.clone()).unwrap()).unwrap(), queue);
+        let node: NodeStats = from_value(json!({"fds": 1, "channels": 2, "unknown": 3})).unwrap();
+        assert_eq!((node.resources.fds, node.clients.channels), (1, 2));
     }
 }

@@ -86,10 +86,10 @@ impl Histories {
         let own = [
             ready,
             unacked,
-            node.memory_bytes,
-            node.disk_free_bytes,
-            node.fds,
-            node.connections,
+            node.resources.memory_bytes,
+            node.resources.disk_free_bytes,
+            node.resources.fds,
+            node.clients.connections,
             churn.connection_created,
             churn.connection_closed,
             churn.channel_created,
@@ -97,11 +97,11 @@ impl Histories {
             churn.queue_declared,
             churn.queue_created,
             churn.queue_deleted,
-            node.traffic.recv_oct,
-            node.traffic.send_oct,
+            node.clients.traffic.recv_oct,
+            node.clients.traffic.send_oct,
             node.storage.log_written_bytes,
         ];
-        self.node.record(now_ms, concatenate(own, node.messages.to_array()));
+        self.node.record(now_ms, concatenate(own, node.clients.messages.to_array()));
     }
 
     /// Returns the current message rates of the node's clients.

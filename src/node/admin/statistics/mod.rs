@@ -22,9 +22,9 @@ pub use collector::HistoryOf;
 pub(crate) use histories::Histories;
 pub use history::{MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
-    ChannelStats, Churn, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails, ExchangeStats,
-    GroupStats, MemberStats, NodeStats, QueueStats, QueueTotals, SIZE_BOUNDS_BYTES, StorageStats, TlsDetails,
-    Traffic, TrafficRates, VhostStats,
+    ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,
+    ExchangeStats, GroupStats, MemberStats, NodeStats, QueueConsumers, QueueStats, QueueTotals,
+    ResourceStats, SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, VhostStats,
 };
 pub(crate) use registry::{
     ChurnEvent, ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,

@@ -211,6 +211,24 @@ pub struct ConsumerDetails {
     pub timeout_ms: Option<u64>,
 }
 
+/// The consumers of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueueConsumers {
+    /// Number of consumers.
+    #[serde(rename = "consumers", skip_serializing_if = "is_default")]
+    pub count: u32,
+    /// Consumer IDs; only set if a single queue was requested.
+    #[serde(rename = "consumer_ids", skip_serializing_if = "Vec::is_empty")]
+    pub ids: Vec<ConsumerId>,
+    /// The consumer that receives messages, if the queue has a single active consumer.
+    #[serde(rename = "active_consumer", skip_serializing_if = "is_default")]
+    pub active: Option<ConsumerId>,
+    /// Fraction of time in which consumers could receive messages immediately.
+    #[serde(rename = "consumer_capacity", skip_serializing_if = "is_default")]
+    pub capacity: f32,
+}
+
 /// Statistics of a queue, reported by its leader.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -247,18 +265,8 @@ pub struct QueueStats {
     /// Memory used by the queue, in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_bytes: u64,
-    /// Number of consumers.
-    #[serde(skip_serializing_if = "is_default")]
-    pub consumers: u32,
-    /// Consumer IDs; only set if a single queue was requested.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub consumer_ids: Vec<ConsumerId>,
-    /// The consumer that receives messages, if the queue has a single active consumer.
-    #[serde(skip_serializing_if = "is_default")]
-    pub active_consumer: Option<ConsumerId>,
-    /// Fraction of time in which consumers could receive messages immediately.
-    #[serde(skip_serializing_if = "is_default")]
-    pub consumer_capacity: f32,
+    #[serde(flatten)]
+    pub consumers: QueueConsumers,
     /// Arrival time of the oldest ready message in Unix milliseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub oldest_ms: Option<u64>,
@@ -358,7 +366,7 @@ impl QueueTotals {
         self.persistent += queue.persistent;
         self.persistent_bytes += queue.persistent_bytes;
         self.ready_bytes += queue.ready_bytes;
-        self.consumers += u64::from(queue.consumers);
+        self.consumers += u64::from(queue.consumers.count);
         self.oldest_ms = self.oldest_ms.into_iter().chain(queue.oldest_ms).min();
         self.counts.add(&queue.counts);
     }
@@ -385,6 +393,61 @@ impl QueueTotals {
 pub const SIZE_BOUNDS_BYTES: [u64; 8] =
     [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 50_000_000, 100_000_000];
 
+/// Use, limits and alarms of the resources of a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResourceStats {
+    /// Memory used by the process, in bytes.
+    pub memory_bytes: u64,
+    /// Memory use above which publishers are blocked.
+    pub memory_limit_bytes: u64,
+    /// Free disk space in the data directory.
+    pub disk_free_bytes: u64,
+    /// Free disk space below which publishers are blocked.
+    pub disk_free_limit_bytes: u64,
+    /// Open file descriptors.
+    pub fds: u64,
+    /// Maximum number of file descriptors.
+    pub fds_max: u64,
+    /// Whether the memory alarm is active.
+    pub memory_alarm: bool,
+    /// Whether the disk alarm is active.
+    pub disk_alarm: bool,
+    /// Whether publishers are blocked because queues have lost their majority.
+    pub majority_alarm: bool,
+}
+
+/// The clients of a node and their messages.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientStats {
+    /// Open connections.
+    pub connections: u64,
+    /// Maximum number of connections.
+    pub connections_max: u64,
+    /// Open channels.
+    pub channels: u64,
+    /// Consumers on the node's connections.
+    pub consumers: u64,
+    /// Channels that have published.
+    pub publishers: u64,
+    /// Message counts of the node's clients since it started.
+    pub messages: MessageCounts,
+    /// Publishes on channels with publisher confirms.
+    pub received_confirm: u64,
+    /// Publishes that were routed to at least one queue.
+    pub routed: u64,
+    /// Current message rates per second.
+    pub message_rates: Vec<f32>,
+    /// Network traffic of clients.
+    pub traffic: Traffic,
+    /// Cumulative histogram of message sizes: for each of [`SIZE_BOUNDS_BYTES`], the number of messages up to
+    /// that size, then the number of all messages.
+    pub sizes: Vec<u64>,
+    /// Body bytes of all messages.
+    pub size_sum: u64,
+}
+
 /// Statistics of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -403,53 +466,14 @@ pub struct NodeStats {
     pub process_id: u32,
     /// Available processor cores.
     pub processors: u64,
-    /// Memory used by the process, in bytes.
-    pub memory_bytes: u64,
-    /// Memory use above which publishers are blocked.
-    pub memory_limit_bytes: u64,
-    /// Free disk space in the data directory.
-    pub disk_free_bytes: u64,
-    /// Free disk space below which publishers are blocked.
-    pub disk_free_limit_bytes: u64,
-    /// Open file descriptors.
-    pub fds: u64,
-    /// Maximum number of file descriptors.
-    pub fds_max: u64,
-    /// Open connections.
-    pub connections: u64,
-    /// Maximum number of connections.
-    pub connections_max: u64,
-    /// Open channels.
-    pub channels: u64,
-    /// Consumers on the node's connections.
-    pub consumers: u64,
-    /// Channels that have published.
-    pub publishers: u64,
-    /// Whether the memory alarm is active.
-    pub memory_alarm: bool,
-    /// Whether the disk alarm is active.
-    pub disk_alarm: bool,
-    /// Whether publishers are blocked because queues have lost their majority.
-    pub majority_alarm: bool,
-    /// Message counts of the node's clients since it started.
-    pub messages: MessageCounts,
-    /// Publishes on channels with publisher confirms.
-    pub received_confirm: u64,
-    /// Publishes that were routed to at least one queue.
-    pub routed: u64,
-    /// Current message rates per second.
-    pub message_rates: Vec<f32>,
+    #[serde(flatten)]
+    pub resources: ResourceStats,
+    #[serde(flatten)]
+    pub clients: ClientStats,
     /// Messages that left queues of this node without an acknowledgement, by reason.
     pub deaths: DeadLetterCounts,
     /// Created and deleted objects.
     pub churn: Churn,
-    /// Network traffic of clients.
-    pub traffic: Traffic,
-    /// Cumulative histogram of message sizes: for each of [`SIZE_BOUNDS_BYTES`], the number of messages up to
-    /// that size, then the number of all messages.
-    pub sizes: Vec<u64>,
-    /// Body bytes of all messages.
-    pub size_sum: u64,
     /// Classic queues on this node.
     pub classic: QueueTotals,
     /// Quorum queues led by this node.

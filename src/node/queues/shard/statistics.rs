@@ -4,7 +4,7 @@ use super::Slot;
 use super::inputs::send_reply;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
-use crate::node::admin::statistics::{QueueStats, TotalsByType, type_index};
+use crate::node::admin::statistics::{QueueConsumers, QueueStats, TotalsByType, type_index};
 use crate::node::clock::Clock;
 use crate::node::inputs::{QueueStatsReplyTo, QueueStatsRequest};
 use crate::node::shared::Shared;
@@ -42,10 +42,12 @@ impl Slot {
             persistent: sizes.persistent.0,
             persistent_bytes: sizes.persistent.1,
             memory_bytes: (hot_bytes + size_of::<Self>()) as u64,
-            consumers: counts.consumers,
-            consumer_ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
-            active_consumer: queue.active_consumer(),
-            consumer_capacity: queue.consumer_capacity(clock.now_ms()),
+            consumers: QueueConsumers {
+                count: counts.consumers,
+                ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
+                active: queue.active_consumer(),
+                capacity: queue.consumer_capacity(clock.now_ms()),
+            },
             oldest_ms: sizes.oldest_ms,
             head_timestamp_s: sizes.head_timestamp_s,
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{Control, ControlError, MessageProperties};
+use super::{ControlError, MessageProperties, Messages};
 use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::delivery_count;
 use crate::broker::ids::TargetQueue;
 use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
+use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
+use crate::node::clients::auth::ObjectKind;
 use crate::node::detached;
 use crate::node::detached::ResultSender;
 use crate::node::queues::requests::QueueRequest;
@@ -74,7 +76,7 @@ impl FetchedMessage {
 
 type FetchResult = Result<Vec<FetchedMessage>, ControlError>;
 
-impl Control {
+impl Messages {
     /// Fetches up to `count` messages from a queue and settles them according to `mode`. Bodies are truncated
     /// to `truncate` bytes.
     ///
@@ -88,7 +90,7 @@ impl Control {
         truncate: Option<usize>,
     ) -> Result<Vec<FetchedMessage>, ControlError> {
         let entry = self.queue_for_messages(vhost, queue)?;
-        self.check_read(vhost, queue)?;
+        self.permissions.authorize(Right::Read, ObjectKind::Queue, vhost, queue)?;
         entry.check_not_stream("basic.get")?;
         self.get_detached(entry, count, mode, truncate).await
     }
@@ -102,9 +104,9 @@ impl Control {
         mode: AckMode,
         truncate: Option<usize>,
     ) -> FetchResult {
-        let control = self.clone();
+        let messages = self.clone();
         let fetch_messages = |requester: ResultSender<FetchResult>| async move {
-            let fetched = control.fetch(&entry, count, mode, truncate, &requester).await;
+            let fetched = messages.fetch(&entry, count, mode, truncate, &requester).await;
             // The caller may have disappeared.
             let _ = requester.send(fetched);
         };
@@ -201,6 +203,7 @@ mod tests {
     use crate::broker::ids::MailboxLayout;
     use crate::broker::topology::{self, Topology};
     use crate::config::Config;
+    use crate::node::Control;
     use crate::node::clock::Clock;
     use crate::node::inputs::ShardInput;
     use crate::node::queues::requests::{QueueResponse, ReplyTo};
@@ -224,9 +227,9 @@ mod tests {
     #[tokio::test]
     async fn a_message_fetched_for_a_cancelled_request_is_requeued() {
         let (shared, entry) = node();
-        let control = Control::new(Arc::clone(&shared));
+        let messages = Control::new(Arc::clone(&shared)).messages();
         let mut request =
-            Box::pin(control.get_detached(Arc::clone(&entry), 10, AckMode::AckRequeueTrue, None));
+            Box::pin(messages.get_detached(Arc::clone(&entry), 10, AckMode::AckRequeueTrue, None));
         assert!(poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx).is_pending())).await);
         let ShardInput::Request(_, QueueRequest::Get { no_ack: false }, reply) = next_input(&shared).await
         else {

@@ -1,29 +1,27 @@
 //! Runs message jobs, on the node that leads the queue.
 
-use tokio::sync::oneshot;
-
-use super::{Control, ControlError};
+use super::{ControlError, Messages};
 use crate::broker::ids::NodeId;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions;
+use crate::node::admin::control::cluster::ask_manager;
 use crate::node::admin::message_jobs;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName,
 };
 use crate::node::admin::message_jobs::queue_access;
-use crate::node::cluster::inputs::ManagerInput;
-use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
+use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
-impl Control {
+impl Messages {
     /// Starts a job on the messages of a queue.
     ///
     /// # Errors
     /// Fails if the queue or the destination does not exist, the filter is invalid, or too many jobs are
     /// running.
     pub async fn start_job(&self, spec: JobSpec) -> Result<JobStatus, ControlError> {
-        self.check_job(&spec)?;
+        self.permissions.check_job(&spec)?;
         let entry = self.source_of_messages(&spec.name)?;
         if !matches!(spec.action, JobAction::Copy(_)) {
             entry.check_not_stream(spec.action.name())?;
@@ -44,7 +42,7 @@ impl Control {
         right: Option<Right>,
         operation: Operation,
     ) -> Result<OperationResult, ControlError> {
-        right.map_or(Ok(()), |right| self.check_source(&name, right))?;
+        right.map_or(Ok(()), |right| self.permissions.check_source(&name, right))?;
         let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
         match self.send_to_leader(&entry, JobRequest::Operate(name, operation)).await? {
             JobResponse::Operated(result) => Ok(result),
@@ -115,18 +113,9 @@ impl Control {
         if node == self.shared.own_node() {
             return Ok(message_jobs::handle_request(&self.shared, request).await);
         }
-        let Some(cluster) = &self.shared.cluster else { return Err(ControlError::Stopping) };
-        let (reply, answer) = oneshot::channel();
-        let admin_request = encode(&AdminRequest::MessageJob { to: node, request: Box::new(request) });
-        cluster.manager.push(ManagerInput::ExternalRequest(admin_request.into(), reply));
-        let stopped = self.shared.stopped();
-        let answer = tokio::select! {
-            answer = answer => answer.ok(),
-            () = stopped => None,
-        };
-        match answer.and_then(|answer| decode(&answer)) {
-            Some(AdminResponse::MessageJob(answer)) => Ok(answer),
-            Some(AdminResponse::Rejected(rejected)) => Err(ControlError::Invalid(rejected.reason)),
+        let request = AdminRequest::MessageJob { to: node, request: Box::new(request) };
+        match ask_manager(&self.shared, &request).await? {
+            AdminResponse::MessageJob(answer) => Ok(answer),
             _ => Err(ControlError::Stopping),
         }
     }

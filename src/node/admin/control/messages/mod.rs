@@ -1,18 +1,14 @@
-//! Publishes and fetches messages for operators.
+//! Publishes, fetches, searches and moves messages for operators.
 //!
 //! - `get`: fetches messages as `basic.get` does
 //! - `jobs`: deletes, moves and copies messages
-//! - `permissions`: checks the operator's permissions
 //! - `properties`: message properties as typed values
 //! - `search`: browses and searches queues
-//! - `tracing`: copies all messages of a vhost to its trace exchange
 
 mod get;
 mod jobs;
-mod permissions;
 mod properties;
 mod search;
-mod tracing;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -21,11 +17,12 @@ pub use get::{AckMode, FetchedMessage, GET_BYTES_MAX};
 pub use properties::MessageProperties;
 pub use search::VhostSearchResult;
 
-use super::{Control, ControlError};
+use super::{ControlError, NO_CONNECTION, Permissions};
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
 use crate::node::clients::connection::internal_publisher;
 use crate::node::clients::connection::internal_publisher::PublishOutcome;
+use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
 use crate::protocol::reply_code::ReplyCode;
@@ -45,7 +42,18 @@ pub struct Publication {
     pub body: Vec<u8>,
 }
 
-impl Control {
+/// Handle for operations on messages, with the permissions of one user.
+#[derive(Clone)]
+pub struct Messages {
+    shared: Arc<Shared>,
+    permissions: Permissions,
+}
+
+impl Messages {
+    pub(super) fn new(shared: &Arc<Shared>, permissions: Permissions) -> Self {
+        Self { shared: Arc::clone(shared), permissions }
+    }
+
     /// Publishes a message on behalf of this user and waits for its confirm, like a mandatory publish.
     /// Returns false if the message is unroutable.
     ///
@@ -73,7 +81,8 @@ impl Control {
         };
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let outcome =
-            internal_publisher::publish(&self.shared, peer, (vhost, &self.identity), &message).await;
+            internal_publisher::publish(&self.shared, peer, (vhost, self.permissions.identity()), &message)
+                .await;
         match outcome.map_err(|error| control_error(&error))? {
             PublishOutcome::Routed => Ok(true),
             PublishOutcome::Unroutable => Ok(false),
@@ -87,7 +96,7 @@ impl Control {
     /// Returns a queue, unless it is exclusive to a connection.
     fn queue_for_messages(&self, vhost: &str, queue: &str) -> Result<Arc<QueueEntry>, ControlError> {
         let missing = || ControlError::NotFound(format!("no queue '{queue}' in vhost '{vhost}'"));
-        let check = self.shared.topology().check_queue(vhost, queue.to_owned(), 0);
+        let check = self.shared.topology().check_queue(vhost, queue.to_owned(), NO_CONNECTION);
         check.map_err(|error| control_error(&error))?.queue.ok_or_else(missing)
     }
 

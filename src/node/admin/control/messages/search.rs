@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::jobs::job_error;
-use super::{Control, ControlError};
+use super::{ControlError, Messages};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs::found_message::FoundMessage;
@@ -29,7 +29,7 @@ pub struct VhostSearchResult {
     pub incomplete: Vec<(Arc<QueueEntry>, String)>,
 }
 
-impl Control {
+impl Messages {
     /// Searches the messages of a queue without changing their order, delivery counts or flags.
     ///
     /// # Errors
@@ -39,7 +39,7 @@ impl Control {
         name: &QueueName,
         search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        self.check_source(name, Right::Read)?;
+        self.permissions.check_source(name, Right::Read)?;
         let entry = self.source_of_messages(name)?;
         self.search_queue(&entry, search).await
     }
@@ -90,7 +90,8 @@ impl Control {
         queues.sort_by_key(|queue| queue.settings.is_stream());
         queues.retain(|queue| {
             let kind = if queue.delay_queue_of.is_some() { ObjectKind::Exchange } else { ObjectKind::Queue };
-            queue.exclusive.is_none() && self.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
+            queue.exclusive.is_none()
+                && self.permissions.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
         });
         queues
     }

@@ -1,20 +1,69 @@
-//! Permission checks for operators who read, publish, move or delete messages. The rules are those of AMQP
-//! clients.
+//! Permission checks for operators. The rules are those of AMQP clients.
 
-use super::{Control, ControlError};
+use std::sync::Arc;
+
+use super::ControlError;
 use crate::broker::rights::Right;
+use crate::broker::topology::without_line_breaks;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobSpec, MessageSource, QueueName, TransferDestination,
 };
-use crate::node::clients::auth::{ObjectKind, VhostAccess};
+use crate::node::clients::auth::{self, Identity, ObjectKind, VhostAccess};
+use crate::node::shared::Shared;
 
 /// Users with this tag can grant themselves all permissions, so they pass the stricter checks.
 const ADMINISTRATOR_TAG: &str = "administrator";
 
-impl Control {
-    /// Checks that the user may read messages of a queue.
-    pub(super) fn check_read(&self, vhost: &str, queue: &str) -> Result<(), ControlError> {
-        self.authorize(Right::Read, ObjectKind::Queue, vhost, queue)
+/// Checks the permissions of one user.
+#[derive(Clone)]
+pub struct Permissions {
+    shared: Arc<Shared>,
+    identity: Arc<Identity>,
+}
+
+impl Permissions {
+    pub(super) fn new(shared: &Arc<Shared>, identity: &Arc<Identity>) -> Self {
+        Self { shared: Arc::clone(shared), identity: Arc::clone(identity) }
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Checks this user's permission for a queue or an exchange, which need not exist.
+    ///
+    /// # Errors
+    /// Fails with the error that a client would get.
+    pub fn authorize(
+        &self,
+        right: Right,
+        kind: ObjectKind,
+        vhost: &str,
+        name: &str,
+    ) -> Result<(), ControlError> {
+        let access = VhostAccess::of(&self.identity, vhost, &self.shared.topology());
+        let name = &without_line_breaks(name);
+        if access.allows(right, name) {
+            return Ok(());
+        }
+        Err(ControlError::Refused(auth::access_refused(right, kind, name, vhost, &self.identity.name).text))
+    }
+
+    /// Checks this user's permission for a routing key of an exchange.
+    ///
+    /// # Errors
+    /// Fails with the error that a client would get.
+    pub fn authorize_key(
+        &self,
+        right: Right,
+        vhost: &str,
+        exchange: &str,
+        key: &str,
+    ) -> Result<(), ControlError> {
+        let topology = self.shared.topology();
+        let access = VhostAccess::of(&self.identity, vhost, &topology);
+        let exchange = without_line_breaks(exchange);
+        Ok(access.check_key(&topology, right, (vhost, &exchange), key, &self.identity.name)?)
     }
 
     /// Checks a right for the queue or exchange that has the messages.
