@@ -214,7 +214,7 @@ fn internal_queues_can_be_moved() {
         .unwrap();
     let internal_queue = topology.exchange("/", "h").unwrap().internal_queue.clone().unwrap();
     let delay_queue = topology.exchange("/", "x").unwrap().delay_queue.clone().unwrap();
-    assert_eq!(internal_queue.home, Home::Node(1));
+    assert!(matches!(internal_queue.home, Home::Group(_)), "a new cluster replicates the history");
     topology.move_queue(internal_queue.id, Home::Node(2));
     topology.move_queue(delay_queue.id, Home::Group(1));
     assert_eq!(topology.exchange("/", "h").unwrap().internal_queue.as_ref().unwrap().home, Home::Node(2));
