@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::Queue;
 use super::segment::Segment;
+use super::states::MessageStates;
 
 /// The range of messages for one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,13 +60,10 @@ pub struct BrowsePage {
     pub ends: Vec<u64>,
 }
 
-impl Queue {
-    /// Returns a page of messages.
-    #[must_use]
-    pub fn browse(&self, request: BrowseRequest) -> BrowsePage {
-        let lanes = &self.messages.lanes;
-        let mut page =
-            BrowsePage { ends: lanes.iter().map(|lane| lane.next_seq).collect(), ..BrowsePage::default() };
+impl BrowsePage {
+    pub(super) fn new(states: &MessageStates, request: BrowseRequest) -> Self {
+        let lanes = states.lanes();
+        let mut page = Self { ends: lanes.iter().map(|lane| lane.next_seq).collect(), ..Self::default() };
         if !lanes.is_split() {
             // Numbers jump at a restart, so older messages seem to be in other lanes.
             page.ends
@@ -91,7 +88,7 @@ impl Queue {
                         page.next = Some(seq);
                         return page;
                     }
-                    let message = self.describe_message(segment, seq, lane.redelivered_below);
+                    let message = BrowsedMessage::new(states, segment, seq, lane.redelivered_below);
                     if let RecordLocation::InMemory(record) = &message.record {
                         bytes += record.len();
                     }
@@ -101,40 +98,27 @@ impl Queue {
         }
         page
     }
+}
 
-    /// Returns the unsettled messages among `seqs`.
-    #[must_use]
-    pub fn find_messages(&self, seqs: &[u64]) -> Vec<BrowsedMessage> {
+impl BrowsedMessage {
+    pub(super) fn find(states: &MessageStates, seqs: &[u64]) -> Vec<Self> {
         let found = seqs.iter().filter_map(|seq| {
-            let at = self.messages.position(*seq)?;
-            let segment = self.messages.get(at).filter(|segment| !segment.is_settled(*seq))?;
-            Some(self.describe_message(segment, *seq, self.messages.lanes.get(at.lane).redelivered_below))
+            let at = states.messages.position(*seq)?;
+            let segment = states.messages.get(at).filter(|segment| !segment.is_settled(*seq))?;
+            Some(Self::new(states, segment, *seq, states.lanes().get(at.lane).redelivered_below))
         });
         found.collect()
     }
 
-    fn describe_message(&self, segment: &Segment, seq: u64, redelivered_below: u64) -> BrowsedMessage {
-        let was_returned = self.requeued.contains(&seq) && !self.late_arrivals.contains(&seq);
-        let (state, requeues) = (self.message_state(seq), segment.requeues(seq));
+    pub(super) fn new(states: &MessageStates, segment: &Segment, seq: u64, redelivered_below: u64) -> Self {
+        let (state, requeues) = (states.message_state(seq), segment.requeues(seq));
         let record = match segment.share_record(seq) {
             Some(record) => RecordLocation::InMemory(record),
             None => RecordLocation::InChunk(segment.first, segment.position(seq)),
         };
         let is_waiting = state == MessageState::Delayed;
-        let redelivered = was_returned || is_waiting || requeues > 0 || seq < redelivered_below;
-        BrowsedMessage { seq, state, redelivered, requeues, record }
-    }
-
-    fn message_state(&self, seq: u64) -> MessageState {
-        if self.retries.contains(seq) {
-            MessageState::Delayed
-        } else if self.withheld.contains(&seq) {
-            MessageState::DeadLettering
-        } else if seq >= self.messages.cursor(seq) || self.requeued.contains(&seq) {
-            MessageState::Ready
-        } else {
-            MessageState::Unacked
-        }
+        let redelivered = states.was_returned(seq) || is_waiting || requeues > 0 || seq < redelivered_below;
+        Self { seq, state, redelivered, requeues, record }
     }
 }
 

@@ -1,12 +1,17 @@
 //! Moves messages between memory and the cold store: checkpoints, spilling and loading.
 
-use bytes::Bytes;
-
-use super::Queue;
+use super::Options;
 use super::chunk::ChunkData;
+use super::consumers::QueueConsumers;
+use super::due_index::DueIndex;
+use super::due_loading::DueLoading;
 use super::effect::Effect;
 use super::lanes::SegmentPosition;
+use super::messages::Messages;
 use super::segment::{ADOPT_BYTES, SEGMENT_MESSAGES_MAX, Segment, StoreState};
+use super::states::MessageStates;
+use super::stream::Stream;
+use super::tables::QueueTables;
 use crate::broker::arguments::Features;
 
 /// Queues that use less memory are not spilled.
@@ -46,38 +51,29 @@ impl ChunkWrite {
     }
 }
 
-impl Queue {
-    /// Returns the memory usage of the messages.
-    #[must_use]
-    pub fn hot_bytes(&self) -> usize {
-        self.messages.hot_bytes()
-    }
+/// Chooses the segments that are written or leave memory.
+pub(super) struct ColdStorage<'q> {
+    pub(super) options: &'q Options,
+    pub(super) states: &'q mut MessageStates,
+    pub(super) consumers: &'q QueueConsumers,
+    pub(super) tables: &'q QueueTables,
+    pub(super) due_loading: &'q mut DueLoading,
+    pub(super) memory_pressure: MemoryPressure,
+}
 
-    /// Whether a checkpoint would write anything for this queue.
-    #[must_use]
-    pub fn needs_checkpoint(&self) -> bool {
-        let has_new_ids = self.id_cache.as_ref().is_some_and(|id_cache| id_cache.has_changed());
-        let mut segments = self.messages.segments();
-        self.options.durable
-            && (has_new_ids
-                || self.has_unsaved_tables()
-                || segments.any(|segment| needs_chunk_write(segment) || needs_descriptor_write(segment)))
-    }
-
-    /// Returns the data that a restart needs and the cold store does not have. After these writes the log up
-    /// to this point can be deleted.
-    pub fn checkpoint(&mut self) -> Vec<ChunkWrite> {
-        self.messages.seal_last_segments();
+impl ColdStorage<'_> {
+    pub(super) fn checkpoint(&mut self) -> Vec<ChunkWrite> {
+        self.states.messages.seal_last_segments();
         let mut writes = Vec::new();
-        for at in self.messages.positions() {
-            let Some(segment) = self.messages.get(at) else { break };
+        for at in self.states.messages.positions() {
+            let Some(segment) = self.states.messages.get(at) else { break };
             if needs_chunk_write(segment) {
                 // A replay may have opened the segment, but written data must not grow.
-                self.messages.change(at, Segment::seal);
+                self.states.messages.change(at, Segment::seal);
                 writes.push(self.prepare_write(at));
             } else if needs_descriptor_write(segment) {
                 let knows_all_due_times = self.knows_all_due_times(at);
-                writes.push(self.messages.change(at, |segment| {
+                writes.push(self.states.messages.change(at, |segment| {
                     segment.is_dirty = false;
                     if let Some(index) = segment.due_index.as_mut().filter(|_| knows_all_due_times) {
                         index.record_drained();
@@ -93,35 +89,38 @@ impl Queue {
     /// Whether all unsettled messages of a segment will be found when they are due, because they are loaded
     /// or will be. Others are known only after they are requeued.
     fn knows_all_due_times(&self, at: SegmentPosition) -> bool {
-        let Some(segment) = self.messages.get(at).filter(|segment| !segment.is_hot() && !segment.is_loading)
+        let Some(segment) =
+            self.states.messages.get(at).filter(|segment| !segment.is_hot() && !segment.is_loading)
         else {
             return false;
         };
-        let mut withheld = self.withheld.range(segment.first..segment.end());
-        segment.first >= self.messages.lanes.get(at.lane).cursor
+        let mut withheld = self.states.withheld().range(segment.first..segment.end());
+        segment.first >= self.states.lanes().get(at.lane).cursor
             && withheld.all(|seq| segment.record(*seq).is_some())
     }
 
-    /// Frees about `bytes_to_free` bytes of memory. Drops data that is already stored, and returns the writes
-    /// for the rest.
-    pub fn spill(&mut self, bytes_to_free: usize, pressure: MemoryPressure, now_ms: u64) -> Vec<ChunkWrite> {
-        self.memory_pressure = pressure;
-        let bytes_to_keep = self.messages.hot_bytes().saturating_sub(bytes_to_free);
+    pub(super) fn spill(
+        &mut self,
+        bytes_to_free: usize,
+        stream: Option<&mut Stream>,
+        now_ms: u64,
+    ) -> Vec<ChunkWrite> {
+        let bytes_to_keep = self.states.messages.hot_bytes().saturating_sub(bytes_to_free);
         self.seal_for_spill();
         let mut writes = Vec::new();
         let (mut writing, mut timed) = (0, 0);
-        let candidates = self.with_stream(|stream, queue| stream.spill_candidates(queue, bytes_to_free));
+        let candidates = stream.map(|stream| stream.spill_candidates(self.states, bytes_to_free));
         for at in candidates.unwrap_or_else(|| self.spill_candidates(bytes_to_free)) {
-            if self.messages.hot_bytes().saturating_sub(writing) <= bytes_to_keep {
+            if self.states.messages.hot_bytes().saturating_sub(writing) <= bytes_to_keep {
                 break;
             }
-            if pressure == MemoryPressure::Normal && timed >= TIMED_MESSAGES_PER_SPILL {
+            if self.memory_pressure == MemoryPressure::Normal && timed >= TIMED_MESSAGES_PER_SPILL {
                 return writes;
             }
-            let Some(segment) = self.messages.get(at) else { break };
+            let Some(segment) = self.states.messages.get(at) else { break };
             timed += if segment.has_due_times { segment.alive } else { 0 };
             match segment.store_state {
-                StoreState::Stored => self.unload(at, now_ms),
+                StoreState::Stored => self.due_loading.unload(self.states, self.memory_pressure, at, now_ms),
                 StoreState::Absent => {
                     writing += segment.hot_bytes();
                     writes.push(self.prepare_write(at));
@@ -129,22 +128,22 @@ impl Queue {
                 StoreState::Writing => writing += segment.hot_bytes(),
             }
         }
-        if self.messages.hot_bytes().saturating_sub(writing) > bytes_to_keep {
-            self.release_due_messages();
+        if self.states.messages.hot_bytes().saturating_sub(writing) > bytes_to_keep {
+            self.due_loading.release_due_messages(self.states, self.memory_pressure);
         }
         writes
     }
 
     /// Seals growing segments that may have to be written.
     fn seal_for_spill(&mut self) {
-        if self.may_spill_everything() && self.messages.hot_bytes() >= self.seal_bytes_min() {
-            self.messages.seal_last_segments();
-        } else if self.messages.lanes.is_split() {
+        if self.may_spill_everything() && self.states.messages.hot_bytes() >= self.seal_bytes_min() {
+            self.states.messages.seal_last_segments();
+        } else if self.states.lanes().is_split() {
             let next_lanes: Vec<_> = self.next_segments().map(|at| at.lane).collect();
-            for lane in (0..self.messages.lanes.count()).filter(|lane| !next_lanes.contains(lane)) {
-                let last = self.messages.lanes.get(lane).segments.back();
+            for lane in (0..self.states.lanes().count()).filter(|lane| !next_lanes.contains(lane)) {
+                let last = self.states.lanes().get(lane).segments.back();
                 if last.is_some_and(|last| last.hot_bytes() >= ADOPT_BYTES) {
-                    self.messages.seal_last(lane);
+                    self.states.messages.seal_last(lane);
                 }
             }
         }
@@ -153,16 +152,22 @@ impl Queue {
     /// Small segments are written as they are, because there may be many small queues. The more chunks a
     /// queue has, the larger its next one must be.
     fn seal_bytes_min(&self) -> usize {
-        let segments = self.messages.segments().take(ADOPT_BYTES / SPILL_BYTES_MIN);
+        let segments = self.states.messages.segments().take(ADOPT_BYTES / SPILL_BYTES_MIN);
         segments.count() * SPILL_BYTES_MIN
     }
 
-    /// Records that a chunk was written. With `spilling` its data is dropped from memory.
-    pub fn chunk_stored(&mut self, first: u64, spilling: bool, now_ms: u64) {
-        let Some(at) = self.messages.position_of_first(first) else { return };
-        self.messages.change(at, |segment| segment.store_state = StoreState::Stored);
+    pub(super) fn chunk_stored(&mut self, first: u64, spilling: bool, now_ms: u64) {
+        let Some(at) = self.states.messages.position_of_first(first) else { return };
+        self.states.messages.change(at, |segment| segment.store_state = StoreState::Stored);
         if spilling && !self.stays_in_memory(at) {
-            self.unload(at, now_ms);
+            self.due_loading.unload(self.states, self.memory_pressure, at, now_ms);
+        }
+    }
+
+    /// Drops a loaded segment from memory again, unless it contains the next messages.
+    pub(super) fn unload_unless_next(&mut self, at: SegmentPosition, now_ms: u64) {
+        if !self.is_next_segment(at) && !self.holds_oldest(at) {
+            self.due_loading.unload(self.states, self.memory_pressure, at, now_ms);
         }
     }
 
@@ -171,14 +176,16 @@ impl Queue {
     /// search a long queue each time.
     pub(super) fn spill_candidates(&self, bytes_to_free: usize) -> Vec<SegmentPosition> {
         let is_candidate = |at: &SegmentPosition| {
-            self.messages.get(*at).is_some_and(|segment| segment.is_hot() && !segment.is_open())
+            self.states.messages.get(*at).is_some_and(|segment| segment.is_hot() && !segment.is_open())
         };
         let kept: Vec<_> = self.next_segments().filter(|at| self.keeps_next_segment(*at)).collect();
-        let delivered = (0..self.messages.lanes.count()).rev().flat_map(|lane| {
-            let state = self.messages.lanes.get(lane);
+        let delivered = (0..self.states.lanes().count()).rev().flat_map(|lane| {
+            let state = self.states.lanes().get(lane);
             (0..state.position_from(state.cursor)).map(move |index| SegmentPosition { lane, index })
         });
         let all = self
+            .states
+            .messages
             .undelivered_segments()
             .rev()
             .chain(delivered)
@@ -188,7 +195,7 @@ impl Queue {
         for at in all {
             candidates.push(at);
             // Only the records are counted, because other data of a segment may stay in memory.
-            found += self.messages.get(at).map_or(0, |segment| segment.bytes().len());
+            found += self.states.messages.get(at).map_or(0, |segment| segment.bytes().len());
             if found >= bytes_to_free {
                 break;
             }
@@ -196,32 +203,23 @@ impl Queue {
         candidates
     }
 
-    /// Returns the segments with undelivered messages in the order of delivery.
-    fn undelivered_segments(&self) -> impl DoubleEndedIterator<Item = SegmentPosition> {
-        let all = (0..self.messages.lanes.count()).flat_map(|lane| {
-            let state = self.messages.lanes.get(lane);
-            (state.position_from(state.cursor)..state.segments.len())
-                .map(move |index| SegmentPosition { lane, index })
-        });
-        all.filter(|at| self.messages.get(*at).is_some_and(|segment| segment.alive > 0))
-    }
-
     /// Returns the segments with the next messages. Segments that only contain withheld messages are skipped.
     /// Otherwise the segments after them would be loaded, dropped and loaded again.
     fn next_segments(&self) -> impl Iterator<Item = SegmentPosition> {
         let is_in_turn = |at: &SegmentPosition| {
-            let cursor = self.messages.lanes.get(at.lane).cursor;
-            let segment = self.messages.get(*at);
+            let cursor = self.states.lanes().get(at.lane).cursor;
+            let segment = self.states.messages.get(*at);
             segment.is_some_and(|segment| segment.next_alive(cursor.max(segment.first)).is_some())
         };
-        let (in_order, lanes) = match (self.settings(), self.memory_pressure) {
+        let (in_order, lanes) = match (self.options.settings(), self.memory_pressure) {
             (Features { stream: Some(_), .. }, _) => (0, 0),
             // Each tenant has its turn soon.
-            (Features { tenants: Some(_), .. }, MemoryPressure::Normal) => (0, self.messages.lanes.count()),
+            (Features { tenants: Some(_), .. }, MemoryPressure::Normal) => (0, self.states.lanes().count()),
             _ => (CHUNKS_READ_AHEAD + 1, 0),
         };
-        let first_of_lanes = (0..lanes).filter_map(|lane| Some(self.messages.next_undelivered(lane)?.0));
-        self.undelivered_segments().filter(is_in_turn).take(in_order).chain(first_of_lanes)
+        let first_of_lanes =
+            (0..lanes).filter_map(|lane| Some(self.states.messages.next_undelivered(lane)?.0));
+        self.states.messages.undelivered_segments().filter(is_in_turn).take(in_order).chain(first_of_lanes)
     }
 
     /// Whether a segment stays in memory because its messages are delivered next.
@@ -232,17 +230,14 @@ impl Queue {
     /// Whether one of the next segments stays in memory. A large one stays only while a consumer can receive
     /// it.
     fn keeps_next_segment(&self, at: SegmentPosition) -> bool {
-        let is_needed = self.has_ready_consumer() || !self.pending_gets.is_empty();
-        let is_large = self.messages.get(at).is_some_and(Segment::is_large);
-        !self.may_spill_everything() && (is_needed || !is_large)
+        let is_large = self.states.messages.get(at).is_some_and(Segment::is_large);
+        !self.may_spill_everything() && (self.has_receiver() || !is_large)
     }
 
     /// Whether even the next messages may leave memory, because no consumer can receive them and memory is
     /// short.
     fn may_spill_everything(&self) -> bool {
-        self.memory_pressure == MemoryPressure::High
-            && !self.has_ready_consumer()
-            && self.pending_gets.is_empty()
+        self.memory_pressure == MemoryPressure::High && !self.has_receiver()
     }
 
     /// Whether a segment contains the next messages.
@@ -255,27 +250,14 @@ impl Queue {
     /// loaded again at once.
     fn holds_oldest(&mut self, at: SegmentPosition) -> bool {
         self.options.message_ttl_ms.is_some()
-            && self.oldest_ready_of(at.lane).is_some_and(|(oldest, _)| oldest == at)
-    }
-
-    /// Drops the data of a segment that the cold store has.
-    pub(super) fn drop_bytes(&mut self, at: SegmentPosition) {
-        let counts_bytes = self.limits.counts_bytes();
-        self.messages.change(at, |segment| {
-            if counts_bytes && !segment.has_body_lengths() {
-                segment.record_body_lengths();
-                // The next checkpoint saves the body lengths.
-                segment.is_dirty = true;
-            }
-            segment.unload();
-        });
+            && self.states.oldest_ready_of(at.lane).is_some_and(|(oldest, _)| oldest == at)
     }
 
     fn prepare_write(&mut self, at: SegmentPosition) -> ChunkWrite {
         // The options are unknown during a replay.
-        let is_stream = self.tables.as_ref().is_some_and(|tables| tables.offsets().is_some());
-        let counts_bytes = self.limits.counts_bytes();
-        self.messages.change(at, |segment| {
+        let is_stream = self.tables.offsets().is_some();
+        let counts_bytes = self.states.limits().counts_bytes();
+        self.states.messages.change(at, |segment| {
             segment.store_state = StoreState::Writing;
             segment.is_dirty = false;
             segment.record_transient();
@@ -290,30 +272,47 @@ impl Queue {
         })
     }
 
+    /// Whether a consumer or a `basic.get` can receive a message now.
+    fn has_receiver(&self) -> bool {
+        self.consumers.any_ready(self.options) || self.consumers.next_get().is_some()
+    }
+}
+
+impl Messages {
+    /// Returns the segments with undelivered messages in the order of delivery.
+    fn undelivered_segments(&self) -> impl DoubleEndedIterator<Item = SegmentPosition> {
+        let all = (0..self.lanes.count()).flat_map(|lane| {
+            let state = self.lanes.get(lane);
+            (state.position_from(state.cursor)..state.segments.len())
+                .map(move |index| SegmentPosition { lane, index })
+        });
+        all.filter(|at| self.get(*at).is_some_and(|segment| segment.alive > 0))
+    }
+
     /// Returns whether a segment is in memory. Requests its chunk if it is not.
     pub(super) fn ensure_hot(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) -> bool {
-        let Some(segment) = self.messages.get(at) else { return false };
+        let Some(segment) = self.get(at) else { return false };
         if segment.is_hot() {
             return true;
         }
         if !segment.is_loading {
             effects.push(Effect::LoadChunk(segment.first));
-            self.messages.change(at, |segment| segment.is_loading = true);
+            self.change(at, |segment| segment.is_loading = true);
         }
         false
     }
 
     /// Requests the next chunks before they are needed.
     pub(super) fn read_ahead(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) {
-        if self.messages.get(at).is_some_and(Segment::is_large) {
+        if self.get(at).is_some_and(Segment::is_large) {
             // The next messages are probably large as well, so one chunk at a time is enough.
             return;
         }
-        let segments_left = self.messages.lanes.get(at.lane).segments.len() - at.index - 1;
+        let segments_left = self.lanes.get(at.lane).segments.len() - at.index - 1;
         for step in 1..=segments_left.min(CHUNKS_READ_AHEAD) {
             self.ensure_hot(SegmentPosition { index: at.index + step, ..at }, effects);
         }
-        if segments_left < CHUNKS_READ_AHEAD && at.lane + 1 < self.messages.lanes.count() {
+        if segments_left < CHUNKS_READ_AHEAD && at.lane + 1 < self.lanes.count() {
             let next = self
                 .undelivered_segments()
                 .filter(|next| next.lane > at.lane)
@@ -324,38 +323,20 @@ impl Queue {
         }
     }
 
-    /// Whether a chunk in the cold store contains messages of this queue that are not in memory. They may have
-    /// been settled while it was read.
-    #[must_use]
-    pub fn needs_chunk(&self, first: u64) -> bool {
-        let segment = self.messages.position_of_first(first).and_then(|at| self.messages.get(at));
-        segment.is_some_and(Segment::must_be_read)
-    }
-
-    pub(super) fn chunk_loaded(&mut self, first: u64, chunk: &Bytes, now_ms: u64, effects: &mut Vec<Effect>) {
-        let Some(at) = self.messages.load_chunk(first, chunk) else { return self.chunk_lost(first) };
-        let has_dead_letters = self.send_dead_letters_of(at, effects);
-        let Some(segment) = self.messages.get(at) else { return };
-        let has_requeued = self.requeued.range(first..segment.end()).next().is_some();
-        let stored = segment.store_state == StoreState::Stored;
-        self.continue_history_replays(effects);
-        self.record_segment_due_times(at);
-        if stored
-            && !self.features.delivers()
-            && !has_requeued
-            && !has_dead_letters
-            && !self.is_next_segment(at)
-            && !self.holds_oldest(at)
-        {
-            self.unload(at, now_ms);
-        }
-    }
-
     /// Records that a chunk is missing or damaged. Its messages cannot be delivered.
     pub(super) fn chunk_lost(&mut self, first: u64) {
-        if let Some(at) = self.messages.position_of_first(first) {
-            self.messages.change(at, |segment| segment.is_lost = true);
+        if let Some(at) = self.position_of_first(first) {
+            self.change(at, |segment| segment.is_lost = true);
         }
+    }
+
+    pub(super) fn change_due_index(&mut self, at: SegmentPosition, change: impl FnOnce(&mut DueIndex)) {
+        self.change(at, |segment| segment.due_index.as_deref_mut().map(change));
+    }
+
+    /// Whether a checkpoint would write a chunk or a descriptor.
+    pub(super) fn has_unsaved_segments(&self) -> bool {
+        self.segments().any(|segment| needs_chunk_write(segment) || needs_descriptor_write(segment))
     }
 }
 

@@ -1,10 +1,21 @@
-//! Commands for a queue.
+//! Commands for a queue, and the steps of their execution.
+//!
+//! Every command also expires messages, serves consumers and enforces the limits. Large amounts of this work are done
+//! in steps, so that other queues of the shard are not delayed.
 
 use bytes::Bytes;
 
-use super::{ConsumerId, ConsumerSpec, DeathReason, DueMessages, Options, SeqRange};
+use super::delivery::Dispatcher;
+use super::segment::StoreState;
+use super::{ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange};
+use crate::broker::arguments::RequeueCause;
 use crate::broker::batch::Batch;
 use crate::broker::deduplication::Id;
+use crate::broker::trace::Event;
+
+/// Maximum number of messages that one command expires, counts or drops in addition to its own. This takes a
+/// fraction of a millisecond.
+pub(super) const MESSAGES_PER_STEP: u64 = if crate::HAS_SMALL_LIMITS { 80 } else { 4096 };
 
 #[derive(Debug)]
 pub enum QueueCommand {
@@ -19,7 +30,7 @@ pub enum QueueCommand {
     ForgetIds(usize),
     /// Return copies of all ready messages. The number identifies the replay.
     ReplayHistory(u64),
-    /// Enqueue the messages for the reservation that starts with this number, see [`super::Queue::reserve`]. The log
+    /// Enqueue the messages for the reservation that starts with this number, see [`Queue::reserve`]. The log
     /// already contains them.
     FillReservation(u64, Batch),
     /// Cancel the reservation that starts with this number.
@@ -31,7 +42,7 @@ pub enum QueueCommand {
     Fail(ConsumerId, Vec<SeqRange>),
     /// Dead-letter or drop deliveries.
     Reject(ConsumerId, Vec<SeqRange>),
-    /// Add a consumer. The caller has checked [`super::Queue::may_consume`].
+    /// Add a consumer. The caller has checked [`Queue::may_consume`].
     Consume(ConsumerSpec),
     /// Stop deliveries to a consumer without removing it. Its messages are requeued before it ends and
     /// another one becomes active.
@@ -40,7 +51,7 @@ pub enum QueueCommand {
     Cancel(ConsumerId),
     /// Route a dead letter again because the node with its target queues is gone.
     ResendDeadLetter(u64, DeathReason),
-    /// Continue after [`super::Queue::pause_dead_letters`] or [`super::Queue::postpone_dead_letters`].
+    /// Continue after [`Queue::pause_dead_letters`] or [`Queue::postpone_dead_letters`].
     ResumeDeadLetters,
     /// Make messages unacknowledged again that the previous leader delivered and the client still has. Ignored
     /// after [`Self::DeliveriesRecovered`].
@@ -68,18 +79,340 @@ pub enum QueueCommand {
     SetOptions(Box<Options>),
     /// Process everything that is due.
     Tick,
-    /// The log has synced the records before the oldest [`super::Effect::AwaitSync`].
+    /// The log has synced the records before the oldest [`Effect::AwaitSync`].
     Synced,
     /// All target queues have stored a dead letter.
     DeadLettered(u64),
-    /// Settle messages from [`super::Queue::claim`].
+    /// Settle messages from [`Queue::claim`].
     SettleClaimed(Vec<u64>),
-    /// Make messages from [`super::Queue::claim`] ready again.
+    /// Make messages from [`Queue::claim`] ready again.
     ReleaseClaims(Vec<u64>),
-    /// The chunk for [`super::Effect::LoadChunk`].
+    /// The chunk for [`Effect::LoadChunk`].
     ChunkLoaded(u64, Bytes),
-    /// The chunk for [`super::Effect::LoadChunk`] is missing or damaged.
+    /// The chunk for [`Effect::LoadChunk`] is missing or damaged.
     ChunkLost(u64),
-    /// The messages for [`super::Effect::LoadDueMessages`].
+    /// The messages for [`Effect::LoadDueMessages`].
     DueMessagesLoaded(Box<DueMessages>),
+}
+
+impl Queue {
+    /// Executes a command and appends its effects.
+    pub fn apply(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
+        let mut arrived = 0;
+        let is_tick = matches!(command, QueueCommand::Tick);
+        let command =
+            if self.has_features() { self.before_command(command, now_ms, effects) } else { command };
+        let may_repeat = matches!(command, QueueCommand::EnqueueMoved(_));
+        if let QueueCommand::Enqueue(batch) | QueueCommand::EnqueueMoved(batch) = command {
+            arrived = batch.count.into();
+            self.counters.messages.publish += arrived;
+            self.expire(now_ms, effects);
+            if may_repeat {
+                self.enqueue_within_limits(&batch, 0, now_ms, effects);
+            } else {
+                self.enqueue_published(batch, now_ms, effects);
+            }
+        } else if let QueueCommand::EnqueueDeadLetters(batch) = command {
+            arrived = batch.count.into();
+            self.counters.messages.publish += arrived;
+            self.expire(now_ms, effects);
+            self.enqueue_transferred(batch, now_ms, effects);
+        } else {
+            self.execute(command, now_ms, effects);
+            self.expire(now_ms, effects);
+            self.serve_consumers(effects);
+        }
+        // Deliver before enforcing the limits, which may be 0.
+        if self.are_deliveries_recovering {
+            self.is_enforcing_limits = true;
+        } else if self.is_enforcing_limits || self.dead_letters.has_many(&self.states) {
+            self.enforce_limits(arrived, effects);
+        } else {
+            self.drop_excess(u64::MAX, effects);
+        }
+        // The chunk that a replay waits for may have been deleted.
+        self.history_replays.advance(&mut self.states.messages, effects);
+        self.dead_letters.continue_sending(&mut self.states, effects);
+        if self.has_features() {
+            self.after_command(now_ms, effects);
+        }
+        self.report_settled(effects);
+        if !is_tick {
+            self.counters.record(self.has_ready_consumer(), now_ms);
+        }
+        debug_assert_eq!(
+            self.states.messages.alive,
+            self.states.ready() + self.states.unacked() + self.states.withheld().len() as u64,
+            "every message must be ready, unacknowledged or withheld"
+        );
+    }
+
+    fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
+        match command {
+            QueueCommand::Enqueue(_)
+            | QueueCommand::EnqueueDeadLetters(_)
+            | QueueCommand::EnqueueMoved(_)
+            | QueueCommand::Synced
+            | QueueCommand::Tick => {}
+            QueueCommand::FillReservation(first, batch) => {
+                self.counters.messages.publish += u64::from(batch.count);
+                self.fill_reservation(first, &batch, now_ms, effects);
+            }
+            QueueCommand::ReleaseReservation(first) => drop(self.states.reservations.take(first)),
+            QueueCommand::Ack(consumer, ranges) => {
+                self.counters.messages.ack += self.settling().ack(consumer, &ranges);
+            }
+            QueueCommand::Requeue(consumer, ranges) => {
+                self.settling().requeue(consumer, &ranges, (RequeueCause::Returned, now_ms), effects);
+            }
+            QueueCommand::Fail(consumer, ranges) => {
+                self.settling().requeue(consumer, &ranges, (RequeueCause::Failed, now_ms), effects);
+            }
+            QueueCommand::Reject(consumer, ranges) => self.settling().reject(consumer, &ranges, effects),
+            QueueCommand::Consume(spec) => self.consumers.add(spec),
+            QueueCommand::Suspend(consumer) => self.consumers.suspend(consumer),
+            QueueCommand::Cancel(consumer) => {
+                if self.consumers.cancel(consumer, &self.options) {
+                    self.check_last_consumer(now_ms, effects);
+                }
+            }
+            QueueCommand::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
+            QueueCommand::DeliveriesRecovered => self.are_deliveries_recovering = false,
+            QueueCommand::ConsumersRecovered => {
+                if self.consumers.finish_recovery() {
+                    self.check_last_consumer(now_ms, effects);
+                }
+            }
+            QueueCommand::Credit(consumer, bytes) => self.consumers.credit(consumer, bytes),
+            QueueCommand::Resume(consumer) => self.consumers.resume(consumer),
+            QueueCommand::SetPrefetch(consumer, prefetch) => self.consumers.set_prefetch(consumer, prefetch),
+            QueueCommand::Get { no_ack } => {
+                self.last_used_ms = now_ms;
+                self.consumers.push_get(no_ack);
+            }
+            QueueCommand::RecordId(id, expires_at_ms, is_durable) => {
+                self.ids.record(&self.options, id, expires_at_ms, is_durable, effects);
+            }
+            QueueCommand::ForgetIds(bytes_max) => self.ids.forget(&self.options, bytes_max, effects),
+            QueueCommand::ReplayHistory(number) => {
+                self.history_replays.start(&mut self.states.messages, number, effects);
+            }
+            QueueCommand::Purge => {
+                self.states.purge();
+                self.ids.clear(&self.options, effects);
+            }
+            QueueCommand::Touch => self.last_used_ms = now_ms,
+            QueueCommand::SetOptions(options) => self.change_options(*options, now_ms),
+            QueueCommand::ResendDeadLetter(seq, reason) => {
+                self.dead_letters.resend(&self.states, seq, reason, effects);
+            }
+            QueueCommand::ResumeDeadLetters => self.dead_letters.resume(),
+            QueueCommand::DeadLettered(seq) => self.states.dead_lettered(seq),
+            QueueCommand::SettleClaimed(seqs) => self.states.settle_claimed(&seqs),
+            QueueCommand::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
+            QueueCommand::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
+            QueueCommand::ChunkLost(first) => self.states.messages.chunk_lost(first),
+            QueueCommand::DueMessagesLoaded(messages) => self.due_loading.receive(messages),
+        }
+    }
+
+    pub(super) fn serve_consumers(&mut self, effects: &mut Vec<Effect>) {
+        if self.has_overdue_messages || self.are_deliveries_recovering {
+            return;
+        }
+        let Self { options, states, consumers, counters, served_slots, features, .. } = self;
+        let mut dispatcher = Dispatcher { options, states, consumers, counters, served_slots };
+        if !features.delivers() {
+            dispatcher.serve(effects);
+        } else if let Some(keyed) = &mut features.keyed {
+            keyed.serve(&mut dispatcher, effects);
+        }
+    }
+
+    /// Logs settled messages and deletes chunks without messages.
+    fn report_settled(&mut self, effects: &mut Vec<Effect>) {
+        if !self.states.messages.settled.is_empty() {
+            let ranges = std::mem::take(&mut self.states.messages.settled);
+            if self.options.durable {
+                effects.push(Effect::LogSettle(ranges));
+            }
+        }
+        effects.extend(self.states.messages.obsolete_chunks.drain(..).map(Effect::DeleteChunk));
+        self.states.messages.drop_idle_lanes();
+    }
+
+    /// Returns when the queue needs the next [`QueueCommand::Tick`], Unix milliseconds.
+    #[must_use]
+    pub fn next_due_at_ms(&mut self) -> Option<u64> {
+        if self.are_deliveries_recovering {
+            return None;
+        }
+        if self.is_enforcing_limits && self.can_enforce_limits()
+            || self.dead_letters.can_continue(&self.states)
+        {
+            return Some(0);
+        }
+        let next_retry = self.states.retries().first().map(|(due_at_ms, _)| due_at_ms);
+        // The next dead letters are sent when others have arrived, not at a certain time.
+        let is_waiting = self.dead_letters.must_wait(&self.states);
+        let next_in_memory =
+            self.states.due_times.first().filter(|_| !is_waiting).map(|(due_at_ms, _)| due_at_ms);
+        let next_ttl = if is_waiting {
+            None
+        } else {
+            self.states.next_ttl_expiry(&self.options).map(|(due_at_ms, _)| due_at_ms)
+        };
+        [
+            next_in_memory,
+            self.due_loading.next_load_ms(&self.states),
+            next_retry,
+            next_ttl,
+            self.unused_expiry_ms(),
+            self.features_due_at_ms(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Expires due messages, up to the limit for one step.
+    pub(super) fn expire(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        if self.are_deliveries_recovering {
+            return;
+        }
+        self.states.end_retries(now_ms, effects);
+        self.due_loading.add_loaded_messages(&mut self.states);
+        let mut left = MESSAGES_PER_STEP;
+        self.has_overdue_messages = false;
+        while let Some(due) = self.states.due_times.first().filter(|(due_at_ms, _)| *due_at_ms <= now_ms) {
+            if self.is_step_over(&mut left) {
+                break;
+            }
+            self.states.due_times.remove(due);
+            self.expire_ready(due.1, now_ms, effects);
+        }
+        while let Some((_, seq)) =
+            self.states.next_ttl_expiry(&self.options).filter(|(due_at_ms, _)| *due_at_ms <= now_ms)
+        {
+            if self.is_step_over(&mut left) {
+                break;
+            }
+            // The segment has only the arrival time of its first message. The chunk contains that of this
+            // message.
+            let messages = &mut self.states.messages;
+            if messages.position(seq).is_some_and(|at| messages.ensure_hot(at, effects)) {
+                self.expire_ready(seq, now_ms, effects);
+            }
+        }
+        self.due_loading.request_due(&self.states, self.memory_pressure, now_ms, effects);
+        if self.unused_expiry_ms().is_some_and(|due_at_ms| due_at_ms <= now_ms) {
+            self.last_used_ms = now_ms;
+            effects.push(Effect::QueueExpired);
+        }
+    }
+
+    /// Whether the step has reached its limit. In that case overdue messages remain.
+    fn is_step_over(&mut self, left: &mut u64) -> bool {
+        self.has_overdue_messages = *left == 0 || self.dead_letters.must_wait(&self.states);
+        *left = left.saturating_sub(1);
+        self.has_overdue_messages
+    }
+
+    fn unused_expiry_ms(&self) -> Option<u64> {
+        let expires_ms = self.options.expires_ms.filter(|_| self.consumers.len() == 0)?;
+        Some(self.last_used_ms.saturating_add(expires_ms))
+    }
+
+    /// Expires a message if it is ready. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
+    fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
+        if !self.states.is_ready(seq) {
+            return;
+        }
+        if self.options.settings().transactions.is_some() {
+            if let Some((copy, effect)) = self.named().check_half_message(seq, now_ms, effects) {
+                self.enqueue_copy(&copy, now_ms, effects);
+                effects.push(effect);
+            }
+            return;
+        }
+        self.states.messages.trace(&self.options, Event::Expired, seq, effects);
+        self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Expired, effects);
+    }
+
+    /// Performs one step towards the new limits. It may also drop as many messages as have just arrived, so
+    /// that publishers cannot outpace it.
+    fn enforce_limits(&mut self, arrived: u64, effects: &mut Vec<Effect>) {
+        self.states.count_older_bodies(effects);
+        if !self.dead_letters.must_wait(&self.states) {
+            self.drop_excess(MESSAGES_PER_STEP + arrived, effects);
+        }
+        self.is_enforcing_limits = !self.states.finish_counting() || self.states.has_excess();
+    }
+
+    /// Whether another step is possible without waiting for a chunk or for dead letters in flight.
+    fn can_enforce_limits(&self) -> bool {
+        if self.states.has_excess() {
+            !self.dead_letters.must_wait(&self.states)
+        } else {
+            self.states.can_count_bodies()
+        }
+    }
+
+    /// Drops messages in the order of delivery until the limits are met, but at most `max`.
+    fn drop_excess(&mut self, mut max: u64, effects: &mut Vec<Effect>) {
+        while max > 0 && self.states.limits().must_drop(self.states.limited_count()) {
+            let of_tenant =
+                self.features.tenants().and_then(|tenants| tenants.oldest_of_largest(&mut self.states));
+            let Some((at, seq)) = of_tenant.or_else(|| self.states.next_ready()) else {
+                return;
+            };
+            if self.options.dead_letters
+                || !self.states.requeued().is_empty()
+                || self.options.features.is_some()
+            {
+                self.states.messages.trace(&self.options, Event::Dropped, seq, effects);
+                self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::MaxLength, effects);
+                max -= 1;
+            } else {
+                max = self.states.drop_undelivered(at, seq, max);
+            }
+        }
+    }
+
+    fn check_last_consumer(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        if self.consumers.len() == 0 {
+            self.last_used_ms = now_ms;
+            if self.options.auto_delete {
+                effects.push(Effect::AutoDelete);
+            }
+        }
+    }
+
+    /// Makes messages unacknowledged that the previous leader delivered to a consumer.
+    fn recover_deliveries(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) {
+        if !self.are_deliveries_recovering {
+            return;
+        }
+        for (first, length) in ranges {
+            for seq in self.states.recover_range(*first, first.saturating_add(*length)) {
+                self.features.recover_delivery(seq);
+            }
+        }
+        self.consumers.recover_unacked(consumer, ranges.iter().map(|(_, length)| length).sum());
+    }
+
+    fn chunk_loaded(&mut self, first: u64, chunk: &Bytes, now_ms: u64, effects: &mut Vec<Effect>) {
+        let Some(at) = self.states.messages.load_chunk(first, chunk) else {
+            return self.states.messages.chunk_lost(first);
+        };
+        let has_dead_letters = self.dead_letters.send_from_chunk(&self.states, at, effects);
+        let Some(segment) = self.states.messages.get(at) else { return };
+        let has_requeued = self.states.requeued().range(first..segment.end()).next().is_some();
+        let stored = segment.store_state == StoreState::Stored;
+        self.history_replays.advance(&mut self.states.messages, effects);
+        self.states.record_segment_due_times(at);
+        if stored && !self.features.delivers() && !has_requeued && !has_dead_letters {
+            self.cold_storage().unload_unless_next(at, now_ms);
+        }
+    }
 }

@@ -4,11 +4,11 @@
 //! clients register them again one by one. Until this recovery ends, no other consumer replaces the single
 //! active one, and an auto-delete queue is not deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::Queue;
-use super::effect::{DeliveryEntry, Effect};
+use super::Options;
+use super::effect::DeliveryEntry;
 use super::prefetch::SharedPrefetch;
 use super::turns::Turns;
 use crate::broker::arguments::StreamConsumer;
@@ -141,6 +141,10 @@ pub(super) struct QueueConsumers {
     is_yielding: bool,
     /// Consumers from before a leader change may still be registered. One of them may be the active one.
     are_recovering: bool,
+    /// A consumer ended during this recovery.
+    lost_one_in_recovery: bool,
+    /// `basic.get` requests that wait for a chunk, with their `no_ack` flag.
+    pending_gets: VecDeque<bool>,
 }
 
 impl QueueConsumers {
@@ -240,6 +244,20 @@ impl QueueConsumers {
 
     pub(super) fn are_recovering(&self) -> bool {
         self.are_recovering
+    }
+
+    /// Ends the recovery. Returns whether a consumer has ended during it.
+    pub(super) fn finish_recovery(&mut self) -> bool {
+        self.set_recovering(false);
+        std::mem::take(&mut self.lost_one_in_recovery)
+    }
+
+    /// Removes a consumer. Returns whether the queue must check now if it was the last one.
+    pub(super) fn cancel(&mut self, id: ConsumerId, options: &Options) -> bool {
+        // The new leader does not know consumers that ended during the election.
+        let was_registered = self.remove(id) || options.replicated;
+        self.lost_one_in_recovery |= was_registered && self.are_recovering;
+        was_registered && !self.are_recovering
     }
 
     fn leave_channel(&mut self, channel: usize) {
@@ -355,8 +373,24 @@ impl QueueConsumers {
         Some(consumer.spec.id)
     }
 
-    pub(super) fn any_ready(&self) -> bool {
-        !self.turns.is_empty()
+    /// Whether a consumer can receive messages now.
+    #[inline]
+    pub(super) fn any_ready(&self, options: &Options) -> bool {
+        !options.paused && !self.turns.is_empty()
+    }
+
+    pub(super) fn push_get(&mut self, no_ack: bool) {
+        self.pending_gets.push_back(no_ack);
+    }
+
+    /// Returns the `no_ack` flag of the oldest unanswered `basic.get`.
+    #[inline]
+    pub(super) fn next_get(&self) -> Option<bool> {
+        self.pending_gets.front().copied()
+    }
+
+    pub(super) fn pop_get(&mut self) {
+        self.pending_gets.pop_front();
     }
 
     /// Returns the consumer whose turn it is. Removes consumers without capacity from the turns.
@@ -445,38 +479,5 @@ impl QueueConsumers {
         }
         let pending = std::mem::take(&mut consumer.pending);
         Some((&consumer.spec, pending))
-    }
-}
-
-impl Queue {
-    /// Starts the recovery of consumers, which ends with [`super::QueueCommand::ConsumersRecovered`].
-    pub fn begin_consumer_recovery(&mut self) {
-        self.consumers.set_recovering(true);
-    }
-
-    pub(super) fn cancel(&mut self, consumer: ConsumerId, now_ms: u64, effects: &mut Vec<Effect>) {
-        // The new leader does not know consumers that ended during the election.
-        let was_registered = self.consumers.remove(consumer) || self.options.replicated;
-        if self.consumers.are_recovering() {
-            self.lost_consumer_in_recovery |= was_registered;
-        } else if was_registered {
-            self.check_last_consumer(now_ms, effects);
-        }
-    }
-
-    pub(super) fn finish_consumer_recovery(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        self.consumers.set_recovering(false);
-        if std::mem::take(&mut self.lost_consumer_in_recovery) {
-            self.check_last_consumer(now_ms, effects);
-        }
-    }
-
-    fn check_last_consumer(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        if self.consumers.len() == 0 {
-            self.last_used_ms = now_ms;
-            if self.options.auto_delete {
-                effects.push(Effect::AutoDelete);
-            }
-        }
     }
 }

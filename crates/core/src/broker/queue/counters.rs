@@ -1,8 +1,5 @@
 //! Counters of a queue, updated once per batch.
 
-use super::Queue;
-use super::effect::DeliveryEntry;
-use super::lanes::SegmentPosition;
 use crate::broker::counts::MessageCounts;
 
 /// Time over which consumer capacity is measured.
@@ -55,58 +52,6 @@ impl Counters {
         let current_ms =
             self.ready_since_ms.map_or(0, |since| now_ms.saturating_sub(since.max(self.window_start_ms)));
         if window_ms == 0 { 0.0 } else { ((self.ready_ms + current_ms) as f32 / window_ms as f32).min(1.0) }
-    }
-}
-
-impl Queue {
-    /// Returns the message counters since the queue was created or recovered.
-    #[must_use]
-    pub fn message_counts(&self) -> MessageCounts {
-        self.counters.messages
-    }
-
-    /// Returns the fraction of time in which messages could be delivered immediately (RabbitMQ: Consumer
-    /// Capacity).
-    #[must_use]
-    pub fn consumer_capacity(&self, now_ms: u64) -> f32 {
-        if self.consumers.len() == 0 { 0.0 } else { self.counters.capacity_at(now_ms) }
-    }
-
-    /// Returns the active consumer of a queue with a single active consumer.
-    #[must_use]
-    pub fn active_consumer(&self) -> Option<super::ConsumerId> {
-        self.consumers.active()
-    }
-
-    /// Returns the time of the last activity, Unix milliseconds.
-    #[must_use]
-    pub fn last_active_ms(&self) -> u64 {
-        self.counters.active_ms
-    }
-
-    /// Counts deliveries from one segment. `start` is the cursor of its lane before the delivery.
-    pub(super) fn count_delivered(
-        &mut self,
-        at: SegmentPosition,
-        start: u64,
-        entries: &[DeliveryEntry],
-        no_ack: bool,
-    ) {
-        let lane = self.messages.lanes.get(at.lane);
-        let are_new = lane.cursor > start && start >= lane.redelivered_below;
-        let count = entries.len() as u64;
-        let messages = &mut self.counters.messages;
-        *(if no_ack { &mut messages.deliver_no_ack } else { &mut messages.deliver }) += count;
-        if !are_new {
-            messages.redeliver += entries.iter().filter(|entry| entry.redelivered).count() as u64;
-        }
-    }
-
-    /// Counts a successful `basic.get`.
-    pub(super) fn count_get(&mut self, no_ack: bool, redelivered: bool) {
-        let messages = &mut self.counters.messages;
-        *(if no_ack { &mut messages.get_no_ack } else { &mut messages.get }) += 1;
-        messages.redeliver += u64::from(redelivered);
     }
 }
 

@@ -7,13 +7,16 @@
 
 use std::collections::VecDeque;
 
-use super::Queue;
+use super::Options;
 use super::effect::{DeathReason, Effect};
-use super::expiry::DEAD_LETTERS_IN_FLIGHT_MAX;
 use super::lanes::SegmentPosition;
 use super::segment::{Segment, to_usize};
+use super::states::MessageStates;
+use super::tables::QueueTables;
 use crate::broker::batch;
 
+/// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.
+pub(super) const DEAD_LETTERS_IN_FLIGHT_MAX: usize = if crate::HAS_SMALL_LIMITS { 64 } else { 16 * 1024 };
 /// Maximum number of pending dead letters in memory that one command sends.
 const DEAD_LETTERS_PER_STEP: usize = 1024;
 /// Chunks that are loaded at the same time, and segments that are searched for them.
@@ -22,11 +25,28 @@ const SEGMENTS_SEARCHED_MAX: usize = 32;
 /// A chunk that sends at least this many messages in its turn may be loaded again for later ones.
 const RELOAD_MIN_MESSAGES: usize = 4;
 /// The clock of the previous leader may have been ahead by this much.
-pub(super) const CLOCK_DIFFERENCE_MS: u64 = 1000;
+const CLOCK_DIFFERENCE_MS: u64 = 1000;
+
+#[derive(Debug, Default)]
+pub(super) struct DeadLetters {
+    /// Dead letters that must be loaded first, and those after them.
+    pending: PendingDeadLetters,
+    /// Time of the restart or leader change; 0 for a new queue.
+    recovered_ms: u64,
+    /// Whether the queue has a dead-letter exchange.
+    is_enabled: bool,
+    is_delay_queue: bool,
+    /// The targets are full.
+    is_paused: bool,
+    /// Dead letters were taken back because a mailbox on the way to the target was full.
+    is_postponed: bool,
+    /// The log or the check queue cannot take more transaction checks.
+    are_checks_paused: bool,
+}
 
 /// Pending dead letters in the order in which they will be sent.
 #[derive(Debug, Default)]
-pub(super) struct PendingDeadLetters {
+struct PendingDeadLetters {
     runs: VecDeque<DeadLetterRun>,
     count: u64,
 }
@@ -47,11 +67,11 @@ impl DeadLetterRun {
 
 impl PendingDeadLetters {
     /// Includes messages that were settled since they were added.
-    pub(super) fn len(&self) -> u64 {
+    fn len(&self) -> u64 {
         self.count
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
@@ -59,7 +79,7 @@ impl PendingDeadLetters {
         self.runs.front().map(|run| (run.first, run.reason))
     }
 
-    pub(super) fn push(&mut self, seq: u64, reason: DeathReason) {
+    fn push(&mut self, seq: u64, reason: DeathReason) {
         self.count += 1;
         match self.runs.back_mut() {
             Some(run) if run.end() == seq && run.reason == reason && run.length < u32::MAX => run.length += 1,
@@ -104,184 +124,238 @@ impl PendingDeadLetters {
     }
 }
 
-impl Queue {
-    /// Whether this dead letter may have been sent before the restart or leader change. Messages that became due
-    /// only afterwards were not, so most of a backlog of delays is unaffected.
-    #[must_use]
-    pub fn may_have_sent(&self, seq: u64, reason: DeathReason, record: &[u8]) -> bool {
-        if let Some(was_released) = self.was_released_before_recovery(seq) {
+impl DeadLetters {
+    pub(super) fn set_recovered(&mut self, now_ms: u64) {
+        self.recovered_ms = now_ms;
+    }
+
+    pub(super) fn set_checks_paused(&mut self, is_paused: bool) {
+        self.are_checks_paused = is_paused;
+    }
+
+    pub(super) fn pause(&mut self) {
+        self.is_paused = true;
+    }
+
+    pub(super) fn postpone(&mut self, dead_letters: &[(u64, DeathReason)]) {
+        self.is_postponed = true;
+        dead_letters.iter().rev().for_each(|(seq, reason)| self.pending.push_front(*seq, *reason));
+    }
+
+    pub(super) fn resume(&mut self) {
+        (self.is_paused, self.is_postponed) = (false, false);
+    }
+
+    #[cfg(test)]
+    pub(super) fn pending_count(&self) -> u64 {
+        self.pending.len()
+    }
+
+    pub(super) fn configure(&mut self, options: &Options) {
+        (self.is_enabled, self.is_delay_queue) = (options.dead_letters, options.is_delay_queue);
+    }
+
+    pub(super) fn may_have_sent(
+        &self,
+        states: &MessageStates,
+        options: &Options,
+        tables: &QueueTables,
+        seq: u64,
+        reason: DeathReason,
+        record: &[u8],
+    ) -> bool {
+        if let Some(was_released) = tables.was_released_before_recovery(options, seq) {
             return was_released;
         }
         let was_due = |(message, _): (batch::Message<'_>, usize)| {
-            let by_queue_ms =
-                self.options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
-            by_queue_ms
-                .into_iter()
-                .chain(message.due_at_ms)
-                .any(|at_ms| at_ms <= self.recovered_ms + CLOCK_DIFFERENCE_MS)
+            let by_queue_ms = options.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));
+            by_queue_ms.into_iter().chain(message.due_at_ms).any(|at_ms| self.was_due_before_recovery(at_ms))
         };
-        let lanes = &self.messages.lanes;
+        let lanes = states.lanes();
         seq < lanes.get(lanes.lane_of(seq)).redelivered_below
             && (reason != DeathReason::Expired || batch::read(record).is_some_and(was_due))
     }
 
-    /// Stops sending dead letters and loading chunks for them, because their targets are full.
-    /// [`super::QueueCommand::ResumeDeadLetters`] continues.
-    pub fn pause_dead_letters(&mut self) {
-        self.are_dead_letters_paused = true;
-    }
-
-    /// Takes back dead letters of the last command because a mailbox on the way to the target is full. They
-    /// will be the first to be sent after [`super::QueueCommand::ResumeDeadLetters`].
-    pub fn postpone_dead_letters(&mut self, dead_letters: &[(u64, DeathReason)]) {
-        self.are_dead_letters_postponed = true;
-        dead_letters
-            .iter()
-            .rev()
-            .for_each(|(seq, reason)| self.pending_dead_letters.push_front(*seq, *reason));
+    /// Whether the queue may have found a message with this due time due before the restart or leader change.
+    pub(super) fn was_due_before_recovery(&self, due_at_ms: u64) -> bool {
+        due_at_ms <= self.recovered_ms + CLOCK_DIFFERENCE_MS
     }
 
     /// Whether the targets have capacity and the limit for delayed messages in flight is not reached.
-    pub(super) fn may_send_dead_letters(&self) -> bool {
-        !self.are_dead_letters_paused
-            && (!self.options.is_delay_queue
-                || self.dead_letters_in_flight() < DEAD_LETTERS_IN_FLIGHT_MAX as u64)
-    }
-
-    /// Returns the number of pending and sent dead letters.
-    pub(super) fn dead_letter_count(&self) -> u64 {
-        let count = self.withheld.len().saturating_sub(self.claims.len()) as u64;
-        count.saturating_sub(self.retries.len())
+    pub(super) fn may_send(&self, states: &MessageStates) -> bool {
+        !self.is_paused
+            && (!self.is_delay_queue || self.in_flight(states) < DEAD_LETTERS_IN_FLIGHT_MAX as u64)
     }
 
     /// Returns the number of dead letters that were sent but not yet stored by their targets.
-    pub(super) fn dead_letters_in_flight(&self) -> u64 {
-        self.dead_letter_count().saturating_sub(self.pending_dead_letters.len())
+    pub(super) fn in_flight(&self, states: &MessageStates) -> u64 {
+        states.dead_letter_count().saturating_sub(self.pending.len())
+    }
+
+    /// Whether the maximum number of dead letters is in flight. Further messages above a limit then stay ready, where
+    /// they can leave memory.
+    pub(super) fn has_many(&self, states: &MessageStates) -> bool {
+        self.is_enabled && states.dead_letter_count() >= DEAD_LETTERS_IN_FLIGHT_MAX as u64
+    }
+
+    /// Whether new dead letters must wait because too many are in flight.
+    pub(super) fn must_wait(&self, states: &MessageStates) -> bool {
+        self.has_many(states) || !self.may_send(states) || self.are_checks_paused
+    }
+
+    /// Dead-letters or drops a ready message.
+    pub(super) fn remove_ready(
+        &mut self,
+        states: &mut MessageStates,
+        seq: u64,
+        reason: DeathReason,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.is_enabled {
+            states.withhold_ready(seq);
+            self.send(states, seq, reason, effects);
+        } else {
+            states.discard_ready(seq);
+        }
     }
 
     /// Sends a withheld message to the dead-letter exchange. It becomes pending if its chunk must be loaded
     /// or others are pending.
-    pub(super) fn send_dead_letter(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
-        let segment = self.segment_of(seq).filter(|_| self.pending_dead_letters.is_empty());
+    pub(super) fn send(
+        &mut self,
+        states: &MessageStates,
+        seq: u64,
+        reason: DeathReason,
+        effects: &mut Vec<Effect>,
+    ) {
+        let segment = states.messages.segment_of(seq).filter(|_| self.pending.is_empty());
         match segment.and_then(|segment| segment.share_record(seq)) {
             Some(record) => effects.push(Effect::DeadLetter { seq, reason, record }),
-            None => self.pending_dead_letters.push(seq, reason),
+            None => self.pending.push(seq, reason),
         }
     }
 
+    /// Adds a ready message to the pending dead letters.
+    pub(super) fn send_later(&mut self, states: &mut MessageStates, seq: u64) {
+        states.withhold_ready(seq);
+        self.pending.push(seq, DeathReason::Expired);
+    }
+
     /// Sends a dead letter again because its targets were deleted.
-    pub(super) fn resend_dead_letter(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
-        if self.withheld.contains(&seq) {
-            self.send_dead_letter(seq, reason, effects);
+    pub(super) fn resend(
+        &mut self,
+        states: &MessageStates,
+        seq: u64,
+        reason: DeathReason,
+        effects: &mut Vec<Effect>,
+    ) {
+        if states.withheld().contains(&seq) {
+            self.send(states, seq, reason, effects);
         }
     }
 
     /// Whether pending dead letters can be sent now, without waiting for a chunk that is already loading.
-    pub(super) fn can_send_pending_dead_letters(&self) -> bool {
-        let first = self
-            .pending_dead_letters
-            .first()
-            .filter(|_| !self.are_dead_letters_postponed && self.may_send_dead_letters());
+    pub(super) fn can_continue(&self, states: &MessageStates) -> bool {
+        let first = self.pending.first().filter(|_| !self.is_postponed && self.may_send(states));
         first.is_some_and(|(seq, _)| {
-            self.segment_of(seq).is_none_or(|segment| !segment.is_loading || !must_load(segment, seq))
+            let segment = states.messages.segment_of(seq);
+            segment.is_none_or(|segment| !segment.is_loading || !must_load(segment, seq))
         })
     }
 
     /// Sends pending dead letters that are in memory, and requests the chunks for the next ones. Only a few
     /// are loaded at a time, so that a large expired queue does not fill the memory.
-    pub(super) fn send_pending_dead_letters(&mut self, effects: &mut Vec<Effect>) {
-        if self.pending_dead_letters.is_empty()
-            || self.are_dead_letters_postponed
-            || !self.may_send_dead_letters()
-        {
+    pub(super) fn continue_sending(&mut self, states: &mut MessageStates, effects: &mut Vec<Effect>) {
+        if self.pending.is_empty() || self.is_postponed || !self.may_send(states) {
             return;
         }
-        self.send_pending(DEAD_LETTERS_PER_STEP, effects);
-        for at in self.next_dead_letter_chunks(None) {
-            self.ensure_hot(at, effects);
+        self.send_pending(states, DEAD_LETTERS_PER_STEP, effects);
+        for at in self.next_chunks(states, None) {
+            states.messages.ensure_hot(at, effects);
         }
     }
 
     /// Sends the dead letters of a loaded chunk. Returns whether later ones will need the chunk soon.
-    pub(super) fn send_dead_letters_of(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) -> bool {
-        let is_idle = self.pending_dead_letters.is_empty() || self.are_dead_letters_postponed;
-        let Some(segment) = self.messages.get(at).filter(|_| !is_idle) else { return false };
+    pub(super) fn send_from_chunk(
+        &mut self,
+        states: &MessageStates,
+        at: SegmentPosition,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let is_idle = self.pending.is_empty() || self.is_postponed;
+        let Some(segment) = states.messages.get(at).filter(|_| !is_idle) else { return false };
         let (first, end) = (segment.first, segment.end());
         let (max, before) = (to_usize(segment.alive).max(DEAD_LETTERS_PER_STEP), effects.len());
-        self.send_pending(max, effects);
-        if self.next_dead_letter_chunks(Some(at)).contains(&at) {
+        self.send_pending(states, max, effects);
+        if self.next_chunks(states, Some(at)).contains(&at) {
             return true;
         }
         let is_of_chunk =
             |effect: &&Effect| matches!(effect, Effect::DeadLetter { seq, .. } if (first..end).contains(seq));
         let sent = effects.iter().skip(before).filter(is_of_chunk).count();
         if (1..RELOAD_MIN_MESSAGES).contains(&sent) {
-            for run in self.pending_dead_letters.take_near(first, end) {
-                (run.first..run.end()).for_each(|seq| self.send_if_loaded(seq, run.reason, effects));
+            for run in self.pending.take_near(first, end) {
+                (run.first..run.end()).for_each(|seq| send_if_loaded(states, seq, run.reason, effects));
             }
         }
         false
     }
 
     /// Sends up to `max` pending dead letters, until one must be loaded first.
-    fn send_pending(&mut self, max: usize, effects: &mut Vec<Effect>) {
+    fn send_pending(&mut self, states: &MessageStates, max: usize, effects: &mut Vec<Effect>) {
         for _ in 0..max {
-            let Some((seq, reason)) = self.pending_dead_letters.first() else { return };
+            let Some((seq, reason)) = self.pending.first() else { return };
             // Skip messages that were settled in the meantime or cannot be read.
-            let is_missing = self.segment_of(seq).is_some_and(|segment| must_load(segment, seq));
-            if is_missing && self.withheld.contains(&seq) {
+            let is_missing = states.messages.segment_of(seq).is_some_and(|segment| must_load(segment, seq));
+            if is_missing && states.withheld().contains(&seq) {
                 return;
             }
-            self.pending_dead_letters.pop();
-            self.send_if_loaded(seq, reason, effects);
+            self.pending.pop();
+            send_if_loaded(states, seq, reason, effects);
         }
     }
 
-    /// Sends a dead letter if it is in memory and was not settled in the meantime.
-    fn send_if_loaded(&self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
-        let segment = self.segment_of(seq).filter(|_| self.withheld.contains(&seq));
-        let record = segment.and_then(|segment| segment.share_record(seq));
-        effects.extend(record.map(|record| Effect::DeadLetter { seq, reason, record }));
-    }
-
     /// Returns the chunks that are needed for the next dead letters, including the one that was just loaded.
-    fn next_dead_letter_chunks(&self, loaded: Option<SegmentPosition>) -> Vec<SegmentPosition> {
+    fn next_chunks(&self, states: &MessageStates, loaded: Option<SegmentPosition>) -> Vec<SegmentPosition> {
         let mut chunks = Vec::new();
-        let runs = self.pending_dead_letters.runs.iter();
-        let segments = runs.flat_map(|run| self.segments_with(*run).map(move |at| (*run, at)));
+        let runs = self.pending.runs.iter();
+        let segments = runs.flat_map(|run| segments_with(states, *run).map(move |at| (*run, at)));
         for (run, at) in segments.take(SEGMENTS_SEARCHED_MAX) {
-            let is_next = loaded == Some(at) || self.must_load_any(at, run);
+            let is_next = loaded == Some(at) || must_load_any(states, at, run);
             if is_next && chunks.len() < CHUNKS_LOADED_AHEAD && !chunks.contains(&at) {
                 chunks.push(at);
             }
         }
         chunks
     }
+}
 
-    /// Returns the segments with unsettled messages of a run.
-    fn segments_with(&self, run: DeadLetterRun) -> impl Iterator<Item = SegmentPosition> {
-        let lane = self.messages.lanes.lane_of(run.first);
-        let state = self.messages.lanes.get(lane);
-        let start = state.position_from(run.first);
-        let segments = state.segments.range(start..).take_while(move |segment| segment.first < run.end());
-        let positions = segments.enumerate().filter(move |(_, segment)| {
-            let (from, to) = (run.first.max(segment.first), run.end().min(segment.end()));
-            self.withheld.range(from..to).next().is_some()
-        });
-        positions.map(move |(index, _)| SegmentPosition { lane, index: start + index })
-    }
+/// Sends a dead letter if it is in memory and was not settled in the meantime.
+fn send_if_loaded(states: &MessageStates, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
+    let segment = states.messages.segment_of(seq).filter(|_| states.withheld().contains(&seq));
+    let record = segment.and_then(|segment| segment.share_record(seq));
+    effects.extend(record.map(|record| Effect::DeadLetter { seq, reason, record }));
+}
 
-    /// Whether a segment must be loaded to send the dead letters of a run.
-    fn must_load_any(&self, at: SegmentPosition, run: DeadLetterRun) -> bool {
-        self.messages.get(at).is_some_and(|segment| {
-            let (from, to) = (run.first.max(segment.first), run.end().min(segment.end()));
-            self.withheld.range(from..to).any(|seq| must_load(segment, *seq))
-        })
-    }
+/// Returns the segments with unsettled messages of a run.
+fn segments_with(states: &MessageStates, run: DeadLetterRun) -> impl Iterator<Item = SegmentPosition> {
+    let lane = states.lanes().lane_of(run.first);
+    let state = states.lanes().get(lane);
+    let start = state.position_from(run.first);
+    let segments = state.segments.range(start..).take_while(move |segment| segment.first < run.end());
+    let positions = segments.enumerate().filter(move |(_, segment)| {
+        let (from, to) = (run.first.max(segment.first), run.end().min(segment.end()));
+        states.withheld().range(from..to).next().is_some()
+    });
+    positions.map(move |(index, _)| SegmentPosition { lane, index: start + index })
+}
 
-    pub(super) fn segment_of(&self, seq: u64) -> Option<&Segment> {
-        self.messages.position(seq).and_then(|at| self.messages.get(at))
-    }
+/// Whether a segment must be loaded to send the dead letters of a run.
+fn must_load_any(states: &MessageStates, at: SegmentPosition, run: DeadLetterRun) -> bool {
+    states.messages.get(at).is_some_and(|segment| {
+        let (from, to) = (run.first.max(segment.first), run.end().min(segment.end()));
+        states.withheld().range(from..to).any(|seq| must_load(segment, *seq))
+    })
 }
 
 /// Whether a segment must be loaded to read this message.

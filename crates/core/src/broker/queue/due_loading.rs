@@ -17,7 +17,8 @@ use super::due_index::{DueIndex, DuePosition};
 use super::due_times::DueTime;
 use super::lanes::SegmentPosition;
 use super::segment::{Segment, to_usize};
-use super::{Effect, MemoryPressure, Queue};
+use super::states::MessageStates;
+use super::{Effect, MemoryPressure};
 use crate::broker::batch;
 
 /// Messages are loaded at the latest this time before they are due.
@@ -250,84 +251,16 @@ impl<'r> DueSearch<'r> {
     }
 }
 
-impl Segment {
-    /// Returns the first message that must still be loaded before it is due.
-    pub(super) fn next_unloaded(&self) -> Option<DuePosition> {
-        let next = self.due_index.as_ref().filter(|_| !self.is_hot())?.next();
-        (next != DuePosition::END).then_some(next)
-    }
-}
-
-impl Queue {
-    /// Returns when the next messages must be loaded.
-    pub(super) fn next_load_ms(&self) -> Option<u64> {
-        let DueLoading { next, is_loading, reload_after, response: None } = self.due_loading else {
-            return Some(0);
-        };
-        let is_needed = |next: &DueTime| {
-            !is_loading
-                && (*next < reload_after || self.due_times.first().is_none_or(|first| first > reload_after))
-        };
-        next.filter(is_needed).map(|(due_at_ms, _)| due_at_ms.saturating_sub(LOAD_AHEAD_MS))
-    }
-
-    /// Requests the messages that are due next if it is time.
-    pub(super) fn load_due_messages(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        if self.due_loading.is_loading || self.next_load_ms().is_none_or(|load_at_ms| load_at_ms > now_ms) {
-            return;
-        }
-        self.find_next_unloaded();
-        if self.next_load_ms().is_none_or(|load_at_ms| load_at_ms > now_ms) {
-            return;
-        }
-        let until_ms = now_ms.saturating_add(LOADED_MS_MAX);
-        let chunks = self.messages.segments().filter_map(|segment| {
-            let next = segment.next_unloaded().filter(|next| next.due.0 <= until_ms)?;
-            let parts = Arc::clone(segment.due_index.as_ref()?.parts());
-            Some(DueChunk { first: segment.first, parts, next, settled: segment.settled.clone() })
-        });
-        let request = DueRequest { until_ms, bytes_max: self.load_bytes_max(), chunks: chunks.collect() };
-        self.due_loading.is_loading = true;
-        effects.push(Effect::LoadDueMessages(request));
-    }
-
-    fn load_bytes_max(&self) -> usize {
-        match self.memory_pressure {
-            MemoryPressure::Normal => LOAD_BYTES_MAX,
-            MemoryPressure::High => LOAD_BYTES_UNDER_PRESSURE,
-        }
-    }
-
-    fn find_next_unloaded(&mut self) {
-        let next = self.messages.segments().filter_map(Segment::next_unloaded).min();
-        self.due_loading.next = next.map(|next| next.due);
-    }
-
-    pub(super) fn due_messages_loaded(&mut self, response: Box<DueMessages>) {
-        (self.due_loading.is_loading, self.due_loading.response) = (true, Some(response));
-    }
-
-    /// Adds the next messages of the last response, if any are left.
-    pub(super) fn add_loaded_messages(&mut self) {
-        let Some(mut response) = self.due_loading.response.take() else { return };
-        let count = response.advances.len().min(ADDED_PER_STEP);
-        response.advances.drain(..count).for_each(|advance| self.advance_due_index(advance));
-        if response.advances.is_empty() {
-            self.due_loading = DueLoading { reload_after: response.reload_after, ..DueLoading::default() };
-            self.find_next_unloaded();
-        } else {
-            self.due_loading.response = Some(response);
-        }
-    }
-
-    fn advance_due_index(&mut self, DueAdvance { first, from, to, record }: DueAdvance) {
-        let Some(at) = self.messages.position_of_first(first) else { return };
-        let Some(segment) = self.messages.get(at).filter(|segment| !segment.is_hot()) else { return };
+impl DueAdvance {
+    fn apply(self, states: &mut MessageStates) {
+        let Self { first, from, to, record } = self;
+        let Some(at) = states.messages.position_of_first(first) else { return };
+        let Some(segment) = states.messages.get(at).filter(|segment| !segment.is_hot()) else { return };
         // A message that is not ready is loaded with its chunk when it is requeued.
-        let record = record.filter(|_| self.is_ready(from.due.1));
+        let record = record.filter(|_| states.is_ready(from.due.1));
         let record = record.map(|record| (segment.position(from.due.1), record));
-        self.due_times.extend(record.is_some().then_some(from.due));
-        self.change_due_index(at, |index| {
+        states.due_times.extend(record.is_some().then_some(from.due));
+        states.messages.change_due_index(at, |index| {
             // If the position has changed, earlier messages have left memory in the meantime.
             if index.next() == from {
                 index.set_next(to);
@@ -335,52 +268,117 @@ impl Queue {
             record.into_iter().for_each(|(position, record)| index.insert_record(position, record));
         });
     }
+}
 
-    /// Prepares the search for due messages after a recovery.
-    pub(super) fn reset_due_loading(&mut self) {
-        for at in self.messages.positions() {
-            self.change_due_index(at, DueIndex::reset);
-        }
-        self.due_loading = DueLoading::default();
-        self.find_next_unloaded();
+impl DueLoading {
+    /// Returns when the next messages must be loaded.
+    pub(super) fn next_load_ms(&self, states: &MessageStates) -> Option<u64> {
+        let Self { next, is_loading, reload_after, response: None } = *self else {
+            return Some(0);
+        };
+        let is_needed = |next: &DueTime| {
+            !is_loading
+                && (*next < reload_after || states.due_times.first().is_none_or(|first| first > reload_after))
+        };
+        next.filter(is_needed).map(|(due_at_ms, _)| due_at_ms.saturating_sub(LOAD_AHEAD_MS))
     }
 
-    fn change_due_index(&mut self, at: SegmentPosition, change: impl FnOnce(&mut DueIndex)) {
-        self.messages.change(at, |segment| segment.due_index.as_deref_mut().map(change));
+    /// Requests the messages that are due next if it is time.
+    pub(super) fn request_due(
+        &mut self,
+        states: &MessageStates,
+        memory_pressure: MemoryPressure,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.is_loading || self.next_load_ms(states).is_none_or(|load_at_ms| load_at_ms > now_ms) {
+            return;
+        }
+        self.find_next_unloaded(states);
+        if self.next_load_ms(states).is_none_or(|load_at_ms| load_at_ms > now_ms) {
+            return;
+        }
+        let until_ms = now_ms.saturating_add(LOADED_MS_MAX);
+        let chunks = states.messages.segments().filter_map(|segment| {
+            let next = segment.next_unloaded().filter(|next| next.due.0 <= until_ms)?;
+            let parts = Arc::clone(segment.due_index.as_ref()?.parts());
+            Some(DueChunk { first: segment.first, parts, next, settled: segment.settled.clone() })
+        });
+        let request =
+            DueRequest { until_ms, bytes_max: load_bytes_max(memory_pressure), chunks: chunks.collect() };
+        self.is_loading = true;
+        effects.push(Effect::LoadDueMessages(request));
+    }
+
+    fn find_next_unloaded(&mut self, states: &MessageStates) {
+        let next = states.messages.segments().filter_map(Segment::next_unloaded).min();
+        self.next = next.map(|next| next.due);
+    }
+
+    pub(super) fn receive(&mut self, response: Box<DueMessages>) {
+        (self.is_loading, self.response) = (true, Some(response));
+    }
+
+    /// Adds the next messages of the last response, if any are left.
+    pub(super) fn add_loaded_messages(&mut self, states: &mut MessageStates) {
+        let Some(mut response) = self.response.take() else { return };
+        let count = response.advances.len().min(ADDED_PER_STEP);
+        response.advances.drain(..count).for_each(|advance| advance.apply(states));
+        if response.advances.is_empty() {
+            *self = Self { reload_after: response.reload_after, ..Self::default() };
+            self.find_next_unloaded(states);
+        } else {
+            self.response = Some(response);
+        }
+    }
+
+    /// Prepares the search for due messages after a recovery.
+    pub(super) fn reset(&mut self, states: &mut MessageStates) {
+        for at in states.messages.positions() {
+            states.messages.change_due_index(at, DueIndex::reset);
+        }
+        *self = Self::default();
+        self.find_next_unloaded(states);
     }
 
     /// Drops a segment that the cold store has from memory. Keeps the messages that are due soon.
-    pub(super) fn unload(&mut self, at: SegmentPosition, now_ms: u64) {
-        let Some(segment) = self.messages.get(at) else { return };
-        let keep_until = self.keep_until(now_ms);
+    pub(super) fn unload(
+        &mut self,
+        states: &mut MessageStates,
+        memory_pressure: MemoryPressure,
+        at: SegmentPosition,
+        now_ms: u64,
+    ) {
+        let Some(segment) = states.messages.get(at) else { return };
+        let keep_until = self.keep_until(memory_pressure, now_ms);
         let (mut kept, mut next) = (Vec::new(), None);
         // In order, so that consecutive removals use the same part of the tree.
         let mut due_times: Vec<_> = segment.due_times().collect();
         due_times.sort_unstable();
         for due in due_times {
-            if due < keep_until && self.due_times.contains(due) {
+            if due < keep_until && states.due_times.contains(due) {
                 kept.push(due.1);
             } else {
-                self.due_times.remove(due);
+                states.due_times.remove(due);
                 next = Some(next.map_or(due, |next: DueTime| next.min(due)));
             }
         }
         kept.sort_unstable();
         let kept = segment.copy_records(&kept);
-        self.drop_bytes(at);
-        self.change_due_index(at, |index| {
+        states.drop_bytes(at);
+        states.messages.change_due_index(at, |index| {
             kept.into_iter().for_each(|(position, record)| index.insert_record(position, record));
             next.into_iter().for_each(|due| index.rewind(due));
         });
-        self.due_loading.next = self.due_loading.next.into_iter().chain(next).min();
+        self.next = self.next.into_iter().chain(next).min();
     }
 
     /// Returns the due time before which messages stay in memory. Usually all those that precede the next
     /// unloaded message do, so that later requests need not search for them.
-    fn keep_until(&self, now_ms: u64) -> DueTime {
+    fn keep_until(&self, memory_pressure: MemoryPressure, now_ms: u64) -> DueTime {
         let earliest = (now_ms.saturating_add(KEPT_MS_MIN), 0);
         let latest = (now_ms.saturating_add(LOADED_MS_MAX), 0);
-        match (self.due_loading.next, self.memory_pressure) {
+        match (self.next, memory_pressure) {
             (Some(next), MemoryPressure::Normal) => next.clamp(earliest, latest),
             (None, _) | (_, MemoryPressure::High) => earliest,
         }
@@ -388,10 +386,14 @@ impl Queue {
 
     /// Limits the memory of messages that were loaded because they are due soon. Keeps those that are due
     /// first.
-    pub(super) fn release_due_messages(&mut self) {
+    pub(super) fn release_due_messages(
+        &mut self,
+        states: &mut MessageStates,
+        memory_pressure: MemoryPressure,
+    ) {
         let indexes =
-            || self.messages.segments().filter_map(|segment| Some((segment, segment.due_index.as_ref()?)));
-        let bytes_max = self.load_bytes_max();
+            || states.messages.segments().filter_map(|segment| Some((segment, segment.due_index.as_ref()?)));
+        let bytes_max = load_bytes_max(memory_pressure);
         if indexes().map(|(_, index)| index.record_bytes()).sum::<usize>() <= 2 * bytes_max {
             return;
         }
@@ -402,7 +404,7 @@ impl Queue {
             })
         });
         // Dead letters in flight stay.
-        let mut loaded: Vec<_> = loaded.filter(|(due, _)| self.due_times.contains(*due)).collect();
+        let mut loaded: Vec<_> = loaded.filter(|(due, _)| states.due_times.contains(*due)).collect();
         loaded.sort_unstable();
         let mut bytes = 0;
         let fits = |(_, length): &&(DueTime, usize)| {
@@ -411,14 +413,20 @@ impl Queue {
         };
         let kept = loaded.iter().take_while(fits).count();
         for (due, _) in loaded.iter().skip(kept) {
-            self.due_times.remove(*due);
-            let Some(at) = self.messages.position(due.1) else { continue };
-            let position = self.messages.get(at).map_or(0, |segment| segment.position(due.1));
-            self.change_due_index(at, |index| index.release_record(position, *due));
+            states.due_times.remove(*due);
+            let Some(at) = states.messages.position(due.1) else { continue };
+            let position = states.messages.get(at).map_or(0, |segment| segment.position(due.1));
+            states.messages.change_due_index(at, |index| index.release_record(position, *due));
         }
         let next = loaded.get(kept).map(|(due, _)| *due);
-        self.due_loading.next = self.due_loading.next.into_iter().chain(next).min();
-        self.due_loading.reload_after =
-            loaded.get(kept / 2).filter(|_| kept > 0).map_or((0, 0), |(due, _)| *due);
+        self.next = self.next.into_iter().chain(next).min();
+        self.reload_after = loaded.get(kept / 2).filter(|_| kept > 0).map_or((0, 0), |(due, _)| *due);
+    }
+}
+
+fn load_bytes_max(memory_pressure: MemoryPressure) -> usize {
+    match memory_pressure {
+        MemoryPressure::Normal => LOAD_BYTES_MAX,
+        MemoryPressure::High => LOAD_BYTES_UNDER_PRESSURE,
     }
 }

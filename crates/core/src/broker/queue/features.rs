@@ -1,14 +1,15 @@
 //! The places where optional features join in a command. A queue without them pays one branch at each place.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::keyed::{GroupStats, KeyedDelivery, TenantStats};
-use super::named::{FailedResolutions, WaitingStats};
-use super::producers::{ProducerStats, SequenceChecker};
-use super::stream::{Stream, StreamStats};
-use super::{Effect, Queue, QueueCommand};
-use crate::broker::arguments::Features;
-use crate::broker::batch::{self, Batch, Message};
+use super::keyed::{GroupStats, KeyedDelivery, TenantStats, is_stalled};
+use super::named::{FailedResolutions, NamedMessages, WaitingStats};
+use super::producers::{ProducerStats, SequenceChecker, Sequences};
+use super::stream::{Stream, StreamQueue, StreamStats, accepts_name, offset_of};
+use super::{Effect, Operation, OperationResult, Queue, QueueCommand};
+use crate::broker::arguments::StreamStart;
+use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::trace::Event;
 
 /// State that a leader derives from its messages and tables. Followers have none.
@@ -18,10 +19,6 @@ pub(super) struct FeatureState {
     pub(super) keyed: Option<Box<KeyedDelivery>>,
     pub(super) sequences: Option<Box<SequenceChecker>>,
     pub(super) failed_resolutions: Option<Box<FailedResolutions>>,
-    /// The log or the check queue cannot take more transaction checks.
-    pub(super) are_checks_paused: bool,
-    /// The state must be adapted to the options before the next command.
-    is_outdated: bool,
 }
 
 impl FeatureState {
@@ -45,28 +42,26 @@ pub struct FeatureStats {
 }
 
 impl Queue {
-    #[inline]
-    pub(super) fn settings(&self) -> &Features {
-        Features::or_none(self.options.features.as_deref())
-    }
-
     /// Whether the queue has tables or may get them.
     #[inline]
     #[must_use]
     pub fn has_features(&self) -> bool {
-        self.options.features.is_some() || self.tables.is_some() || self.options.is_delay_queue
+        self.options.features.is_some() || self.tables.exist() || self.options.is_delay_queue
     }
 
     /// Postpones [`Self::configure_features`] to the next command, because only a leader may change tables.
     pub(super) fn reconfigure_features(&mut self) {
-        self.features.is_outdated = self.options.features.is_some() || self.tables.is_some();
+        self.are_features_outdated = self.options.features.is_some() || self.tables.exist();
     }
 
     pub(super) fn configure_features(&mut self, now_ms: u64) {
-        self.features.is_outdated = false;
-        self.configure_stream();
-        self.configure_keyed(now_ms);
-        self.configure_sequences(now_ms);
+        self.are_features_outdated = false;
+        if let Some(settings) = self.options.settings().stream {
+            self.features.stream.get_or_insert_default();
+            self.with_stream(|stream, queue| stream.configure(queue, settings.initial_offset));
+        }
+        self.features.configure_keyed(&mut self.states, &self.options, &mut self.tables, now_ms);
+        self.sequences().configure(now_ms);
     }
 
     /// Returns the command that is left for the queue itself.
@@ -76,7 +71,7 @@ impl Queue {
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> QueueCommand {
-        if self.features.is_outdated {
+        if self.are_features_outdated {
             self.configure_features(now_ms);
         }
         self.features.set_time(now_ms);
@@ -86,7 +81,7 @@ impl Queue {
             QueueCommand::EnqueueDeadLetters(batch) => {
                 return QueueCommand::EnqueueDeadLetters(self.adapt_batch(batch));
             }
-            _ if self.is_stream() => {
+            _ if self.options.is_stream() => {
                 let rest = self.with_stream(|stream, queue| stream.execute(queue, command, now_ms, effects));
                 return rest.unwrap_or(QueueCommand::Tick);
             }
@@ -95,22 +90,22 @@ impl Queue {
             QueueCommand::Requeue(_, ref ranges) | QueueCommand::Fail(_, ref ranges) => {
                 (Event::Requeued, ranges)
             }
-            QueueCommand::DeadLettered(seq) if self.withheld.contains(&seq) => {
-                self.trace(Event::DeadLettered, seq, effects);
+            QueueCommand::DeadLettered(seq) if self.states.withheld().contains(&seq) => {
+                self.states.messages.trace(&self.options, Event::DeadLettered, seq, effects);
                 return command;
             }
             QueueCommand::Purge => {
-                self.features.all_states_changed();
+                self.features.all_states_changed(&mut self.states);
                 return command;
             }
             _ => return command,
         };
-        if self.features.keyed.is_some() || self.settings().is_traced {
-            for seq in self.delivered_seqs(ranges) {
-                self.features.state_changed(seq);
-                if self.is_unacked(seq) {
+        if self.features.keyed.is_some() || self.options.settings().is_traced {
+            for seq in self.states.messages.delivered_seqs(ranges) {
+                self.states.watch.state_changed(seq);
+                if self.states.is_unacked(seq) {
                     self.features.end_delivery(seq);
-                    self.trace(event, seq, effects);
+                    self.states.messages.trace(&self.options, event, seq, effects);
                 }
             }
         }
@@ -118,10 +113,13 @@ impl Queue {
     }
 
     pub(super) fn after_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        self.with_stream(|stream, queue| stream.work(queue, now_ms, effects));
-        self.update_keyed();
-        self.report_gaps(now_ms, effects);
-        self.log_table_changes(effects);
+        let may_deliver = self.may_deliver();
+        self.with_stream(|stream, queue| stream.work(queue, may_deliver, now_ms, effects));
+        if let Some(keyed) = &mut self.features.keyed {
+            keyed.update(&mut self.states);
+        }
+        self.sequences().report_gaps(now_ms, effects);
+        self.tables.log_changes(effects);
     }
 
     /// Returns when a feature needs the next tick.
@@ -130,10 +128,11 @@ impl Queue {
         if !self.has_features() {
             return None;
         }
-        if self.features.is_outdated || self.has_keyed_work() {
+        let has_keyed_work = self.features.keyed.as_ref().is_some_and(|keyed| keyed.has_more());
+        if self.are_features_outdated || has_keyed_work && !self.has_overdue_messages {
             return Some(0);
         }
-        let stream_ms = self.features.stream.as_ref().map(|stream| stream.due_at_ms(self));
+        let stream_ms = self.features.stream.as_ref().map(|stream| stream.due_at_ms(self.may_deliver()));
         stream_ms
             .into_iter()
             .chain(self.features.sequences.as_ref().and_then(|checker| checker.due_at_ms()))
@@ -144,45 +143,156 @@ impl Queue {
     /// remembered.
     pub(super) fn adapt_batch(&self, batch: Batch) -> Batch {
         let messages = batch::messages(&batch.records);
-        if self.is_stream() && messages.clone().any(|message| message.due_at_ms.is_some()) {
+        if self.options.is_stream() && messages.clone().any(|message| message.due_at_ms.is_some()) {
             let kept = messages.map(|message| Message { due_at_ms: None, persistent: true, ..message });
             return Batch { publisher: batch.publisher, ..Batch::of(kept) };
         }
         drop(messages);
-        if self.is_stream() || self.settings().producers.is_some() { batch.into_persistent() } else { batch }
+        if self.options.is_stream() || self.options.settings().producers.is_some() {
+            batch.into_persistent()
+        } else {
+            batch
+        }
     }
 
     /// Handles messages that were just added, before they are logged.
     pub(super) fn on_arrival(&mut self, first: u64, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         if self.options.is_delay_queue {
-            self.messages.index_names(first, batch);
+            self.states.messages.index_names(first, batch);
         }
         self.with_stream(|stream, _| stream.add(first, batch));
-        self.record_sequences(batch, now_ms);
-        if self.settings().is_traced {
-            (first..first + u64::from(batch.count)).for_each(|seq| self.trace(Event::Routed, seq, effects));
+        self.sequences().record_batch(batch, now_ms);
+        if self.options.settings().is_traced {
+            (first..first + u64::from(batch.count))
+                .for_each(|seq| self.states.messages.trace(&self.options, Event::Routed, seq, effects));
         }
     }
 
-    #[inline]
-    pub(super) fn trace(&self, event: Event, seq: u64, effects: &mut Vec<Effect>) {
-        if self.settings().is_traced {
-            let record = self.segment_of(seq).and_then(|segment| segment.share_record(seq));
-            effects.push(Effect::Trace(event, seq, record));
-        }
+    fn may_deliver(&self) -> bool {
+        !self.options.paused && !self.are_deliveries_recovering
+    }
+
+    /// Returns `None` if the queue is not the leader of a stream.
+    fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut StreamQueue<'_>) -> T) -> Option<T> {
+        let Self { options, states, consumers, counters, tables, features, .. } = self;
+        let stream = features.stream.as_mut()?;
+        Some(work(stream, &mut StreamQueue { options, states, consumers, counters, tables }))
+    }
+
+    pub(super) fn named(&mut self) -> NamedMessages<'_> {
+        let Self { options, states, tables, dead_letters, features, .. } = self;
+        let failed_resolutions = &mut features.failed_resolutions;
+        NamedMessages { options, states, tables, dead_letters, failed_resolutions }
+    }
+
+    pub(super) fn sequences(&mut self) -> Sequences<'_> {
+        let Self { options, states, tables, features, .. } = self;
+        Sequences { options, states, tables, state: &mut features.sequences }
     }
 
     /// Returns `None` if the queue uses no feature. `to_unix_ms` converts times of the node for operators.
     #[must_use]
     pub fn feature_stats(&self, now_ms: u64, to_unix_ms: &dyn Fn(u64) -> u64) -> Option<Box<FeatureStats>> {
+        let Self { options, states, features, .. } = self;
         self.has_features().then(|| {
+            let sequences = features.sequences.as_ref().zip(self.tables.producers());
+            let failed = features.failed_resolutions.as_deref();
             Box::new(FeatureStats {
-                stream: self.features.stream.as_ref().map(|stream| stream.stats(self, to_unix_ms)),
-                groups: self.group_stats(),
-                tenants: self.tenant_stats(now_ms),
-                producers: self.producer_stats(),
-                waiting: self.options.is_delay_queue.then(|| self.waiting_stats(to_unix_ms)),
+                stream: features.stream.as_ref().map(|stream| stream.stats(states, to_unix_ms)),
+                groups: features.groups().map(|groups| groups.stats(states, is_stalled(states, options))),
+                tenants: features.tenants().map(|tenants| tenants.stats(states, now_ms)),
+                producers: sequences
+                    .map(|(checker, producers)| checker.stats(producers, options.detects_gaps())),
+                waiting: options.is_delay_queue.then(|| WaitingStats::new(states, failed, to_unix_ms)),
             })
         })
+    }
+
+    /// Whether the stream can store an offset under this name.
+    #[must_use]
+    pub fn accepts_consumer_name(&self, name: &str) -> bool {
+        accepts_name(&self.tables, name)
+    }
+
+    /// Executes an operation and appends its effects. `records` answer [`OperationResult::NeedsRecords`].
+    /// `to_unix_ms` converts the times in the result. The caller sends [`QueueCommand::Tick`] before and after it.
+    pub fn operate(
+        &mut self,
+        (operation, records): (Operation, Vec<(u64, Bytes)>),
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+        effects: &mut Vec<Effect>,
+    ) -> OperationResult {
+        use OperationResult as Result;
+        let result = match operation {
+            Operation::Statistics => self.feature_stats(now_ms, to_unix_ms).map(Result::Statistics),
+            Operation::Locate { since_ms, tenant } => {
+                let since = since_ms.filter(|_| self.options.is_stream()).map(StreamStart::TimeMs);
+                let all = since.map_or(0, |since| offset_of(&self.states, since))..u64::MAX;
+                let of_tenant = tenant.and_then(|name| self.features.tenants()?.seqs_of(&self.states, &name));
+                Some(Result::Range(of_tenant.unwrap_or(all)))
+            }
+            Operation::Offsets => {
+                self.with_stream(|stream, queue| Result::Offsets(stream.offsets(queue, now_ms)))
+            }
+            Operation::SetOffset(name, start) => {
+                self.with_stream(|stream, queue| stream.set_offset(queue, name, start, now_ms))
+            }
+            Operation::Groups(count) => {
+                self.features.groups().map(|groups| Result::Groups(groups.list(count, to_unix_ms)))
+            }
+            Operation::Tenants(count) => self
+                .features
+                .tenants()
+                .map(|tenants| Result::Tenants(tenants.list(&self.states, count, now_ms))),
+            Operation::Producers(count) => self.tables.producers().map(|producers| {
+                Result::Producers(producers.list(count, self.options.detects_gaps(), now_ms, to_unix_ms))
+            }),
+            Operation::Producer(name) => {
+                let producer = self.tables.producers().and_then(|producers| {
+                    producers.describe(name.as_bytes(), self.options.detects_gaps(), now_ms, to_unix_ms)
+                });
+                producer.map(|producer| Result::Producers(vec![producer]))
+            }
+            Operation::ForgetProducer(name) => {
+                self.sequences().forget_producer(name.into()).then_some(Result::Done(1))
+            }
+            Operation::Release(seqs) => Some(Result::Done(self.named().release_now(&seqs, now_ms, effects))),
+            Operation::Cancel(id) => {
+                Some(self.named().request_by_operator(Role::Cancel, &id, now_ms, effects))
+            }
+            Operation::Commit(id) => {
+                Some(self.named().request_by_operator(Role::Commit, &id, now_ms, effects))
+            }
+            Operation::Rollback(id) => {
+                Some(self.named().request_by_operator(Role::Rollback, &id, now_ms, effects))
+            }
+            Operation::Reschedule(id, _) | Operation::Check(id) if records.is_empty() => {
+                Some(Result::NeedsRecords(self.named().waiting_under(&id)))
+            }
+            Operation::Reschedule(_, delay_ms) => {
+                Some(Result::Done(self.reschedule(&records, delay_ms, now_ms, effects)))
+            }
+            Operation::Check(_) => Some(self.named().check_now(records, effects)),
+        };
+        result.unwrap_or(Result::NotFound)
+    }
+
+    /// Returns how many of the messages were still waiting.
+    fn reschedule(
+        &mut self,
+        records: &[(u64, Bytes)],
+        delay_ms: u64,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> u64 {
+        let mut count = 0;
+        for (seq, record) in records {
+            if let Some(copy) = self.named().reschedule(*seq, record, delay_ms, now_ms) {
+                self.enqueue_copy(&copy, now_ms, effects);
+                count += 1;
+            }
+        }
+        count
     }
 }

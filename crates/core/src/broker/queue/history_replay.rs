@@ -1,11 +1,16 @@
 //! History replay: a new binding of an `x-recent-history` exchange receives copies of all ready messages in
 //! the exchange's internal queue. Internal queues have no priorities, so all messages are in the first lane.
 
+use super::Effect;
 use super::lanes::SegmentPosition;
-use super::{Effect, Queue};
+use super::messages::Messages;
+
+/// The oldest request first.
+#[derive(Debug, Default)]
+pub(super) struct HistoryReplays(Vec<HistoryReplay>);
 
 #[derive(Debug)]
-pub(super) struct HistoryReplay {
+struct HistoryReplay {
     number: u64,
     /// Number of the next message to return.
     next: u64,
@@ -13,40 +18,34 @@ pub(super) struct HistoryReplay {
     end: u64,
 }
 
-impl Queue {
-    pub(super) fn start_history_replay(&mut self, number: u64, effects: &mut Vec<Effect>) {
-        self.history_replays.push_back(HistoryReplay {
-            number,
-            next: 0,
-            end: self.messages.lanes.get(0).next_seq,
-        });
-        self.continue_history_replays(effects);
+impl HistoryReplays {
+    pub(super) fn start(&mut self, messages: &mut Messages, number: u64, effects: &mut Vec<Effect>) {
+        self.0.push(HistoryReplay { number, next: 0, end: messages.lanes.get(0).next_seq });
+        self.advance(messages, effects);
     }
 
     /// Returns the messages that are in memory, in order, and requests the next chunk.
-    pub(super) fn continue_history_replays(&mut self, effects: &mut Vec<Effect>) {
-        let mut replays = std::mem::take(&mut self.history_replays);
-        replays.retain_mut(|replay| {
-            let is_done = self.replay_history(replay, effects);
-            if is_done {
-                effects.push(Effect::HistoryReplayDone(replay.number));
-            }
-            !is_done
-        });
-        self.history_replays = replays;
+    #[inline]
+    pub(super) fn advance(&mut self, messages: &mut Messages, effects: &mut Vec<Effect>) {
+        self.0.retain_mut(|replay| !replay.advance(messages, effects));
     }
+}
 
-    fn replay_history(&mut self, replay: &mut HistoryReplay, effects: &mut Vec<Effect>) -> bool {
-        let next = |queue: &Self, from| queue.messages.lanes.get(0).next_alive(from);
-        while let Some((index, seq)) = next(self, replay.next).filter(|(_, seq)| *seq < replay.end) {
+impl HistoryReplay {
+    /// Returns whether the replay is complete.
+    fn advance(&mut self, messages: &mut Messages, effects: &mut Vec<Effect>) -> bool {
+        while let Some((index, seq)) =
+            messages.lanes.get(0).next_alive(self.next).filter(|(_, seq)| *seq < self.end)
+        {
             let at = SegmentPosition { lane: 0, index };
-            if !self.ensure_hot(at, effects) {
+            if !messages.ensure_hot(at, effects) {
                 return false;
             }
-            let record = self.messages.get(at).and_then(|segment| segment.share_record(seq));
-            effects.extend(record.map(|record| Effect::HistoryMessage(replay.number, record)));
-            replay.next = seq + 1;
+            let record = messages.get(at).and_then(|segment| segment.share_record(seq));
+            effects.extend(record.map(|record| Effect::HistoryMessage(self.number, record)));
+            self.next = seq + 1;
         }
+        effects.push(Effect::HistoryReplayDone(self.number));
         true
     }
 }

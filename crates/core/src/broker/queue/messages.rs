@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use super::SeqRange;
 use super::lanes::{Lane, Lanes, SegmentPosition};
 use super::named::NameIndex;
 use super::segment::{ADOPT_BYTES, ADOPT_TIMED_BYTES, SEGMENT_BYTES_MAX, Segment, StoreState};
+use super::{Effect, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
+use crate::broker::trace::Event;
 
 /// Batches of at least this size are not copied if they will be delivered at once. For smaller ones a copy is
 /// cheaper than a separate segment.
@@ -228,8 +229,7 @@ impl Messages {
     }
 
     pub(super) fn is_alive(&self, seq: u64) -> bool {
-        let segment = self.position(seq).and_then(|at| self.get(at));
-        segment.is_some_and(|segment| !segment.is_settled(seq))
+        self.segment_of(seq).is_some_and(|segment| !segment.is_settled(seq))
     }
 
     /// Returns the first number in a message's lane that was never delivered.
@@ -281,7 +281,7 @@ impl Messages {
 
     /// Returns the requeue count of a message.
     pub(super) fn requeues(&self, seq: u64) -> u32 {
-        self.position(seq).and_then(|at| self.get(at)).map_or(0, |segment| segment.requeues(seq))
+        self.segment_of(seq).map_or(0, |segment| segment.requeues(seq))
     }
 
     /// Raises the requeue count of the unsettled messages in `from..to`, which must be in one lane.
@@ -342,6 +342,42 @@ impl Messages {
         let at = self.position_of_first(first)?;
         self.change(at, |segment| if segment.is_hot() { Some(()) } else { segment.load(chunk) })?;
         Some(at)
+    }
+
+    pub(super) fn segment_of(&self, seq: u64) -> Option<&Segment> {
+        self.position(seq).and_then(|at| self.get(at))
+    }
+
+    /// Returns when a message arrived. If it is only on disk, this is the time of its segment.
+    pub(super) fn arrival_ms(&self, seq: u64) -> Option<u64> {
+        let segment = self.segment_of(seq)?;
+        Some(segment.message(seq).map_or(segment.first_enqueued_ms, |message| message.enqueued_ms))
+    }
+
+    /// Returns the message numbers in these ranges that were delivered at least once.
+    pub(super) fn delivered_seqs(&self, ranges: &[SeqRange]) -> impl Iterator<Item = u64> + use<> {
+        let ranges = ranges
+            .iter()
+            .map(|(first, length)| *first..first.saturating_add(*length).min(self.cursor(*first)));
+        ranges.collect::<Vec<_>>().into_iter().flatten()
+    }
+
+    /// Returns the lane for published messages if the queue ignores priorities.
+    #[inline]
+    pub(super) fn publish_lane(&mut self, options: &Options) -> usize {
+        if !self.lanes.is_split() {
+            return 0;
+        }
+        let priority = options.priorities.map_or(0, |priorities| priorities.of(None));
+        self.lanes.lane_of_priority(priority)
+    }
+
+    #[inline]
+    pub(super) fn trace(&self, options: &Options, event: Event, seq: u64, effects: &mut Vec<Effect>) {
+        if options.settings().is_traced {
+            let record = self.segment_of(seq).and_then(|segment| segment.share_record(seq));
+            effects.push(Effect::Trace(event, seq, record));
+        }
     }
 }
 

@@ -1,6 +1,5 @@
 //! Sorts the messages of a batch into lanes, for queues with priorities (RabbitMQ: Priority Support in Queues).
 
-use super::{Effect, Queue};
 use crate::broker::batch::{self, Batch};
 
 /// The priorities that a queue distinguishes.
@@ -29,50 +28,11 @@ impl Priorities {
 
 /// The messages of one priority in a batch.
 #[derive(Default)]
-struct PrioritySummary {
-    priority: u8,
+pub(super) struct PrioritySummary {
+    pub(super) priority: u8,
     bytes: usize,
     count: u32,
     persistent: u32,
-}
-
-impl Queue {
-    /// Enqueues each message in the lane of its priority.
-    pub(super) fn enqueue_by_priority(
-        &mut self,
-        batch: &Batch,
-        priorities: Priorities,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let parts = summarize_priorities(batch, priorities);
-        if let [only] = parts.as_slice() {
-            let lane = self.messages.lanes.lane_of_priority(self.lane_priority(only.priority));
-            let first = self.enqueue(lane, batch, now_ms, effects);
-            self.serve_consumers(effects);
-            return self.record_due_times(first, batch);
-        }
-        let parts = split(batch, priorities, &parts)
-            .into_iter()
-            .map(|(priority, part)| (self.lane_priority(priority), part));
-        self.enqueue_parts(parts.collect(), now_ms, effects);
-    }
-
-    /// Returns `None` if the queue ignores priorities.
-    pub(super) fn priorities(&self) -> Option<Priorities> {
-        self.options.priorities.filter(|_| self.settings().groups.is_none())
-    }
-
-    /// Enqueues each batch in the lane with its priority.
-    pub(super) fn enqueue_parts(&mut self, parts: Vec<(u8, Batch)>, now_ms: u64, effects: &mut Vec<Effect>) {
-        let mut enqueued = Vec::with_capacity(parts.len());
-        for (priority, part) in parts {
-            let lane = self.messages.lanes.lane_of_priority(priority);
-            enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
-        }
-        self.serve_consumers(effects);
-        enqueued.iter().for_each(|(first, part)| self.record_due_times(*first, part));
-    }
 }
 
 /// Splits a batch by priority and keeps the order within each. A batch with a single priority is not copied.
@@ -85,7 +45,7 @@ pub(super) fn split_by_priority(batch: &Batch, priorities: Priorities) -> Vec<(u
 }
 
 /// Returns a summary for each priority in the batch.
-fn summarize_priorities(batch: &Batch, priorities: Priorities) -> Vec<PrioritySummary> {
+pub(super) fn summarize_priorities(batch: &Batch, priorities: Priorities) -> Vec<PrioritySummary> {
     let mut parts: Vec<PrioritySummary> = Vec::with_capacity(1);
     let mut records: &[u8] = &batch.records;
     let mut last = 0;
@@ -112,7 +72,7 @@ fn summary_index(parts: &mut Vec<PrioritySummary>, priority: u8) -> usize {
 }
 
 /// Copies the records into one batch per priority.
-fn split(batch: &Batch, priorities: Priorities, parts: &[PrioritySummary]) -> Vec<(u8, Batch)> {
+pub(super) fn split(batch: &Batch, priorities: Priorities, parts: &[PrioritySummary]) -> Vec<(u8, Batch)> {
     let mut batches: Vec<_> = parts.iter().map(|part| Vec::with_capacity(part.bytes)).collect();
     let mut records: &[u8] = &batch.records;
     let mut last = 0;

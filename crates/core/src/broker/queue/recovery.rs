@@ -1,154 +1,215 @@
-//! Recovery of a queue: first its row and chunks from the cold store, then the remaining log records.
+//! The durable state of a queue: checkpoints and spilling write it, a recovery reads it.
 //!
-//! Replay is idempotent by message number, because a chunk may be newer than the start of the replay.
+//! A recovery restores first the row and the chunks from the cold store, then replays the remaining log records.
+//!
+//! A follower of a replicated queue is a continuing recovery: it replays the leader's records. Its caller ends each
+//! round with [`Queue::finish_replay_round`], and spills and checkpoints the queue as usual.
+//! [`Queue::finish_recovery`] makes the follower the leader.
+//!
+//! Messages that the previous leader delivered are then ready again, until the nodes of the clients have
+//! reported which of them the clients still have. Clients may settle such messages in any state.
 
-use super::lanes::{Lane, priority_of};
+use bytes::Bytes;
+
+use super::cold_storage::ColdStorage;
+use super::lanes::Lane;
+use super::row::QueueRow;
 use super::segment::Segment;
-use super::{Queue, RequeueRun, RetryRun, SeqRange};
-use crate::broker::batch::{self, Batch};
-
-/// More messages than a queue can receive in a millisecond.
-const SEQS_PER_MS: u64 = 1 << 20;
-/// Lower for queues with priorities, because the priority uses part of the message number. Still three times
-/// as many as a queue can receive.
-const PRIORITY_SEQS_PER_MS: u64 = 1 << 15;
-/// 2025-01-01, Unix milliseconds. 41 bits are enough for 69 years from this date.
-const EPOCH_MS: u64 = 1_735_689_600_000;
-const MS_SINCE_EPOCH_MAX: u64 = (1 << 41) - 1;
+use super::{ChunkWrite, Digest, MemoryPressure, Queue, RequeueRun, RetryRun, SeqRange};
+use crate::broker::batch::Batch;
 
 impl Queue {
-    /// Adds a segment from its descriptor. Chunks must be restored in order. Returns `None` if the descriptor
-    /// is invalid.
-    pub fn restore_chunk(&mut self, first: u64, descriptor: &[u8]) -> Option<()> {
-        let segment = Segment::restore(first, descriptor).filter(|_| self.messages.end() <= first)?;
-        if !self.messages.lanes.is_single_lane(first, segment.end()) {
-            return None;
-        }
-        // Empty segments stay until the replay ends, because the log may contain their messages again.
-        self.ready += u64::from(segment.alive);
-        self.messages.restore(segment);
-        Some(())
+    /// Returns the memory usage of the messages.
+    #[must_use]
+    pub fn hot_bytes(&self) -> usize {
+        self.states.messages.hot_bytes()
     }
 
-    /// Replays logged messages. Ignores messages that a chunk contains, and transient ones, which do not
-    /// survive a restart.
-    pub fn replay_enqueue(&mut self, first: u64, batch: &Batch) {
-        let Some(end) = first.checked_add(batch.count.into()) else { return };
-        if batch.count == 0 || !self.messages.lanes.is_single_lane(first, end) {
-            return;
-        }
-        let at = self.messages.lanes.lane_or_new(first);
-        let lane = self.messages.lanes.get_mut(at);
-        lane.replayed_below = lane.replayed_below.max(end);
-        let is_stored = first < lane.stored_below && !self.is_reserved(first);
-        if is_stored || self.messages.position(first).is_some() {
-            return;
-        }
-        self.messages.insert(first, batch);
-        self.messages.index_names(first, batch);
-        self.ready += u64::from(batch.count);
-        if batch.persistent < batch.count {
-            self.drop_transient(first, batch);
-        }
+    /// Whether a checkpoint would write anything for this queue.
+    #[must_use]
+    pub fn needs_checkpoint(&self) -> bool {
+        self.options.durable
+            && (self.ids.is_unsaved()
+                || self.tables.is_unsaved()
+                || self.states.messages.has_unsaved_segments())
     }
 
-    fn drop_transient(&mut self, first: u64, batch: &Batch) {
-        let mut records: &[u8] = &batch.records;
-        let mut seq = first;
-        while let Some(record) = batch::summarize(records) {
-            if !record.persistent {
-                self.ready -= self.messages.settle(seq, seq + 1);
-            }
-            records = records.get(record.length..).unwrap_or_default();
-            seq += 1;
-        }
+    /// Returns the data that a restart needs and the cold store does not have. After these writes the log up
+    /// to this point can be deleted.
+    pub fn checkpoint(&mut self) -> Vec<ChunkWrite> {
+        self.cold_storage().checkpoint()
     }
 
-    pub fn replay_settle(&mut self, ranges: &[SeqRange]) {
-        for (first, length) in ranges {
-            self.ready -= self.messages.settle(*first, first.saturating_add(*length));
-        }
+    /// Frees about `bytes_to_free` bytes of memory. Drops data that is already stored, and returns the writes
+    /// for the rest.
+    pub fn spill(&mut self, bytes_to_free: usize, pressure: MemoryPressure, now_ms: u64) -> Vec<ChunkWrite> {
+        self.memory_pressure = pressure;
+        let Self { options, states, consumers, tables, due_loading, features, .. } = self;
+        let mut storage =
+            ColdStorage { options, states, consumers, tables, due_loading, memory_pressure: pressure };
+        storage.spill(bytes_to_free, features.stream.as_deref_mut(), now_ms)
     }
 
-    /// Replays requeue counts. Higher counts from a chunk stay.
-    pub fn replay_requeues(&mut self, runs: &[RequeueRun]) {
-        for (first, length, count) in runs {
-            self.messages.record_requeues(*first, first.saturating_add(*length), *count);
-        }
+    /// Records that a chunk was written. With `spilling` its data is dropped from memory.
+    pub fn chunk_stored(&mut self, first: u64, spilling: bool, now_ms: u64) {
+        self.cold_storage().chunk_stored(first, spilling, now_ms);
     }
 
-    /// Replays the ends of retry delays. The latest one applies.
-    pub fn replay_retries(&mut self, runs: &[RetryRun]) {
-        for (first, length, due_at_ms) in runs {
-            let lanes = &self.messages.lanes;
-            let end = lanes.get(lanes.lane_of(*first)).next_seq;
-            for seq in *first..first.saturating_add(*length).min(end) {
-                self.messages.record_retry(seq, *due_at_ms);
-            }
-        }
+    /// Whether a chunk in the cold store contains messages of this queue that are not in memory. They may have
+    /// been settled while it was read.
+    #[must_use]
+    pub fn needs_chunk(&self, first: u64) -> bool {
+        let segment =
+            self.states.messages.position_of_first(first).and_then(|at| self.states.messages.get(at));
+        segment.is_some_and(Segment::must_be_read)
+    }
+
+    /// Encodes the row without the ID cache.
+    #[must_use]
+    pub fn row(&self) -> Vec<u8> {
+        QueueRow::encode(&self.states, |lane| lane.next_seq)
+    }
+
+    /// Encodes the row of a follower. The cold store may have chunks from an earlier run that are ahead of
+    /// the replay. Messages before them are not settled but will still be replayed.
+    #[must_use]
+    pub fn follower_row(&self) -> Vec<u8> {
+        QueueRow::encode(&self.states, |lane| lane.replayed_below)
+    }
+
+    /// Appends the tables and the ID cache to a row that is about to be saved.
+    pub fn append_ids(&mut self, row: &mut Vec<u8>) {
+        self.tables.save(&self.states, row);
+        self.ids.save(row);
     }
 
     /// Returns for each lane the number from which no message was delivered or sent to another queue. It is saved
     /// at a clean shutdown.
     #[must_use]
     pub fn delivered_below(&self) -> Vec<u64> {
-        let sent_below =
-            |lane: &Lane| self.withheld.range(lane.base..lane.next_seq).next_back().map_or(0, |seq| seq + 1);
-        self.messages.lanes.iter().map(|lane| lane.delivered_below().max(sent_below(lane))).collect()
+        let sent_below = |lane: &Lane| {
+            self.states.withheld().range(lane.base..lane.next_seq).next_back().map_or(0, |seq| seq + 1)
+        };
+        self.states.lanes().iter().map(|lane| lane.delivered_below().max(sent_below(lane))).collect()
     }
 
-    /// Ends the replay. After a crash `delivered_below` is `None` and all messages count as delivered before.
-    pub fn finish_recovery(&mut self, delivered_below: Option<&[u64]>, now_ms: u64) {
-        self.messages.seal_all();
-        self.remove_settled_ids();
-        self.reservations.clear();
-        self.recount_ready_bytes();
-        self.mark_delivered(delivered_below);
-        self.restore_retries(now_ms);
-        self.due_times.clear();
-        self.messages.positions().into_iter().for_each(|at| self.record_segment_due_times(at));
-        self.reset_due_loading();
-        self.last_used_ms = now_ms;
-        self.recovered_ms = now_ms;
-        self.resend_released();
-        self.reconfigure_features();
-        if !self.options.replicated && !self.is_stream() {
-            self.skip_used_seqs(now_ms);
-        }
-        self.messages.drop_idle_lanes();
-        if !self.chunks_without_lengths().is_empty() {
-            // The queue counts the bytes of chunks without body lengths while it runs.
-            self.limits.ready_bytes = 0;
-            self.messages.lanes.iter_mut().for_each(|lane| lane.uncounted_below = lane.next_seq);
-            self.is_enforcing_limits = true;
-        }
+    /// Restores the state from a row. Returns `None` if the row is invalid.
+    pub fn restore_row(&mut self, row: &[u8]) -> Option<()> {
+        let ids = QueueRow::restore(&mut self.states, row)?;
+        self.replay_ids(ids)
     }
 
-    /// Makes sure that new messages get higher numbers than all earlier ones.
-    fn skip_used_seqs(&mut self, now_ms: u64) {
-        // The log does not contain the numbers of transient messages, but operators may have seen them. The gap
-        // is larger than any run can use.
-        let lanes = &mut self.messages.lanes;
-        if lanes.is_split() {
-            let since_ms = now_ms.wrapping_sub(EPOCH_MS) & MS_SINCE_EPOCH_MAX;
-            lanes.raise_floor(since_ms * PRIORITY_SEQS_PER_MS);
-        } else {
-            lanes.raise_floor(now_ms.saturating_mul(SEQS_PER_MS));
+    /// Adds a segment from its descriptor. Chunks must be restored in order. Returns `None` if the descriptor
+    /// is invalid.
+    pub fn restore_chunk(&mut self, first: u64, descriptor: &[u8]) -> Option<()> {
+        self.states.restore_segment(Segment::restore(first, descriptor)?)
+    }
+
+    /// Replays logged messages. Ignores messages that a chunk contains, and transient ones, which do not
+    /// survive a restart.
+    pub fn replay_enqueue(&mut self, first: u64, batch: &Batch) {
+        self.states.replay_batch(first, batch);
+    }
+
+    /// Replays the messages of a transaction. Its log record was written before the queue checked them, and a crash
+    /// may have followed at once. So the replay records their numbers and drops duplicates itself.
+    pub fn replay_transaction(&mut self, first: u64, batch: &Batch) {
+        let before = self.states.ready();
+        self.replay_enqueue(first, batch);
+        // Otherwise the cold store has the result of the check.
+        let is_unchecked = self.states.ready() > before;
+        if let Some(producers) = self.tables.producers_mut() {
+            producers.replay_transaction(&mut self.states, first, batch, is_unchecked);
         }
     }
 
-    fn mark_delivered(&mut self, delivered_below: Option<&[u64]>) {
-        let is_split = self.messages.lanes.is_split();
-        for lane in self.messages.lanes.iter_mut() {
-            let is_of_lane = |mark: &&u64| !is_split || priority_of(**mark) == priority_of(lane.base);
-            let mark = delivered_below.and_then(|marks| marks.iter().find(is_of_lane)).copied();
-            lane.redelivered_below = mark.unwrap_or(lane.next_seq);
-            lane.next_seq = lane.next_seq.max(lane.redelivered_below);
+    /// Applies logged changes of tables, followed by IDs. Returns `None` if they are damaged.
+    pub fn replay_ids(&mut self, ids: &[u8]) -> Option<()> {
+        let ids = self.tables.replay(&mut self.states, ids)?;
+        if ids.is_empty() { Some(()) } else { self.ids.replay(ids) }
+    }
+
+    pub fn replay_settle(&mut self, ranges: &[SeqRange]) {
+        for (first, length) in ranges {
+            self.states.drop_ready(*first, first.saturating_add(*length));
         }
+    }
+
+    /// Replays requeue counts. Higher counts from a chunk stay.
+    pub fn replay_requeues(&mut self, runs: &[RequeueRun]) {
+        for (first, length, count) in runs {
+            self.states.messages.record_requeues(*first, first.saturating_add(*length), *count);
+        }
+    }
+
+    /// Replays the ends of retry delays. The latest one applies.
+    pub fn replay_retries(&mut self, runs: &[RetryRun]) {
+        for (first, length, due_at_ms) in runs {
+            let lanes = self.states.lanes();
+            let end = lanes.get(lanes.lane_of(*first)).next_seq;
+            for seq in *first..first.saturating_add(*length).min(end) {
+                self.states.messages.record_retry(seq, *due_at_ms);
+            }
+        }
+    }
+
+    /// Ends a round of replay. Returns the chunks that can be deleted.
+    pub fn finish_replay_round(&mut self) -> Vec<u64> {
+        // The log already contains these settlements.
+        self.states.messages.settled.clear();
+        self.ids.remove_settled(&self.states);
+        self.take_obsolete_chunks()
+    }
+
+    /// Drops empty segments. The cold store covers the log up to here, so their messages cannot be replayed
+    /// again.
+    pub fn drop_empty(&mut self) {
+        for at in self.states.messages.positions() {
+            if self.states.messages.get(at).is_some_and(|segment| segment.alive == 0) {
+                self.states.messages.change(at, Segment::seal);
+            }
+        }
+        self.states.messages.drop_empty();
     }
 
     /// Returns the chunks that can be deleted.
     pub fn take_obsolete_chunks(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.messages.obsolete_chunks)
+        std::mem::take(&mut self.states.messages.obsolete_chunks)
+    }
+
+    /// Ends the replay. After a crash `delivered_below` is `None` and all messages count as delivered before.
+    pub fn finish_recovery(&mut self, delivered_below: Option<&[u64]>, now_ms: u64) {
+        self.states.messages.seal_all();
+        self.ids.remove_settled(&self.states);
+        self.states.finish_replay(delivered_below, now_ms);
+        self.due_loading.reset(&mut self.states);
+        self.last_used_ms = now_ms;
+        self.dead_letters.set_recovered(now_ms);
+        self.named().resend_released();
+        self.reconfigure_features();
+        if !self.options.replicated && !self.options.is_stream() {
+            self.states.skip_used_seqs(now_ms);
+        }
+        self.states.messages.drop_idle_lanes();
+        if !self.states.chunks_without_lengths().is_empty() {
+            self.states.count_bytes_later();
+            self.is_enforcing_limits = true;
+        }
+    }
+
+    /// Starts the recovery of deliveries, which ends with [`super::QueueCommand::DeliveriesRecovered`].
+    pub fn begin_delivery_recovery(&mut self) {
+        self.are_deliveries_recovering = true;
+    }
+
+    /// Starts the recovery of consumers, which ends with [`super::QueueCommand::ConsumersRecovered`].
+    pub fn begin_consumer_recovery(&mut self) {
+        self.consumers.set_recovering(true);
+    }
+
+    /// Returns the digest. `read` loads chunks from the cold store. Returns `None` if one is missing or
+    /// damaged.
+    pub fn digest(&self, read: impl FnMut(u64) -> Option<Bytes>) -> Option<Digest> {
+        Digest::new(&self.states.messages, read)
     }
 }

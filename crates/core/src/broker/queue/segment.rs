@@ -1,10 +1,13 @@
 //! A segment: consecutive messages in memory, in the cold store, or in both.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
+use super::DeliveryEntry;
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
-use super::due_index::DueIndex;
+use super::due_index::{DueIndex, DuePosition};
 use super::named::NameEntry;
 use super::requeues::Requeues;
 use crate::broker::batch;
@@ -274,7 +277,7 @@ impl Segment {
     /// Returns the offsets of consecutive records in `from..to` and the end of the last one. Stops at the
     /// first settled message. Returns `None` if there is none, or if messages have due times or requeue
     /// counts and must be processed one by one.
-    pub(super) fn plain_run(&self, from: u64, to: u64) -> Option<(&[u32], u32)> {
+    fn plain_run(&self, from: u64, to: u64) -> Option<(&[u32], u32)> {
         if self.has_due_times || !self.requeues.is_empty() || !self.positions.is_empty() {
             return None;
         }
@@ -431,6 +434,41 @@ impl Segment {
 
     pub(super) fn position(&self, seq: u64) -> u32 {
         u32::try_from(seq.saturating_sub(self.first)).unwrap_or(u32::MAX).min(self.span)
+    }
+
+    /// Appends entries for consecutive first deliveries, up to the one that reaches `bytes`. Returns their number and
+    /// the range of their records, or `None` if the messages must be processed one by one.
+    #[inline]
+    pub(super) fn take_plain_run(
+        &self,
+        seqs: Range<u64>,
+        bytes: u64,
+        entries: &mut Vec<DeliveryEntry>,
+    ) -> Option<(u64, Range<u32>)> {
+        let (offsets, end_offset) = self.plain_run(seqs.start, seqs.end)?;
+        let from = offsets.first().copied().unwrap_or(end_offset);
+        let count = offsets.partition_point(|offset| u64::from(offset - from) < bytes);
+        let to = offsets.get(count).copied().unwrap_or(end_offset);
+        let entry = |(seq, offset): (u64, &u32)| DeliveryEntry {
+            seq,
+            offset: *offset,
+            redelivered: false,
+            requeues: 0,
+        };
+        entries.extend(seqs.zip(offsets.iter().take(count)).map(entry));
+        (count > 0).then_some((count as u64, from..to))
+    }
+
+    /// Returns the first message that must still be loaded before it is due.
+    pub(super) fn next_unloaded(&self) -> Option<DuePosition> {
+        let next = self.due_index.as_ref().filter(|_| !self.is_hot())?.next();
+        (next != DuePosition::END).then_some(next)
+    }
+
+    /// Returns the requeue count for a delivery. Saturates, because a delivery entry has 16 bits for the count.
+    #[inline]
+    pub(super) fn entry_requeues(&self, seq: u64) -> u16 {
+        u16::try_from(self.requeues(seq)).unwrap_or(u16::MAX)
     }
 }
 

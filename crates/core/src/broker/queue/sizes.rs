@@ -1,12 +1,9 @@
 //! Size statistics of a queue, estimated from its segments without reading each message.
 
-use super::Queue;
-use super::lanes::Lane;
+use super::Options;
 use super::segment::Segment;
+use super::states::MessageStates;
 use crate::protocol::properties::Properties;
-
-/// Maximum number of withheld messages that are skipped to find the oldest ready one.
-const HEADS_SEARCHED_MAX: usize = 256;
 
 /// Size of a queue. Sizes are estimated if a segment contains bodies of different lengths or is only in the
 /// cold store.
@@ -26,15 +23,14 @@ pub struct Sizes {
     pub head_timestamp_s: Option<u64>,
 }
 
-impl Queue {
-    #[must_use]
-    pub fn sizes(&self) -> Sizes {
-        if self.messages.alive == 0 {
-            return Sizes::default();
+impl Sizes {
+    pub(super) fn new(states: &MessageStates, options: &Options) -> Self {
+        if states.messages.alive == 0 {
+            return Self::default();
         }
-        let mut sizes = Sizes::default();
+        let mut sizes = Self::default();
         let (mut measured, mut unmeasured) = (0, Vec::new());
-        for segment in self.messages.segments().filter(|segment| segment.alive > 0) {
+        for segment in states.messages.segments().filter(|segment| segment.alive > 0) {
             let alive = u64::from(segment.alive);
             let persistent = proportion(alive, u64::from(segment.persistent), u64::from(segment.span));
             sizes.persistent.0 += persistent;
@@ -54,43 +50,29 @@ impl Queue {
             sizes.bytes += proportion(estimated, alive, measured);
             sizes.persistent.1 += proportion(estimated, persistent, measured);
         }
-        sizes.ready_bytes = proportion(sizes.bytes, self.ready, self.messages.alive);
+        sizes.ready_bytes = proportion(sizes.bytes, states.ready(), states.messages.alive);
         // Old messages in a stream do not mean that consumers are behind.
-        if !self.is_stream() {
-            self.measure_heads(&mut sizes);
+        if !options.is_stream() {
+            sizes.measure_heads(states);
         }
         sizes
     }
 
     /// Finds the oldest message among the next ones of all lanes. The first lane has the next message of the
     /// queue.
-    fn measure_heads(&self, sizes: &mut Sizes) {
+    fn measure_heads(&mut self, states: &MessageStates) {
         let mut is_first = true;
-        for lane in self.messages.lanes.iter() {
-            let Some((segment, seq)) = self.head_of(lane) else { continue };
+        for lane in states.lanes().iter() {
+            let Some((segment, seq)) = states.head_of(lane) else { continue };
             let message = segment.message(seq);
             let arrived_ms =
                 message.as_ref().map_or(segment.first_enqueued_ms, |message| message.enqueued_ms);
-            sizes.oldest_ms = Some(sizes.oldest_ms.map_or(arrived_ms, |oldest_ms| oldest_ms.min(arrived_ms)));
+            self.oldest_ms = Some(self.oldest_ms.map_or(arrived_ms, |oldest_ms| oldest_ms.min(arrived_ms)));
             if std::mem::take(&mut is_first) {
                 let properties = message.and_then(|message| Properties::parse(message.header).ok());
-                sizes.head_timestamp_s = properties.and_then(|properties| properties.timestamp);
+                self.head_timestamp_s = properties.and_then(|properties| properties.timestamp);
             }
         }
-    }
-
-    /// Returns the next ready message of a lane.
-    pub(super) fn head_of<'q>(&self, lane: &'q Lane) -> Option<(&'q Segment, u64)> {
-        let requeued = self.requeued.range(lane.base..).next().copied().filter(|seq| *seq < lane.cursor);
-        let mut from = requeued.unwrap_or(lane.cursor);
-        for _ in 0..HEADS_SEARCHED_MAX {
-            let (index, seq) = lane.next_alive(from)?;
-            if !self.withheld.contains(&seq) {
-                return lane.segments.get(index).map(|segment| (segment, seq));
-            }
-            from = seq + 1;
-        }
-        None
     }
 }
 

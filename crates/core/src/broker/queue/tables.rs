@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::named::NameEntry;
 use super::producers::Producers;
-use super::{Effect, Queue, SeqRange};
+use super::states::MessageStates;
+use super::{Effect, Options, SeqRange};
 use crate::broker::codec;
 use crate::broker::maps::Set;
 
@@ -59,8 +60,12 @@ pub(super) struct StoredOffset {
     pub(super) used_ms: u64,
 }
 
+/// The tables of a queue. They are created with the first change.
+#[derive(Debug, Default)]
+pub(super) struct QueueTables(Option<Box<Tables>>);
+
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Tables {
+struct Tables {
     /// Number of the last change.
     stamp: u64,
     offsets: Option<BTreeMap<String, StoredOffset>>,
@@ -78,48 +83,153 @@ pub(super) struct Tables {
     is_unsaved: bool,
 }
 
-impl Tables {
+impl QueueTables {
+    #[inline]
+    pub(super) fn exist(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Present in a stream.
     pub(super) fn offsets(&self) -> Option<&BTreeMap<String, StoredOffset>> {
-        self.offsets.as_ref()
+        self.0.as_ref()?.offsets.as_ref()
+    }
+
+    pub(super) fn stored_offset(&self, name: &str) -> Option<StoredOffset> {
+        self.offsets()?.get(name).copied()
     }
 
     pub(super) fn producers(&self) -> Option<&Producers> {
-        self.producers.as_ref()
+        self.0.as_ref()?.producers.as_ref()
     }
 
     /// For changes that need no log record: counters, and numbers that are read from a logged transaction.
     pub(super) fn producers_mut(&mut self) -> Option<&mut Producers> {
-        self.is_unsaved = true;
-        self.producers.as_mut()
+        let tables = self.0.as_mut()?;
+        tables.is_unsaved = true;
+        tables.producers.as_mut()
     }
 
     /// Present if the queue has ever had tenants.
     pub(super) fn lane_tenants(&self) -> Option<&BTreeMap<u8, Vec<u8>>> {
-        self.lane_tenants.as_ref()
+        self.0.as_ref()?.lane_tenants.as_ref()
     }
 
     pub(super) fn has_outcome(&self, outcome: &NameEntry) -> bool {
-        self.outcomes.keys.contains(outcome)
+        self.0.as_ref().is_some_and(|tables| tables.outcomes.keys.contains(outcome))
     }
 
     /// Needs no log record, because a replay forgets them with the next outcome.
     pub(super) fn forget_old_outcomes(&mut self, now_ms: u64) {
-        self.outcomes.forget_old(now_ms, usize::MAX);
+        self.0.iter_mut().for_each(|tables| tables.outcomes.forget_old(now_ms, usize::MAX));
     }
 
     pub(super) fn has_committed(&self, key: u64) -> bool {
-        self.committed.keys.contains(&key)
+        self.0.as_ref().is_some_and(|tables| tables.committed.keys.contains(&key))
     }
 
     /// Returns the released messages after a recovery. Some of them may be settled.
     pub(super) fn resend_released(&mut self) -> BTreeSet<u64> {
-        self.resent.clone_from(&self.released);
-        self.released.clone()
+        let Some(tables) = &mut self.0 else { return BTreeSet::new() };
+        tables.resent.clone_from(&tables.released);
+        tables.released.clone()
     }
 
-    pub(super) fn is_resent(&self, seq: u64) -> bool {
-        self.resent.contains(&seq)
+    /// Applies a change. It is logged with the next messages, or at the end of the command.
+    pub(super) fn change(&mut self, states: &mut MessageStates, options: &Options, change: Change<'_>) {
+        let tables = self.0.get_or_insert_default();
+        let stamp = tables.stamp + 1;
+        if options.durable {
+            codec::append(&mut tables.unlogged, CHANGE, &(stamp, &change));
+        }
+        self.apply_change(states, stamp, change);
+    }
+
+    fn apply_change(&mut self, states: &mut MessageStates, stamp: u64, change: Change<'_>) {
+        let tables = self.0.get_or_insert_default();
+        if let Change::Remove(seq) = change {
+            // A chunk may still have the message even if the row is newer than this change.
+            states.drop_ready(seq, seq.saturating_add(1));
+        }
+        if stamp <= tables.stamp {
+            return;
+        }
+        (tables.stamp, tables.is_unsaved) = (stamp, true);
+        match change {
+            Change::BecomeStream => tables.offsets = Some(BTreeMap::new()),
+            Change::Offset(name, Some(offset)) => {
+                tables.offsets.get_or_insert_default().insert(name, offset);
+            }
+            Change::Offset(name, None) => drop(tables.offsets.get_or_insert_default().remove(&name)),
+            Change::TrackProducers(is_on) => tables.producers = is_on.then(Producers::default),
+            Change::Sequences(name, ranges, at_ms) => {
+                tables.producers.get_or_insert_default().record(&name, &ranges, at_ms);
+            }
+            Change::ForgetProducer(name) => tables.producers.get_or_insert_default().forget(&name),
+            Change::SplitLanes => {
+                tables.lane_tenants = Some(BTreeMap::new());
+                states.messages.lanes.split();
+            }
+            Change::LaneTenant(lane, name) => {
+                drop(tables.lane_tenants.get_or_insert_default().insert(lane, name));
+            }
+            Change::Remove(_) => {}
+            Change::Release(seq) => {
+                while tables.released.first().is_some_and(|first| !states.messages.is_alive(*first)) {
+                    tables.released.pop_first();
+                }
+                tables.released.insert(seq);
+            }
+            Change::Outcome(outcome, at_ms) => tables.outcomes.insert(outcome, at_ms, OUTCOMES_MAX),
+            Change::Committed(key, at_ms) => tables.committed.insert(key, at_ms, COMMITTED_MAX),
+        }
+    }
+
+    /// Returns the changes that are not logged yet, followed by `ids`.
+    #[inline]
+    pub(super) fn with_changes(&mut self, ids: Bytes) -> Bytes {
+        let Some(tables) = self.0.as_mut().filter(|tables| !tables.unlogged.is_empty()) else {
+            return ids;
+        };
+        tables.unlogged.extend_from_slice(&ids);
+        std::mem::take(&mut tables.unlogged).into()
+    }
+
+    pub(super) fn log_changes(&mut self, effects: &mut Vec<Effect>) {
+        let changes = self.with_changes(Bytes::new());
+        if !changes.is_empty() {
+            effects.push(Effect::LogIds(changes.into()));
+        }
+    }
+
+    pub(super) fn is_unsaved(&self) -> bool {
+        self.0.as_ref().is_some_and(|tables| tables.is_unsaved)
+    }
+
+    pub(super) fn save(&mut self, states: &MessageStates, row: &mut Vec<u8>) {
+        if let Some(tables) = &mut self.0 {
+            tables.released.retain(|seq| states.messages.is_alive(*seq));
+            tables.is_unsaved = false;
+            codec::append(row, SAVED, tables);
+        }
+    }
+
+    /// Applies saved tables or changes, and returns the bytes after them. Returns `None` if they are damaged.
+    pub(super) fn replay<'b>(&mut self, states: &mut MessageStates, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
+        if bytes.first() == Some(&SAVED) {
+            self.0 = Some(codec::decode_first(SAVED, &mut bytes).ok()?);
+        }
+        while bytes.first() == Some(&CHANGE) {
+            let (stamp, change) = codec::decode_first(CHANGE, &mut bytes).ok()?;
+            self.apply_change(states, stamp, change);
+        }
+        Some(bytes)
+    }
+
+    /// Whether a message was released before the restart or leader change. Returns `None` if it
+    /// may also have left because it was due.
+    pub(super) fn was_released_before_recovery(&self, options: &Options, seq: u64) -> Option<bool> {
+        let is_resent = self.0.as_ref()?.resent.contains(&seq);
+        (is_resent || options.settings().transactions.is_some()).then_some(is_resent)
     }
 }
 
@@ -163,99 +273,6 @@ fn to_seconds(ms: u64) -> u32 {
     u32::try_from(ms / 1000).unwrap_or(u32::MAX)
 }
 
-impl Queue {
-    /// Applies a change. It is logged with the next messages, or at the end of the command.
-    pub(super) fn change_tables(&mut self, change: Change<'_>) {
-        let tables = self.tables.get_or_insert_default();
-        let stamp = tables.stamp + 1;
-        if self.options.durable {
-            codec::append(&mut tables.unlogged, CHANGE, &(stamp, &change));
-        }
-        self.apply_change(stamp, change);
-    }
-
-    fn apply_change(&mut self, stamp: u64, change: Change<'_>) {
-        let tables = self.tables.get_or_insert_default();
-        if let Change::Remove(seq) = change {
-            // A chunk may still have the message even if the row is newer than this change.
-            self.ready -= self.messages.settle(seq, seq.saturating_add(1));
-        }
-        if stamp <= tables.stamp {
-            return;
-        }
-        (tables.stamp, tables.is_unsaved) = (stamp, true);
-        match change {
-            Change::BecomeStream => tables.offsets = Some(BTreeMap::new()),
-            Change::Offset(name, Some(offset)) => {
-                tables.offsets.get_or_insert_default().insert(name, offset);
-            }
-            Change::Offset(name, None) => drop(tables.offsets.get_or_insert_default().remove(&name)),
-            Change::TrackProducers(is_on) => tables.producers = is_on.then(Producers::default),
-            Change::Sequences(name, ranges, at_ms) => {
-                tables.producers.get_or_insert_default().record(&name, &ranges, at_ms);
-            }
-            Change::ForgetProducer(name) => tables.producers.get_or_insert_default().forget(&name),
-            Change::SplitLanes => {
-                tables.lane_tenants = Some(BTreeMap::new());
-                self.messages.lanes.split();
-            }
-            Change::LaneTenant(lane, name) => {
-                drop(tables.lane_tenants.get_or_insert_default().insert(lane, name));
-            }
-            Change::Remove(_) => {}
-            Change::Release(seq) => {
-                while tables.released.first().is_some_and(|first| !self.messages.is_alive(*first)) {
-                    tables.released.pop_first();
-                }
-                tables.released.insert(seq);
-            }
-            Change::Outcome(outcome, at_ms) => tables.outcomes.insert(outcome, at_ms, OUTCOMES_MAX),
-            Change::Committed(key, at_ms) => tables.committed.insert(key, at_ms, COMMITTED_MAX),
-        }
-    }
-
-    /// Returns the changes that are not logged yet, followed by `ids`.
-    #[inline]
-    pub(super) fn with_table_changes(&mut self, ids: Bytes) -> Bytes {
-        let Some(tables) = self.tables.as_mut().filter(|tables| !tables.unlogged.is_empty()) else {
-            return ids;
-        };
-        tables.unlogged.extend_from_slice(&ids);
-        std::mem::take(&mut tables.unlogged).into()
-    }
-
-    pub(super) fn log_table_changes(&mut self, effects: &mut Vec<Effect>) {
-        let changes = self.with_table_changes(Bytes::new());
-        if !changes.is_empty() {
-            effects.push(Effect::LogIds(changes.into()));
-        }
-    }
-
-    pub(super) fn has_unsaved_tables(&self) -> bool {
-        self.tables.as_ref().is_some_and(|tables| tables.is_unsaved)
-    }
-
-    pub(super) fn save_tables(&mut self, row: &mut Vec<u8>) {
-        if let Some(tables) = &mut self.tables {
-            tables.released.retain(|seq| self.messages.is_alive(*seq));
-            tables.is_unsaved = false;
-            codec::append(row, SAVED, tables);
-        }
-    }
-
-    /// Applies saved tables or changes, and returns the bytes after them. Returns `None` if they are damaged.
-    pub(super) fn replay_tables<'b>(&mut self, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
-        if bytes.first() == Some(&SAVED) {
-            self.tables = Some(codec::decode_first(SAVED, &mut bytes).ok()?);
-        }
-        while bytes.first() == Some(&CHANGE) {
-            let (stamp, change) = codec::decode_first(CHANGE, &mut bytes).ok()?;
-            self.apply_change(stamp, change);
-        }
-        Some(bytes)
-    }
-}
-
 #[test]
 fn the_format_is_unchanged() {
     let changes = [
@@ -273,9 +290,9 @@ fn the_format_is_unchanged() {
         Change::Committed(18, 19_000),
     ];
     let tables = proptest::strategy::LazyJust::new(|| {
-        let mut queue = Queue::default();
-        changes.iter().for_each(|change| queue.change_tables(change.clone()));
-        queue.tables.unwrap()
+        let (mut tables, mut states) = (QueueTables::default(), MessageStates::default());
+        changes.iter().for_each(|change| tables.change(&mut states, &Options::default(), change.clone()));
+        tables.0.unwrap()
     });
     crate::golden::check(
         "queue-tables",

@@ -4,30 +4,30 @@
 //! from the messages again.
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 
 use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::KeySettings;
 use crate::broker::maps::{Map, Set};
+use crate::broker::queue::delivery::Dispatcher;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::operations::first_by_key;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Queue};
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId};
 
 /// A hash of the key. Groups with the same one would only wait for each other.
 type GroupId = u64;
 
 #[derive(Debug)]
-pub(super) struct Groups {
+pub(in crate::broker::queue) struct Groups {
     settings: KeySettings,
     groups: Map<GroupId, Group>,
     unacked: Map<u64, GroupId>,
     /// The first waiting message of each group.
     heads: Map<u64, GroupId>,
-    /// Messages whose state may have changed since the last update.
-    changed: Vec<u64>,
     /// Messages that wait only until the consumer of their group has capacity.
     deferred: Map<ConsumerId, Set<u64>>,
     /// Time of the current command.
@@ -100,7 +100,7 @@ impl Group {
         &mut self,
         id: GroupId,
         seq: u64,
-        queue: &Queue,
+        states: &MessageStates,
         heads: &mut Map<u64, GroupId>,
     ) -> &mut Waiting {
         let waiting = self.waiting.get_or_insert_default();
@@ -108,7 +108,7 @@ impl Group {
         if seqs.len() == seqs.capacity()
             && let Some(head) = seqs.front().copied()
         {
-            seqs.retain(|seq| *seq == head || queue.messages.is_alive(*seq));
+            seqs.retain(|seq| *seq == head || states.messages.is_alive(*seq));
             seqs.reserve(seqs.len() / 2);
         }
         let place = if seqs.back().is_none_or(|last| *last < seq) {
@@ -138,39 +138,42 @@ impl Group {
 
 impl Groups {
     /// Keeps the groups unless the key has changed.
-    pub(super) fn configure(old: Option<Self>, settings: KeySettings) -> Self {
+    pub(super) fn configure(old: Option<Self>, settings: KeySettings, states: &mut MessageStates) -> Self {
         if let Some(old) = old.filter(|old| old.settings.key == settings.key) {
             return Self { settings, ..old };
         }
-        let (groups, unacked, heads, changed, deferred) = Default::default();
-        Self { settings, groups, unacked, heads, changed, deferred, now_ms: 0 }
+        states.watch.reset_changed(true);
+        let (groups, unacked, heads, deferred) = Default::default();
+        Self { settings, groups, unacked, heads, deferred, now_ms: 0 }
     }
 
     /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
     pub(super) fn admit(
         &mut self,
-        queue: &Queue,
+        queue: &Dispatcher<'_>,
         (at, seq): (SegmentPosition, u64),
         is_ready: bool,
         is_get: bool,
     ) -> Option<Admission> {
-        let message = queue.messages.get(at)?.message(seq)?;
+        let message = queue.states.messages.get(at)?.message(seq)?;
         let Some(key) = self.settings.key.value(&message) else { return is_ready.then(Admission::default) };
         let id = self.groups.hasher().hash_one(key);
         let group = match self.groups.entry(id) {
             Entry::Vacant(_) if is_ready => return Some(Admission { group: Some(id), consumer: None }),
             entry => entry.or_default(),
         };
-        if !is_ready && queue.is_unacked(seq) {
+        if !is_ready && queue.states.is_unacked(seq) {
             // The previous leader has delivered it. No consumer gets more of the group until it is settled.
             if self.unacked.insert(seq, id).is_none() {
                 group.add_unacked(BASIC_GET_CONSUMER, self.now_ms);
             }
             return None;
         }
-        let was_returned = || queue.requeued.contains(&seq) && !queue.late_arrivals.contains(&seq);
         let is_next = is_ready && group.head().is_none_or(|head| seq <= head);
-        if is_next && group.unacked < self.settings.unacked_max && (!group.is_draining || was_returned()) {
+        if is_next
+            && group.unacked < self.settings.unacked_max
+            && (!group.is_draining || queue.states.was_returned(seq))
+        {
             let consumer = (group.unacked > 0).then_some(group.consumer);
             if consumer.is_none_or(|consumer| !is_get && queue.consumers.can_receive(consumer) == Some(true))
             {
@@ -178,7 +181,7 @@ impl Groups {
             }
             self.deferred.entry(group.consumer).or_default().insert(seq);
         }
-        let waiting = group.add_waiting(id, seq, queue, &mut self.heads);
+        let waiting = group.add_waiting(id, seq, queue.states, &mut self.heads);
         if waiting.name.is_empty() {
             waiting.name = self.settings.key.name(&message).into_owned();
         }
@@ -188,11 +191,10 @@ impl Groups {
     /// `holder` is `None` if the message needs no acknowledgement.
     pub(super) fn delivered(
         &mut self,
-        queue: &Queue,
+        states: &mut MessageStates,
         seq: u64,
         admission: Admission,
         holder: Option<ConsumerId>,
-        candidates: &mut BTreeSet<u64>,
     ) {
         let Some(id) = admission.group else { return };
         let group = self.groups.entry(id).or_default();
@@ -205,7 +207,7 @@ impl Groups {
             self.heads.remove(&seq);
         }
         if group.waiting.is_some() || group.unacked == 0 {
-            self.advance(queue, id, candidates);
+            self.advance(states, id);
         }
     }
 
@@ -213,20 +215,17 @@ impl Groups {
         self.now_ms = now_ms;
     }
 
-    pub(super) fn state_changed(&mut self, seq: u64) {
-        self.changed.push(seq);
-    }
-
-    pub(super) fn all_states_changed(&mut self) {
-        self.changed.extend(self.heads.keys());
+    pub(super) fn all_states_changed(&self, states: &mut MessageStates) {
+        self.heads.keys().for_each(|seq| states.watch.state_changed(*seq));
     }
 
     /// Follows the changed states of messages. Returns whether there were any.
-    pub(super) fn update(&mut self, queue: &Queue, candidates: &mut BTreeSet<u64>) -> bool {
-        let has_changes = !self.changed.is_empty();
-        while let Some(seq) = self.changed.pop() {
-            let has_left = queue.has_left(seq);
-            if !has_left && queue.is_unacked(seq) {
+    pub(super) fn update(&mut self, states: &mut MessageStates) -> bool {
+        let mut has_changes = false;
+        while let Some(seq) = states.watch.pop_changed() {
+            has_changes = true;
+            let has_left = states.has_left(seq);
+            if !has_left && states.is_unacked(seq) {
                 continue;
             }
             if let Some(id) = self.unacked.remove(&seq) {
@@ -234,28 +233,30 @@ impl Groups {
                 group.unacked = group.unacked.saturating_sub(1);
                 group.is_draining = group.unacked > 0 && (group.is_draining || !has_left);
                 if !has_left {
-                    group.add_waiting(id, seq, queue, &mut self.heads);
+                    group.add_waiting(id, seq, states, &mut self.heads);
                 }
-                self.advance(queue, id, candidates);
+                self.advance(states, id);
             } else if let Some(id) = self.heads.get(&seq).copied() {
-                self.advance(queue, id, candidates);
+                self.advance(states, id);
             }
         }
         has_changes
     }
 
     /// Makes the first waiting message of a group a candidate if it may have its turn. Forgets an idle group.
-    fn advance(&mut self, queue: &Queue, id: GroupId, candidates: &mut BTreeSet<u64>) {
+    fn advance(&mut self, states: &mut MessageStates, id: GroupId) {
         let Entry::Occupied(mut entry) = self.groups.entry(id) else { return };
         let group = entry.get_mut();
-        while let Some(head) = group.head().filter(|head| queue.has_left(*head)) {
+        while let Some(head) = group.head().filter(|head| states.has_left(*head)) {
             self.heads.remove(&head);
             group.waiting.as_mut().and_then(|waiting| waiting.seqs.pop_front());
         }
         match group.head() {
             Some(head) => {
                 self.heads.insert(head, id);
-                candidates.extend((group.unacked < self.settings.unacked_max).then_some(head));
+                if group.unacked < self.settings.unacked_max {
+                    states.watch.examine(head);
+                }
             }
             None if group.unacked == 0 => drop(entry.remove()),
             None => group.waiting = None,
@@ -263,17 +264,21 @@ impl Groups {
     }
 
     /// Makes messages candidates whose consumer has capacity again.
-    pub(super) fn resume_consumers(&mut self, queue: &Queue, candidates: &mut BTreeSet<u64>) {
+    pub(super) fn resume_consumers(&mut self, queue: &mut Dispatcher<'_>) {
         self.deferred.retain(|consumer, seqs| {
             let can_receive = queue.consumers.can_receive(*consumer);
             if can_receive == Some(true) {
-                candidates.extend(seqs.iter());
+                seqs.iter().for_each(|seq| queue.states.watch.examine(*seq));
             }
             can_receive == Some(false)
         });
     }
 
-    fn list(&self, count: usize, to_unix_ms: &dyn Fn(u64) -> u64) -> Vec<GroupInfo> {
+    pub(in crate::broker::queue) fn list(
+        &self,
+        count: usize,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Vec<GroupInfo> {
         let waiting = self.groups.values().filter_map(|group| Some((group, group.waiting.as_deref()?)));
         let describe = |(group, waiting): (&Group, &Waiting)| GroupInfo {
             group: String::from_utf8_lossy(&waiting.name).into_owned(),
@@ -286,36 +291,18 @@ impl Groups {
             .map(describe)
             .collect()
     }
-}
 
-impl Queue {
-    fn groups(&self) -> Option<&Groups> {
-        self.features.keyed.as_ref()?.groups.as_ref()
-    }
-
-    pub(in crate::broker::queue) fn list_groups(
-        &self,
-        count: usize,
-        to_unix_ms: &dyn Fn(u64) -> u64,
-    ) -> Option<Vec<GroupInfo>> {
-        Some(self.groups()?.list(count, to_unix_ms))
-    }
-
-    pub(in crate::broker::queue) fn group_stats(&self) -> Option<GroupStats> {
-        let (groups, stalled) = (self.groups()?, self.is_stalled());
+    pub(in crate::broker::queue) fn stats(&self, states: &MessageStates, stalled: bool) -> GroupStats {
         let is_blocked = |group: &&Group| {
-            group.unacked >= groups.settings.unacked_max
+            group.unacked >= self.settings.unacked_max
                 || group.is_draining
-                || group.head().is_some_and(|head| self.withheld.contains(&head))
+                || group.head().is_some_and(|head| states.withheld().contains(&head))
         };
-        Some(GroupStats {
-            blocked: groups.groups.values().filter(is_blocked).count() as u64,
-            parked: self.requeued.len() as u64,
+        GroupStats {
+            blocked: self.groups.values().filter(is_blocked).count() as u64,
+            parked: states.requeued().len() as u64,
             stalled,
-            stalled_by: stalled
-                .then(|| groups.list(1, &|at_ms| at_ms).pop())
-                .flatten()
-                .map(|info| info.group),
-        })
+            stalled_by: stalled.then(|| self.list(1, &|at_ms| at_ms).pop()).flatten().map(|info| info.group),
+        }
     }
 }

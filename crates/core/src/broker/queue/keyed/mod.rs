@@ -10,18 +10,20 @@
 mod groups;
 mod tenants;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 pub use groups::{GroupInfo, GroupStats};
+pub(super) use tenants::OVERFLOW_LANE;
 pub use tenants::{TenantInfo, TenantStats};
 
-use super::delivery::entry_requeues;
+use super::delivery::Dispatcher;
 use super::features::FeatureState;
 use super::lanes::{SegmentPosition, priority_of};
 use super::segment::to_u32;
-use super::tables::Change;
+use super::states::MessageStates;
+use super::tables::{Change, QueueTables};
 use super::{
-    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, GetReply, MigrationState, Queue,
+    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, GetReply, MigrationState, Options,
 };
 use crate::broker::maps::Map;
 use groups::{Admission, Groups};
@@ -38,8 +40,6 @@ const SHARED_RECORD_BYTES: u32 = 4096;
 pub(super) struct KeyedDelivery {
     groups: Option<Groups>,
     tenants: Option<Tenants>,
-    /// Messages below the cursor of their lane that must be examined.
-    candidates: BTreeSet<u64>,
     /// The lane that had the last turn.
     last_lane: usize,
     examined: u32,
@@ -63,18 +63,18 @@ enum NoChoice {
 }
 
 impl KeyedDelivery {
-    fn serve(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
+    pub(super) fn serve(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) {
         (self.examined, self.has_more) = (0, false);
         if let Some(groups) = &mut self.groups {
-            groups.update(queue, &mut self.candidates);
-            groups.resume_consumers(queue, &mut self.candidates);
+            groups.update(queue.states);
+            groups.resume_consumers(queue);
         }
         self.deliver(queue, effects);
         self.answer_gets(queue, effects);
     }
 
-    fn deliver(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
-        if queue.ready == 0 || !queue.has_ready_consumer() {
+    fn deliver(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) {
+        if queue.states.ready() == 0 || !queue.consumers.any_ready(queue.options) {
             return;
         }
         let (mut lanes, mut deliveries) = (self.lanes_in_turn(queue), Deliveries::default());
@@ -88,8 +88,8 @@ impl KeyedDelivery {
         deliveries.finish(effects);
     }
 
-    fn answer_gets(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
-        while let Some(no_ack) = queue.pending_gets.front().copied() {
+    fn answer_gets(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) {
+        while let Some(no_ack) = queue.consumers.next_get() {
             let mut lanes = if queue.options.paused { VecDeque::new() } else { self.lanes_in_turn(queue) };
             match self.choose(queue, &mut lanes, true, effects) {
                 Ok(choice) => {
@@ -102,19 +102,19 @@ impl KeyedDelivery {
                 }
                 Err(NoChoice::NotYet) => return,
             }
-            queue.pending_gets.pop_front();
+            queue.consumers.pop_get();
         }
     }
 
     /// Returns the lanes with messages in the order in which they are served.
-    fn lanes_in_turn(&self, queue: &Queue) -> VecDeque<usize> {
-        let lanes = &queue.messages.lanes;
+    fn lanes_in_turn(&self, queue: &Dispatcher<'_>) -> VecDeque<usize> {
+        let lanes = queue.states.lanes();
         // The first lane has the messages of the predecessor, which are older than all others.
         let is_migrating = match queue.options.migration {
             MigrationState::None => false,
             MigrationState::InProgress => true,
             MigrationState::Complete => {
-                self.tenants.is_some() && queue.messages.next_undelivered(0).is_some()
+                self.tenants.is_some() && queue.states.messages.next_undelivered(0).is_some()
             }
         };
         if is_migrating {
@@ -128,8 +128,8 @@ impl KeyedDelivery {
 
     /// Message numbers jump at a restart, so a policy for tenants may find the older messages in several lanes.
     /// These share one turn, which keeps their order.
-    fn lanes_of_first_turn(&self, queue: &Queue) -> usize {
-        let lanes = queue.messages.lanes.iter();
+    fn lanes_of_first_turn(&self, queue: &Dispatcher<'_>) -> usize {
+        let lanes = queue.states.lanes().iter();
         lanes
             .take_while(|lane| self.tenants.is_some() && priority_of(lane.base) > *tenants::LANES.end())
             .count()
@@ -138,7 +138,7 @@ impl KeyedDelivery {
     /// Returns the next message, and removes lanes that have none.
     fn choose(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut Dispatcher<'_>,
         lanes: &mut VecDeque<usize>,
         is_get: bool,
         effects: &mut Vec<Effect>,
@@ -149,7 +149,7 @@ impl KeyedDelivery {
             let mut last = lane;
             while matches!(result, Err(NoChoice::Empty))
                 && last + 1 < self.lanes_of_first_turn(queue)
-                && queue.messages.next_undelivered(last).is_none()
+                && queue.states.messages.next_undelivered(last).is_none()
             {
                 last += 1;
                 result = self.choose_in(queue, last, is_get, effects);
@@ -174,29 +174,32 @@ impl KeyedDelivery {
 
     fn choose_in(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut Dispatcher<'_>,
         lane: usize,
         is_get: bool,
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
-        let base = queue.messages.lanes.get(lane).base;
+        let base = queue.states.lanes().get(lane).base;
         if self.tenants.as_ref().is_some_and(|tenants| tenants.is_at_limit(priority_of(base))) {
             return Err(NoChoice::Empty);
         }
         while self.examined < MESSAGES_PER_STEP {
-            let cursor = queue.messages.lanes.get(lane).cursor;
-            let (at, seq, is_ready) = match self.candidates.range(base..cursor).next().copied() {
-                Some(seq) => (queue.messages.position(seq), seq, queue.requeued.contains(&seq)),
-                None if queue.is_stalled() => return Err(NoChoice::Empty),
+            let cursor = queue.states.lanes().get(lane).cursor;
+            let (at, seq, is_ready) = match queue.states.watch.first_candidate(base..cursor) {
+                Some(seq) => {
+                    (queue.states.messages.position(seq), seq, queue.states.requeued().contains(&seq))
+                }
+                None if is_stalled(queue.states, queue.options) => return Err(NoChoice::Empty),
                 None => {
-                    let (at, seq) = queue.messages.next_undelivered(lane).ok_or(NoChoice::Empty)?;
-                    read_ahead(queue, at, effects);
-                    (Some(at), seq, !queue.withheld.contains(&seq))
+                    let (at, seq) = queue.states.messages.next_undelivered(lane).ok_or(NoChoice::Empty)?;
+                    read_ahead(queue.states, at, effects);
+                    (Some(at), seq, !queue.states.withheld().contains(&seq))
                 }
             };
             self.examined += 1;
-            if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.has_left(seq)) {
-                if !queue.ensure_hot(at, effects) {
+            if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
+            {
+                if !queue.states.messages.ensure_hot(at, effects) {
                     return Err(NoChoice::NotYet);
                 }
                 let admission = match &mut self.groups {
@@ -208,9 +211,9 @@ impl KeyedDelivery {
                 }
             }
             if seq < cursor {
-                self.candidates.remove(&seq);
+                queue.states.watch.remove_candidate(seq);
             } else {
-                queue.pass(lane, seq, is_ready);
+                queue.states.pass(lane, seq, is_ready);
             }
         }
         self.has_more = true;
@@ -218,8 +221,8 @@ impl KeyedDelivery {
     }
 
     /// `holder` is `None` if the message needs no acknowledgement.
-    fn delivered(&mut self, queue: &Queue, choice: &Choice, holder: Option<ConsumerId>) {
-        self.candidates.remove(&choice.seq);
+    fn delivered(&mut self, queue: &mut Dispatcher<'_>, choice: &Choice, holder: Option<ConsumerId>) {
+        queue.states.watch.remove_candidate(choice.seq);
         self.last_lane = choice.at.lane;
         // The lanes of tenants may have been waiting for the last message of a predecessor.
         self.has_more |= choice.at.lane == 0 && queue.options.migration == MigrationState::Complete;
@@ -227,21 +230,33 @@ impl KeyedDelivery {
             tenants.count_delivery(choice.seq, holder.is_some());
         }
         if let Some(groups) = &mut self.groups {
-            groups.delivered(queue, choice.seq, choice.admission, holder, &mut self.candidates);
+            groups.delivered(queue.states, choice.seq, choice.admission, holder);
         }
+    }
+
+    /// Handles the messages that have left after the deliveries of a command.
+    pub(super) fn update(&mut self, states: &mut MessageStates) {
+        if let Some(groups) = &mut self.groups {
+            self.has_more |= groups.update(states);
+        }
+        // Without consumers no candidate is examined.
+        while let Some(seq) = states.watch.first_candidate(..).filter(|seq| !states.messages.is_alive(*seq)) {
+            states.watch.remove_candidate(seq);
+        }
+    }
+
+    pub(super) fn has_more(&self) -> bool {
+        self.has_more
     }
 }
 
 /// Requests the next chunk of a lane, unless the messages are large.
 #[inline]
-fn read_ahead(queue: &mut Queue, at: SegmentPosition, effects: &mut Vec<Effect>) {
-    let cursor = queue.messages.lanes.get(at.lane).cursor;
-    if queue
-        .messages
-        .get(at)
-        .is_some_and(|segment| cursor <= segment.first && segment.is_hot() && !segment.is_large())
-    {
-        queue.ensure_hot(SegmentPosition { index: at.index + 1, ..at }, effects);
+fn read_ahead(states: &mut MessageStates, at: SegmentPosition, effects: &mut Vec<Effect>) {
+    let cursor = states.lanes().get(at.lane).cursor;
+    let segment = states.messages.get(at);
+    if segment.is_some_and(|segment| cursor <= segment.first && segment.is_hot() && !segment.is_large()) {
+        states.messages.ensure_hot(SegmentPosition { index: at.index + 1, ..at }, effects);
     }
 }
 
@@ -253,27 +268,30 @@ impl Deliveries {
     /// Assigns a message to a consumer. Returns the consumer and its `no_ack` flag.
     fn add(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut Dispatcher<'_>,
         choice: &Choice,
         effects: &mut Vec<Effect>,
     ) -> Option<(ConsumerId, bool)> {
         let Choice { at, seq, admission } = *choice;
-        let segment = queue.messages.get(at)?;
+        let segment = queue.states.messages.get(at)?;
         let record = segment.record(seq)?;
         let (consumer, no_ack) = queue.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
         let (data, entries) = self.0.entry(consumer).or_default();
         let shared =
             (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
-        let (offset, requeues) = (to_u32(data.len()), entry_requeues(segment, seq));
+        let (offset, requeues) = (to_u32(data.len()), segment.entry_requeues(seq));
         if shared.is_none() {
             data.extend_from_slice(record);
         }
         let finished_segment = (seq + 1 == segment.end()).then_some(segment.first);
-        let entry = DeliveryEntry { seq, offset, redelivered: queue.take_one(at, seq, no_ack), requeues };
+        let entry =
+            DeliveryEntry { seq, offset, redelivered: queue.states.take_one(at, seq, no_ack), requeues };
         let counts = &mut queue.counters.messages;
         *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += 1;
         counts.redeliver += u64::from(entry.redelivered);
-        finished_segment.into_iter().for_each(|first| queue.unload_behind_cursor(first));
+        finished_segment
+            .into_iter()
+            .for_each(|first| queue.states.unload_behind_cursor(queue.options, first));
         match shared {
             Some(data) => {
                 self.finish(effects);
@@ -296,125 +314,88 @@ impl Deliveries {
 }
 
 impl FeatureState {
+    pub(super) fn groups(&self) -> Option<&Groups> {
+        self.keyed.as_ref()?.groups.as_ref()
+    }
+
     #[inline]
-    fn groups(&mut self) -> Option<&mut Groups> {
+    pub(super) fn tenants(&self) -> Option<&Tenants> {
+        self.keyed.as_ref()?.tenants.as_ref()
+    }
+
+    #[inline]
+    fn groups_mut(&mut self) -> Option<&mut Groups> {
         self.keyed.as_mut()?.groups.as_mut()
     }
 
-    fn tenants(&mut self) -> Option<&mut Tenants> {
+    pub(super) fn tenants_mut(&mut self) -> Option<&mut Tenants> {
         self.keyed.as_mut()?.tenants.as_mut()
     }
 
     /// Sets the time of the current command.
     pub(super) fn set_time(&mut self, now_ms: u64) {
-        if let Some(groups) = self.groups() {
+        if let Some(groups) = self.groups_mut() {
             groups.set_time(now_ms);
         }
-        if let Some(tenants) = self.tenants() {
+        if let Some(tenants) = self.tenants_mut() {
             tenants.update_rates(now_ms);
         }
     }
 
-    /// Notes a message below the cursor that has become ready, or that the cursor has passed unexamined.
-    #[inline]
-    pub(super) fn examine(&mut self, seq: u64) {
-        if let Some(keyed) = &mut self.keyed {
-            keyed.candidates.insert(seq);
-        }
-    }
-
-    /// Notes that the current command may settle or withhold a message.
-    #[inline]
-    pub(super) fn state_changed(&mut self, seq: u64) {
+    pub(super) fn all_states_changed(&self, states: &mut MessageStates) {
         if let Some(groups) = self.groups() {
-            groups.state_changed(seq);
-        }
-    }
-
-    pub(super) fn all_states_changed(&mut self) {
-        if let Some(groups) = self.groups() {
-            groups.all_states_changed();
+            groups.all_states_changed(states);
         }
     }
 
     /// Counts a delivery of the previous leader.
     pub(super) fn recover_delivery(&mut self, seq: u64) {
-        if let Some(tenants) = self.tenants() {
+        if let Some(tenants) = self.tenants_mut() {
             tenants.count_delivery(seq, true);
         }
     }
 
     pub(super) fn end_delivery(&mut self, seq: u64) {
-        if let Some(tenants) = self.tenants() {
+        if let Some(tenants) = self.tenants_mut() {
             tenants.end_delivery(seq);
         }
     }
-}
 
-impl Queue {
-    pub(super) fn configure_keyed(&mut self, now_ms: u64) {
-        let (groups, tenants) = (self.settings().groups.clone(), self.settings().tenants.clone());
-        if tenants.is_some() && self.lane_tenants().is_none() {
-            self.change_tables(Change::SplitLanes);
+    pub(super) fn configure_keyed(
+        &mut self,
+        states: &mut MessageStates,
+        options: &Options,
+        tables: &mut QueueTables,
+        now_ms: u64,
+    ) {
+        let (groups, tenants) = (options.settings().groups.clone(), options.settings().tenants.clone());
+        if tenants.is_some() && tables.lane_tenants().is_none() {
+            tables.change(states, options, Change::SplitLanes);
         }
-        if self.lane_tenants().is_some() {
-            self.messages.lanes.set_keep_idle(true);
+        if tables.lane_tenants().is_some() {
+            states.messages.lanes.set_keep_idle(true);
         }
-        let old = self.features.keyed.take();
+        let old = self.keyed.take();
         if groups.is_none() && tenants.is_none() {
-            return;
+            return states.watch.stop();
         }
         let mut keyed = old.unwrap_or_default();
-        keyed.groups = groups.map(|settings| Groups::configure(keyed.groups.take(), settings));
-        keyed.tenants =
-            tenants.map(|settings| Tenants::configure(keyed.tenants.take(), settings, self, now_ms));
-        let passed = self.withheld.iter().filter(|seq| **seq < self.messages.cursor(**seq));
-        keyed.candidates.extend(self.requeued.iter().chain(passed));
-        self.features.keyed = Some(keyed);
-        self.features.set_time(now_ms);
-    }
-
-    pub(super) fn serve_keyed(&mut self, effects: &mut Vec<Effect>) {
-        if let Some(mut keyed) = self.features.keyed.take() {
-            keyed.serve(self, effects);
-            self.features.keyed = Some(keyed);
+        states.watch.start();
+        if groups.is_none() {
+            states.watch.reset_changed(false);
         }
+        keyed.groups = groups.map(|settings| Groups::configure(keyed.groups.take(), settings, states));
+        keyed.tenants = tenants
+            .map(|settings| Tenants::configure(keyed.tenants.take(), settings, states, tables, now_ms));
+        let passed = states.withheld().iter().filter(|seq| **seq < states.messages.cursor(**seq));
+        let candidates: Vec<_> = states.requeued().iter().chain(passed).copied().collect();
+        candidates.into_iter().for_each(|seq| states.watch.examine(seq));
+        self.keyed = Some(keyed);
+        self.set_time(now_ms);
     }
+}
 
-    /// Handles the messages that have left after the deliveries of a command.
-    pub(super) fn update_keyed(&mut self) {
-        let Some(mut keyed) = self.features.keyed.take() else { return };
-        if let Some(groups) = &mut keyed.groups {
-            keyed.has_more |= groups.update(self, &mut keyed.candidates);
-        }
-        // Without consumers no candidate is examined.
-        while keyed.candidates.first().is_some_and(|seq| !self.messages.is_alive(*seq)) {
-            keyed.candidates.pop_first();
-        }
-        self.features.keyed = Some(keyed);
-    }
-
-    pub(super) fn has_keyed_work(&self) -> bool {
-        self.features.keyed.as_ref().is_some_and(|keyed| keyed.has_more) && !self.has_overdue_messages
-    }
-
-    fn is_stalled(&self) -> bool {
-        self.requeued.len() >= PARKED_MAX && self.settings().groups.is_some()
-    }
-
-    /// Whether a message will never be delivered again.
-    pub(super) fn has_left(&self, seq: u64) -> bool {
-        !self.messages.is_alive(seq)
-            || self.withheld.contains(&seq) && !self.retries.contains(seq) && !self.claims.contains_key(&seq)
-    }
-
-    /// Moves the cursor past the next message of a lane without delivering it.
-    fn pass(&mut self, lane: usize, seq: u64, is_ready: bool) {
-        let lane = self.messages.lanes.get_mut(lane);
-        lane.cursor = seq + 1;
-        if is_ready {
-            self.requeued.insert(seq);
-            self.late_arrivals.extend((seq >= lane.redelivered_below).then_some(seq));
-        }
-    }
+/// Whether no more messages can be parked.
+pub(super) fn is_stalled(states: &MessageStates, options: &Options) -> bool {
+    states.requeued().len() >= PARKED_MAX && options.settings().groups.is_some()
 }

@@ -4,7 +4,6 @@
 //! it was empty, so that its order holds after a restart.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
@@ -12,23 +11,24 @@ use serde::{Deserialize, Serialize};
 use crate::broker::arguments::KeySettings;
 use crate::broker::batch::{self, Batch};
 use crate::broker::maps::Map;
-use crate::broker::queue::Queue;
+use crate::broker::queue::Options;
 use crate::broker::queue::lanes::{Lane, SegmentPosition, priority_of};
 use crate::broker::queue::operations::first_by_key;
-use crate::broker::queue::tables::Change;
+use crate::broker::queue::states::MessageStates;
+use crate::broker::queue::tables::{Change, QueueTables};
 
 /// Their message numbers are higher than all that a queue has used before a policy gave it tenants. A replay relies
 /// on this, because it ignores numbers below those of the last checkpoint.
 pub(super) const LANES: RangeInclusive<u8> = 8..=127;
 /// Limits the memory for tenants with messages. Further ones share a lane and are not remembered.
 const TENANTS_MAX: usize = 100_000;
-const OVERFLOW_LANE: u8 = 7;
+pub(in crate::broker::queue) const OVERFLOW_LANE: u8 = 7;
 /// Tenants without messages are forgotten when there are this many, or twice as many as after the last time.
 const CLEANUP_TENANTS_MIN: usize = 1024;
 const RATE_WINDOW_MS: u64 = 5000;
 
 #[derive(Debug)]
-pub(super) struct Tenants {
+pub(in crate::broker::queue) struct Tenants {
     settings: KeySettings,
     by_name: Map<Box<[u8]>, Tenant>,
     /// New tenants until the next cleanup.
@@ -93,11 +93,11 @@ struct LaneState {
 }
 
 impl Distribution {
-    fn new(queue: &Queue) -> Self {
+    fn new(states: &MessageStates) -> Self {
         let mut lanes = [LaneState::default(); 128];
-        let alive = queue.messages.lanes.iter().map(|lane| (lane.base, lane.alive));
+        let alive = states.lanes().iter().map(|lane| (lane.base, lane.alive));
         for (seq, count) in
-            alive.chain(queue.reservations.iter().map(|reserved| (reserved.first, reserved.count)))
+            alive.chain(states.reservations.iter().map(|reserved| (reserved.first, reserved.count)))
         {
             if let Some(lane) = lanes.get_mut(usize::from(priority_of(seq))) {
                 lane.load += count;
@@ -106,10 +106,10 @@ impl Distribution {
         Self(lanes)
     }
 
-    fn lane(&mut self, queue: &Queue, priority: u8) -> &mut LaneState {
+    fn lane(&mut self, states: &MessageStates, priority: u8) -> &mut LaneState {
         let lane = &mut self.0[usize::from(priority)];
         if lane.next_seq == 0 {
-            lane.next_seq = queue.messages.lanes.next_seq(priority);
+            lane.next_seq = states.lanes().next_seq(priority);
         }
         lane
     }
@@ -125,27 +125,33 @@ impl Distribution {
 
 impl Tenant {
     /// Whether its last message or an earlier one of its lane is still there.
-    fn has_messages(&self, queue: &Queue) -> bool {
-        let lanes = &queue.messages.lanes;
+    fn has_messages(&self, states: &MessageStates) -> bool {
+        let lanes = states.lanes();
         let oldest = lanes.find(self.lane).and_then(|lane| lane.next_alive(lane.base));
         oldest.map_or_else(|| lanes.next_seq(self.lane), |(_, seq)| seq) < self.end
-            || queue.reservations.iter().any(|reserved| priority_of(reserved.first) == self.lane)
+            || states.reservations.iter().any(|reserved| priority_of(reserved.first) == self.lane)
     }
 }
 
 impl Tenants {
-    pub(super) fn configure(old: Option<Self>, settings: KeySettings, queue: &Queue, now_ms: u64) -> Self {
+    pub(super) fn configure(
+        old: Option<Self>,
+        settings: KeySettings,
+        states: &MessageStates,
+        tables: &QueueTables,
+        now_ms: u64,
+    ) -> Self {
         if let Some(old) = old {
             return Self { settings, ..old };
         }
-        let recorded = queue.lane_tenants().into_iter().flatten().filter(|(lane, _)| LANES.contains(lane));
+        let recorded = tables.lane_tenants().into_iter().flatten().filter(|(lane, _)| LANES.contains(lane));
         let tenants = recorded.map(|(lane, name)| {
             (
                 name.as_slice().into(),
-                Tenant { lane: *lane, end: queue.messages.lanes.next_seq(*lane), is_unrecorded: false },
+                Tenant { lane: *lane, end: states.lanes().next_seq(*lane), is_unrecorded: false },
             )
         });
-        let by_name = tenants.filter(|(_, tenant)| tenant.has_messages(queue)).collect();
+        let by_name = tenants.filter(|(_, tenant)| tenant.has_messages(states)).collect();
         Self {
             settings,
             by_name,
@@ -182,27 +188,27 @@ impl Tenants {
         }
     }
 
-    /// Returns the lane for the next message of a tenant.
+    /// Returns the lane for the next message of a tenant, and whether the tables must name the tenant for it.
     fn assign(
         &mut self,
-        queue: &mut Queue,
+        states: &MessageStates,
         lanes: &mut Distribution,
         name: &[u8],
         is_persistent: bool,
-    ) -> u8 {
+    ) -> (u8, bool) {
         let count = self.by_name.len();
         let tenant = match self.by_name.get_mut(name) {
             Some(tenant) => {
-                let lane = lanes.lane(queue, tenant.lane);
-                if lane.load > 0 && tenant.end != lane.next_seq && !tenant.has_messages(queue) {
+                let lane = lanes.lane(states, tenant.lane);
+                if lane.load > 0 && tenant.end != lane.next_seq && !tenant.has_messages(states) {
                     (tenant.lane, tenant.is_unrecorded) = (lanes.shortest(count), false);
                 }
                 tenant
             }
             None => {
-                self.clean_up(queue);
+                self.clean_up(states);
                 if self.by_name.len() >= TENANTS_MAX {
-                    return OVERFLOW_LANE;
+                    return (OVERFLOW_LANE, false);
                 }
                 self.by_name.entry(name.into()).or_insert_with(|| Tenant {
                     lane: lanes.shortest(count),
@@ -211,33 +217,40 @@ impl Tenants {
                 })
             }
         };
-        let lane = lanes.lane(queue, tenant.lane);
+        let lane = lanes.lane(states, tenant.lane);
         tenant.is_unrecorded |= lane.load == 0;
         (lane.load, lane.next_seq) = (lane.load + 1, lane.next_seq + 1);
         tenant.end = lane.next_seq;
-        let is_recorded =
-            || queue.lane_tenants().and_then(|names| names.get(&tenant.lane)).is_some_and(|old| old == name);
-        if is_persistent && std::mem::take(&mut tenant.is_unrecorded) && !is_recorded() {
-            queue.change_tables(Change::LaneTenant(tenant.lane, name.to_vec()));
-        }
-        tenant.lane
+        (tenant.lane, is_persistent && std::mem::take(&mut tenant.is_unrecorded))
     }
 
-    fn clean_up(&mut self, queue: &Queue) {
+    fn clean_up(&mut self, states: &MessageStates) {
         self.cleanup_in -= 1;
         if self.cleanup_in == 0 {
-            self.by_name.retain(|_, tenant| tenant.has_messages(queue));
+            self.by_name.retain(|_, tenant| tenant.has_messages(states));
             self.cleanup_in = self.by_name.len().max(CLEANUP_TENANTS_MIN);
         }
     }
 
-    fn split(&mut self, queue: &mut Queue, batch: &Batch) -> Vec<(u8, Batch)> {
-        let mut lanes = Distribution::new(queue);
+    /// Splits a batch by the lanes of its tenants. All parts must be added or reserved before the next call.
+    pub(in crate::broker::queue) fn split(
+        &mut self,
+        states: &mut MessageStates,
+        options: &Options,
+        tables: &mut QueueTables,
+        batch: &Batch,
+    ) -> Vec<(u8, Batch)> {
+        let mut lanes = Distribution::new(states);
         let (mut parts, mut places) =
             (Vec::<(u8, Batch, usize)>::new(), Vec::with_capacity(batch.count as usize));
         for message in batch::messages(&batch.records) {
             let name = self.settings.key.name(&message);
-            let lane = self.assign(queue, &mut lanes, &name, message.persistent);
+            let (lane, must_record) = self.assign(states, &mut lanes, &name, message.persistent);
+            if must_record
+                && tables.lane_tenants().and_then(|names| names.get(&lane)).is_none_or(|old| **old != *name)
+            {
+                tables.change(states, options, Change::LaneTenant(lane, name.to_vec()));
+            }
             self.usage[usize::from(lane)].counts[0] += 1;
             let place = *lanes.0[usize::from(lane)].part.get_or_insert_with(|| {
                 parts.push((lane, Batch::default(), 0));
@@ -267,18 +280,89 @@ impl Tenants {
     }
 
     /// Returns the tenants with messages, and their number in each lane.
-    fn active(&self, queue: &Queue) -> (Vec<(&[u8], u8)>, [u32; 128]) {
-        let active = self.by_name.iter().filter(|(_, tenant)| tenant.has_messages(queue));
+    fn active(&self, states: &MessageStates) -> (Vec<(&[u8], u8)>, [u32; 128]) {
+        let active = self.by_name.iter().filter(|(_, tenant)| tenant.has_messages(states));
         let active: Vec<_> = active.map(|(name, tenant)| (&**name, tenant.lane)).collect();
         let mut counts = [0; 128];
         active.iter().for_each(|(_, lane)| counts[usize::from(*lane)] += 1);
         (active, counts)
     }
+
+    pub(in crate::broker::queue) fn shares<'q>(
+        &'q self,
+        states: &'q MessageStates,
+        limit: u64,
+    ) -> TenantShares<'q> {
+        let busy = states.lanes().iter().filter(|lane| self.waiting_in(lane) > 0).count() as u64;
+        TenantShares { states, tenants: self, share: limit / busy.max(1), counts: Map::default() }
+    }
+
+    /// Returns the message that `drop-head` drops.
+    pub(in crate::broker::queue) fn oldest_of_largest(
+        &self,
+        states: &mut MessageStates,
+    ) -> Option<(SegmentPosition, u64)> {
+        // Dead letters stay in their lane until their targets have them.
+        let ready = |lane: &Lane| {
+            self.waiting_in(lane).min(states.head_of(lane).map_or(0, |(_, seq)| lane.next_seq - seq))
+        };
+        let (longest, _) = states
+            .lanes()
+            .iter()
+            .enumerate()
+            .filter(|(_, lane)| lane.alive > 0)
+            .max_by_key(|(_, lane)| ready(lane))?;
+        states.oldest_ready_of(longest)
+    }
+
+    /// Returns the message numbers of a tenant's lane, or `None` if it may have messages in others.
+    pub(in crate::broker::queue) fn seqs_of(&self, states: &MessageStates, name: &str) -> Option<Range<u64>> {
+        let tenant = self.by_name.get(name.as_bytes())?;
+        let has_others =
+            states.lanes().iter().any(|lane| lane.alive > 0 && !LANES.contains(&priority_of(lane.base)));
+        states.lanes().find(tenant.lane).filter(|_| !has_others).map(|lane| lane.base..lane.next_seq)
+    }
+
+    pub(in crate::broker::queue) fn stats(&self, states: &MessageStates, now_ms: u64) -> TenantStats {
+        let (active, counts) = self.active(states);
+        TenantStats {
+            count: active.len() as u64,
+            shared_lanes: counts.iter().filter(|count| **count > 1).count() as u64,
+            wait_ms_max: states.lanes().iter().map(|lane| wait_ms(states, lane, now_ms)).max().unwrap_or(0),
+        }
+    }
+
+    pub(in crate::broker::queue) fn list(
+        &self,
+        states: &MessageStates,
+        count: usize,
+        now_ms: u64,
+    ) -> Vec<TenantInfo> {
+        let (active, counts) = self.active(states);
+        let active = active.into_iter().filter_map(|(name, lane)| Some((name, states.lanes().find(lane)?)));
+        let describe = |(name, lane): (&[u8], &Lane)| {
+            let priority = priority_of(lane.base);
+            let LaneUsage { unacked, rates: [publish_rate, deliver_rate], .. } =
+                self.usage[usize::from(priority)];
+            TenantInfo {
+                tenant: String::from_utf8_lossy(name).into_owned(),
+                ready: self.waiting_in(lane),
+                unacked: unacked.into(),
+                publish_rate,
+                deliver_rate,
+                oldest_age_ms: wait_ms(states, lane, now_ms),
+                at_max_unacked: self.is_at_limit(priority),
+                shares_lane: counts[usize::from(priority)] > 1,
+            }
+        };
+        let largest = first_by_key(active, count, |(name, lane)| (Reverse(self.waiting_in(lane)), *name));
+        largest.into_iter().map(describe).collect()
+    }
 }
 
 /// Divides `x-max-length` among the tenants with messages, for `reject-publish`.
 pub(in crate::broker::queue) struct TenantShares<'q> {
-    queue: &'q Queue,
+    states: &'q MessageStates,
     tenants: &'q Tenants,
     share: u64,
     /// Waiting messages of the tenants in the batch.
@@ -289,12 +373,12 @@ impl TenantShares<'_> {
     /// Counts the message at the start of `record`, unless its tenant has more than its share.
     pub(in crate::broker::queue) fn take(&mut self, record: &[u8]) -> bool {
         let Some((message, _)) = batch::read(record) else { return false };
-        let Self { queue, tenants, .. } = *self;
+        let Self { states, tenants, .. } = *self;
         let count =
             self.counts.entry(tenants.settings.key.name(&message).into_owned()).or_insert_with_key(|name| {
-                let tenant = tenants.by_name.get(&name[..]).filter(|tenant| tenant.has_messages(queue));
+                let tenant = tenants.by_name.get(&name[..]).filter(|tenant| tenant.has_messages(states));
                 tenant
-                    .and_then(|tenant| queue.messages.lanes.find(tenant.lane))
+                    .and_then(|tenant| states.lanes().find(tenant.lane))
                     .map_or(0, |lane| tenants.waiting_in(lane))
             });
         *count += 1;
@@ -302,97 +386,9 @@ impl TenantShares<'_> {
     }
 }
 
-impl Queue {
-    fn tenants(&self) -> Option<&Tenants> {
-        self.features.keyed.as_ref()?.tenants.as_ref()
-    }
-
-    pub(super) fn lane_tenants(&self) -> Option<&BTreeMap<u8, Vec<u8>>> {
-        self.tables.as_ref()?.lane_tenants()
-    }
-
-    /// Splits a batch by the lanes of its tenants. All parts must be added or reserved before the next call.
-    pub(in crate::broker::queue) fn split_by_tenant(&mut self, batch: &Batch) -> Vec<(u8, Batch)> {
-        let mut keyed = self.features.keyed.take();
-        let parts = match keyed.as_mut().and_then(|keyed| keyed.tenants.as_mut()) {
-            Some(tenants) => tenants.split(self, batch),
-            None => vec![(OVERFLOW_LANE, batch.clone())],
-        };
-        self.features.keyed = keyed;
-        parts
-    }
-
-    pub(in crate::broker::queue) fn tenant_shares(&self) -> Option<TenantShares<'_>> {
-        let (tenants, limit) = (self.tenants()?, self.options.max_length?);
-        let busy = self.messages.lanes.iter().filter(|lane| tenants.waiting_in(lane) > 0).count() as u64;
-        Some(TenantShares { queue: self, tenants, share: limit / busy.max(1), counts: Map::default() })
-    }
-
-    /// Returns the message that `drop-head` drops.
-    pub(in crate::broker::queue) fn oldest_of_largest_tenant(&mut self) -> Option<(SegmentPosition, u64)> {
-        let tenants = self.tenants()?;
-        // Dead letters stay in their lane until their targets have them.
-        let ready = |lane: &Lane| {
-            tenants.waiting_in(lane).min(self.head_of(lane).map_or(0, |(_, seq)| lane.next_seq - seq))
-        };
-        let (longest, _) = self
-            .messages
-            .lanes
-            .iter()
-            .enumerate()
-            .filter(|(_, lane)| lane.alive > 0)
-            .max_by_key(|(_, lane)| ready(lane))?;
-        self.oldest_ready_of(longest)
-    }
-
-    /// Returns the message numbers of a tenant's lane, or `None` if it may have messages in others.
-    pub(in crate::broker::queue) fn seqs_of_tenant(&self, name: &str) -> Option<Range<u64>> {
-        let tenant = self.tenants()?.by_name.get(name.as_bytes())?;
-        let has_others =
-            self.messages.lanes.iter().any(|lane| lane.alive > 0 && !LANES.contains(&priority_of(lane.base)));
-        self.messages.lanes.find(tenant.lane).filter(|_| !has_others).map(|lane| lane.base..lane.next_seq)
-    }
-
-    fn wait_ms(&self, lane: &Lane, now_ms: u64) -> u64 {
-        self.head_of(lane)
-            .and_then(|(_, seq)| self.arrival_ms(seq))
-            .map_or(0, |at_ms| now_ms.saturating_sub(at_ms))
-    }
-
-    pub(in crate::broker::queue) fn tenant_stats(&self, now_ms: u64) -> Option<TenantStats> {
-        let (active, counts) = self.tenants()?.active(self);
-        Some(TenantStats {
-            count: active.len() as u64,
-            shared_lanes: counts.iter().filter(|count| **count > 1).count() as u64,
-            wait_ms_max: self.messages.lanes.iter().map(|lane| self.wait_ms(lane, now_ms)).max().unwrap_or(0),
-        })
-    }
-
-    pub(in crate::broker::queue) fn list_tenants(
-        &self,
-        count: usize,
-        now_ms: u64,
-    ) -> Option<Vec<TenantInfo>> {
-        let tenants = self.tenants()?;
-        let (active, counts) = tenants.active(self);
-        let active =
-            active.into_iter().filter_map(|(name, lane)| Some((name, self.messages.lanes.find(lane)?)));
-        let describe = |(name, lane): (&[u8], &Lane)| {
-            let priority = priority_of(lane.base);
-            let LaneUsage { unacked, rates: [publish_rate, deliver_rate], .. } =
-                tenants.usage[usize::from(priority)];
-            TenantInfo {
-                tenant: String::from_utf8_lossy(name).into_owned(),
-                ready: tenants.waiting_in(lane),
-                unacked: unacked.into(),
-                publish_rate,
-                deliver_rate,
-                oldest_age_ms: self.wait_ms(lane, now_ms),
-                at_max_unacked: tenants.is_at_limit(priority),
-                shares_lane: counts[usize::from(priority)] > 1,
-            }
-        };
-        let largest = first_by_key(active, count, |(name, lane)| (Reverse(tenants.waiting_in(lane)), *name));
-        Some(largest.into_iter().map(describe).collect())
-    }
+fn wait_ms(states: &MessageStates, lane: &Lane, now_ms: u64) -> u64 {
+    states
+        .head_of(lane)
+        .and_then(|(_, seq)| states.messages.arrival_ms(seq))
+        .map_or(0, |at_ms| now_ms.saturating_sub(at_ms))
 }

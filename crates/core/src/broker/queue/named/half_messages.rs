@@ -5,14 +5,14 @@
 
 use bytes::Bytes;
 
-use super::Refusal;
 use super::index::NameHash;
+use super::{NamedMessages, Refusal};
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Set;
 use crate::broker::named::{self, Failure};
 use crate::broker::queue::tables::Change;
-use crate::broker::queue::{Effect, Notice, OperationResult, Queue};
+use crate::broker::queue::{Effect, Notice, OperationResult};
 use crate::protocol::properties;
 
 /// Due time of messages in doubt.
@@ -38,16 +38,17 @@ pub fn commit_key(source: QueueId, half: &Message<'_>) -> u64 {
     NameHash::of(half).map_or(0, NameHash::to_u64) ^ half.enqueued_ms ^ source.0.reverse_bits()
 }
 
-impl Queue {
+impl NamedMessages<'_> {
     fn outcome(&self, hash: NameHash) -> Option<Role> {
-        let tables = self.tables.as_ref()?;
-        [Role::Commit, Role::Rollback].into_iter().find(|role| tables.has_outcome(&hash.entry(*role)))
+        [Role::Commit, Role::Rollback].into_iter().find(|role| self.tables.has_outcome(&hash.entry(*role)))
     }
 
     /// `new` collects the IDs of messages that are not in the index yet.
     pub(super) fn is_repeated_half_message(&self, message: &Message<'_>, new: &mut Set<NameHash>) -> bool {
         NameHash::of(message).is_some_and(|hash| {
-            self.outcome(hash).is_some() || self.messages.named(hash).next().is_some() || !new.insert(hash)
+            self.outcome(hash).is_some()
+                || self.states.messages.named(hash).next().is_some()
+                || !new.insert(hash)
         })
     }
 
@@ -70,24 +71,28 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         // A crash during an AMQP transaction can leave more than one.
-        let mut seqs = self.messages.named(hash);
-        let (half, copies) = (seqs.next(), seqs.filter(|seq| self.is_ready(*seq)).collect::<Vec<_>>());
-        match (self.outcome(hash), half.filter(|seq| self.is_ready(*seq))) {
+        let mut seqs = self.states.messages.named(hash);
+        let (half, copies) = (seqs.next(), seqs.filter(|seq| self.states.is_ready(*seq)).collect::<Vec<_>>());
+        match (self.outcome(hash), half.filter(|seq| self.states.is_ready(*seq))) {
             (Some(outcome), _) if outcome == resolution => {}
             (Some(_), _) => return Err(self.fail_resolution(Failure::Conflict, now_ms, effects)),
             (None, None) => return Err(self.fail_resolution(Failure::NotFound, now_ms, effects)),
             (None, Some(seq)) => {
                 copies.into_iter().for_each(|copy| self.remove_waiting(copy));
-                self.change_tables(Change::Outcome(hash.entry(resolution), now_ms));
+                self.tables.change(
+                    self.states,
+                    self.options,
+                    Change::Outcome(hash.entry(resolution), now_ms),
+                );
                 if resolution == Role::Commit { self.release(seq, effects) } else { self.remove_waiting(seq) }
             }
         }
-        effects.extend(half.filter(|seq| self.withheld.contains(seq)).map(Effect::AwaitTransfer));
+        effects.extend(half.filter(|seq| self.states.withheld().contains(seq)).map(Effect::AwaitTransfer));
         Ok(())
     }
 
     fn fail_resolution(&mut self, failure: Failure, now_ms: u64, effects: &mut Vec<Effect>) -> Refusal {
-        let failed = self.features.failed_resolutions.get_or_insert_default();
+        let failed = self.failed_resolutions.get_or_insert_default();
         failed.count += 1;
         if now_ms >= failed.report_at_ms {
             failed.report_at_ms = now_ms + FAILURE_REPORT_INTERVAL_MS;
@@ -96,43 +101,34 @@ impl Queue {
         Refusal::Failed(failure)
     }
 
-    /// Postpones the checks that are due. Commits continue.
-    pub fn set_checks_paused(&mut self, is_paused: bool) {
-        self.features.are_checks_paused = is_paused;
-    }
-
-    /// Sends the next check for a half message that is due, or marks it as in doubt.
+    /// Handles a half message that is due. Returns the copy that must be enqueued instead, and the effect to follow it:
+    /// the next check, or the notice that the message is in doubt.
     pub(in crate::broker::queue) fn check_half_message(
         &mut self,
         seq: u64,
         now_ms: u64,
         effects: &mut Vec<Effect>,
-    ) {
-        let Some(record) = self.segment_of(seq).and_then(|segment| segment.share_record(seq)) else {
-            return self.record_due_time(seq, effects);
-        };
-        let Some(((half, _), settings)) = batch::read(&record).zip(self.settings().transactions.as_ref())
+    ) -> Option<(Batch, Effect)> {
+        let Some(record) = self.states.messages.segment_of(seq).and_then(|segment| segment.share_record(seq))
         else {
-            return;
+            self.states.record_due_time(seq, effects);
+            return None;
         };
+        let ((half, _), settings) =
+            batch::read(&record).zip(self.options.settings().transactions.as_ref())?;
         if NameHash::of(&half).and_then(|hash| self.outcome(hash)).is_some() {
-            return self.remove_waiting(seq);
+            self.remove_waiting(seq);
+            return None;
         }
         let checks = batch::copies(&record);
         if settings.check_queue.is_some() && u64::from(checks) < settings.checks_max {
             let due_at_ms = Some(now_ms.saturating_add(settings.check_interval_ms));
-            self.store_again(seq, &Message { due_at_ms, ..half }, checks + 1, now_ms, effects);
-            effects.push(Effect::Check(record, checks + 1));
+            let copy = self.copy_waiting(seq, &Message { due_at_ms, ..half }, checks + 1);
+            Some((copy, Effect::Check(record, checks + 1)))
         } else {
-            self.store_again(
-                seq,
-                &Message { due_at_ms: Some(NEVER_MS), role: Role::InDoubt, ..half },
-                checks,
-                now_ms,
-                effects,
-            );
+            let in_doubt = Message { due_at_ms: Some(NEVER_MS), role: Role::InDoubt, ..half };
             let id = String::from_utf8_lossy(named::id_of(&half).unwrap_or_default()).into_owned();
-            effects.push(Effect::Notify(Box::new(Notice::InDoubt(id))));
+            Some((self.copy_waiting(seq, &in_doubt, checks), Effect::Notify(Box::new(Notice::InDoubt(id)))))
         }
     }
 
@@ -142,7 +138,8 @@ impl Queue {
         records: Vec<(u64, Bytes)>,
         effects: &mut Vec<Effect>,
     ) -> OperationResult {
-        if self.settings().transactions.as_ref().is_none_or(|settings| settings.check_queue.is_none()) {
+        if self.options.settings().transactions.as_ref().is_none_or(|settings| settings.check_queue.is_none())
+        {
             return OperationResult::Conflict("the exchange has no transaction-check-queue".to_owned());
         }
         let count = records.len() as u64;
@@ -153,51 +150,13 @@ impl Queue {
         OperationResult::Done(count)
     }
 
-    /// Starts the delay of a committed message, which may have an `x-delay-id`.
-    fn delay_committed(&mut self, mut message: Message<'_>, now_ms: u64, effects: &mut Vec<Effect>) {
+    /// Returns a committed message as a delayed one, which may have an `x-delay-id` and replace others.
+    pub(in crate::broker::queue) fn delay_committed(&mut self, mut message: Message<'_>) -> Batch {
         let role = named::delay_role(properties::headers(message.header));
         message.role = role.ok().filter(|role| !role.is_request()).unwrap_or_default();
         if let Some(hash) = NameHash::of(&message).filter(|_| message.role == Role::Replacement) {
             self.removable(hash).into_iter().flatten().for_each(|seq| self.remove_waiting(seq));
         }
-        self.enqueue_all(&Batch::of([message]), now_ms, effects);
-    }
-
-    /// Enqueues committed messages, unless they have arrived before. A full queue cannot reject them, because the
-    /// producer's transaction is final.
-    pub(in crate::broker::queue) fn enqueue_committed(
-        &mut self,
-        batch: &Batch,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        if batch.count == 0 {
-            return;
-        }
-        // A key must be in the same log record as its message, and each lane has its own records.
-        let has_lanes = self.priorities().is_some() || self.settings().tenants.is_some();
-        let together = Batch::of(batch::messages(&batch.records).filter_map(|message| {
-            let key = message.enqueued_ms;
-            if self.tables.as_ref().is_some_and(|tables| tables.has_committed(key)) {
-                return None;
-            }
-            // A transient message may be lost while its key is not.
-            if message.persistent || !self.options.durable {
-                self.change_tables(Change::Committed(key, now_ms));
-            }
-            let message = Message { enqueued_ms: now_ms, role: Role::Message, ..message };
-            if self.options.is_delay_queue {
-                self.delay_committed(message, now_ms, effects);
-            } else if has_lanes {
-                self.enqueue_all(&Batch::of([message]), now_ms, effects);
-            } else {
-                return Some(message);
-            }
-            None
-        }));
-        if together.count > 0 {
-            self.enqueue_all(&together, now_ms, effects);
-        }
-        effects.extend([Effect::DuplicatesDropped, Effect::SyncNow]);
+        Batch::of([message])
     }
 }

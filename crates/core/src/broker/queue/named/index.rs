@@ -4,6 +4,7 @@
 //! from the first bytes of a hash to the message numbers. Together they need about 30 bytes per message.
 
 use std::collections::BTreeSet;
+use std::hash::Hash;
 
 use ring::digest;
 
@@ -17,7 +18,7 @@ pub(in crate::broker::queue) type NameEntry = [u8; 12];
 
 /// 88 bits of SHA-256. Among a billion IDs, two are equal with a probability of 2 in a billion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct NameHash([u8; 11]);
+pub(in crate::broker::queue) struct NameHash([u8; 11]);
 
 impl NameHash {
     pub(super) fn new(id: &[u8]) -> Self {
@@ -116,8 +117,7 @@ impl Messages {
         let keys =
             self.names.iter().flat_map(move |names| names.seqs.range(key(&entry, 0)..=key(&entry, u64::MAX)));
         keys.map(|(_, seq)| u64::from_be_bytes(*seq)).filter(move |seq| {
-            let segment = self.position(*seq).and_then(|at| self.get(at));
-            segment
+            self.segment_of(*seq)
                 .and_then(|segment| segment.name_entry(*seq))
                 .is_some_and(|entry| entry.starts_with(&hash.0))
         })

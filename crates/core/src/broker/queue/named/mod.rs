@@ -16,13 +16,14 @@ pub(super) use half_messages::FailedResolutions;
 pub use half_messages::commit_key;
 pub(super) use index::{NameEntry, NameIndex};
 
-use super::dead_letters::CLOCK_DIFFERENCE_MS;
+use super::dead_letters::DeadLetters;
 use super::segment::Segment;
-use super::tables::Change;
-use super::{DeathReason, Effect, OperationResult, Queue};
+use super::states::MessageStates;
+use super::tables::{Change, QueueTables};
+use super::{DeathReason, Effect, OperationResult, Options};
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::maps::Set;
-use crate::broker::named::Failure;
+use crate::broker::named::{self, Failure};
 use index::NameHash;
 
 /// Reason why a request has no effect.
@@ -45,43 +46,71 @@ pub struct WaitingStats {
     pub failed_resolutions: u64,
 }
 
-impl Queue {
-    /// Enqueues the messages of a batch, and executes its requests.
-    pub(super) fn enqueue_named(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        self.tables.iter_mut().for_each(|tables| tables.forget_old_outcomes(now_ms));
-        let (count, mut in_run) = (rest.count, Set::default());
-        loop {
-            in_run.clear();
-            let run = rest.split_while(|message| match message.role {
-                Role::Message | Role::Named => true,
-                Role::Half => !self.is_repeated_half_message(message, &mut in_run),
-                _ => false,
-            });
-            if run.count > 0 {
-                self.enqueue_all(&run, now_ms, effects);
-            }
-            let (position, mut is_first) = (count - rest.count, true);
-            let request =
-                rest.split_while(|message| std::mem::take(&mut is_first) || message.role == Role::Reason);
-            let Some((message, _)) = batch::read(&request.records) else { return };
-            let has_reasons = request.count > 1;
-            let result = self.execute_request(&message, &request, now_ms, effects);
-            self.verify_leadership(result, effects);
-            let rejected = match result {
-                Ok(()) => None,
-                Err(Refusal::Failed(failure)) if has_reasons => Some(position + failure as u32),
-                // A publisher must be able to repeat a cancellation.
-                Err(Refusal::Failed(_)) if message.role == Role::Cancel => None,
-                Err(_) => Some(position),
-            };
-            effects.extend(rejected.map(|position| Effect::PublishRejected {
-                position,
-                count: 1,
-                records: Bytes::new(),
-            }));
-            // The confirm of a repeated request waits for the first one.
-            effects.push(Effect::DuplicatesDropped);
+impl WaitingStats {
+    pub(super) fn new(
+        states: &MessageStates,
+        failed: Option<&FailedResolutions>,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Self {
+        let in_doubt = states.messages.names.as_ref().map_or(0, |names| names.in_doubt()).min(states.ready());
+        let on_disk = states.messages.segments().filter_map(Segment::next_unloaded).map(|next| next.due);
+        let next = on_disk.chain(states.due_times.first()).min().filter(|_| states.ready() > in_doubt);
+        Self {
+            pending: states.ready() - in_doubt,
+            in_doubt,
+            next_due_at_ms: next.map(|(at_ms, _)| to_unix_ms(at_ms)),
+            failed_resolutions: failed.map_or(0, FailedResolutions::count),
         }
+    }
+}
+
+/// Executes the requests of one command. The queue enqueues the messages that result.
+pub(super) struct NamedMessages<'q> {
+    pub(super) options: &'q Options,
+    pub(super) states: &'q mut MessageStates,
+    pub(super) tables: &'q mut QueueTables,
+    pub(super) dead_letters: &'q mut DeadLetters,
+    pub(super) failed_resolutions: &'q mut Option<Box<FailedResolutions>>,
+}
+
+impl NamedMessages<'_> {
+    /// Removes the messages from the start of `rest`, up to a request or a repeated half message. `in_run` is a reused
+    /// buffer.
+    pub(super) fn split_messages(&self, rest: &mut Batch, in_run: &mut Set<NameHash>) -> Batch {
+        in_run.clear();
+        rest.split_while(|message| match message.role {
+            Role::Message | Role::Named => true,
+            Role::Half => !self.is_repeated_half_message(message, in_run),
+            _ => false,
+        })
+    }
+
+    /// Executes a request, which may be followed by its reasons. `position` is that in the original batch. Returns
+    /// whether the request is a replacement that must be enqueued.
+    pub(super) fn execute(
+        &mut self,
+        request: &Batch,
+        position: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some((message, _)) = batch::read(&request.records) else { return false };
+        let has_reasons = request.count > 1;
+        let result = self.execute_request(&message, has_reasons, now_ms, effects);
+        self.verify_leadership(result, effects);
+        let rejected = match result {
+            Ok(()) => None,
+            Err(Refusal::Failed(failure)) if has_reasons => Some(position + failure as u32),
+            // A publisher must be able to repeat a cancellation.
+            Err(Refusal::Failed(_)) if message.role == Role::Cancel => None,
+            Err(_) => Some(position),
+        };
+        effects.extend(rejected.map(|position| Effect::PublishRejected {
+            position,
+            count: 1,
+            records: Bytes::new(),
+        }));
+        result.is_ok() && message.role == Role::Replacement && named::id_of(&message).is_some()
     }
 
     /// A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
@@ -95,16 +124,15 @@ impl Queue {
     fn execute_request(
         &mut self,
         message: &Message<'_>,
-        request: &Batch,
+        has_reasons: bool,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let Some(hash) = NameHash::of(message) else { return Ok(()) };
         match message.role {
-            Role::Cancel => self.cancel_named(hash, request.count > 1),
+            Role::Cancel => self.cancel(hash, has_reasons),
             Role::Replacement => {
                 self.removable(hash)?.into_iter().for_each(|seq| self.remove_waiting(seq));
-                self.enqueue_all(request, now_ms, effects);
                 Ok(())
             }
             Role::Commit | Role::Rollback => self.resolve(hash, message.role, now_ms, effects),
@@ -122,7 +150,7 @@ impl Queue {
     ) -> OperationResult {
         let hash = NameHash::new(id.as_bytes());
         let result = if role == Role::Cancel {
-            self.cancel_named(hash, true)
+            self.cancel(hash, true)
         } else {
             self.resolve(hash, role, now_ms, effects)
         };
@@ -139,20 +167,21 @@ impl Queue {
 
     /// Returns the messages with an ID that have not begun to leave.
     fn removable(&self, hash: NameHash) -> Result<Vec<u64>, Refusal> {
-        let mut seqs: Vec<_> = self.messages.named(hash).collect();
-        if seqs.iter().any(|seq| self.claims.contains_key(seq)) {
+        let mut seqs: Vec<_> = self.states.messages.named(hash).collect();
+        if seqs.iter().any(|seq| self.states.is_claimed(*seq)) {
             return Err(Refusal::Undecided);
         }
-        seqs.retain(|seq| self.is_ready(*seq));
+        seqs.retain(|seq| self.states.is_ready(*seq));
         Ok(seqs)
     }
 
     pub(super) fn waiting_under(&self, id: &str) -> Vec<u64> {
-        self.messages.named(NameHash::new(id.as_bytes())).filter(|seq| self.is_ready(*seq)).collect()
+        let seqs = self.states.messages.named(NameHash::new(id.as_bytes()));
+        seqs.filter(|seq| self.states.is_ready(*seq)).collect()
     }
 
     /// Removes the messages with an ID. With `is_reported`, success promises that no consumer gets them.
-    fn cancel_named(&mut self, hash: NameHash, is_reported: bool) -> Result<(), Refusal> {
+    fn cancel(&mut self, hash: NameHash, is_reported: bool) -> Result<(), Refusal> {
         let mut cancelled = Vec::new();
         for seq in self.removable(hash)? {
             if !is_reported || !self.may_have_left(seq).ok_or(Refusal::Undecided)? {
@@ -166,130 +195,91 @@ impl Queue {
     /// Whether a message may have been routed before the restart or leader change. Returns `None` until the messages
     /// that were due then are loaded.
     fn may_have_left(&self, seq: u64) -> Option<bool> {
-        let segment = self.segment_of(seq)?;
+        let segment = self.states.messages.segment_of(seq)?;
         if let Some(record) = segment.record(seq) {
-            return Some(self.may_have_sent(seq, DeathReason::Expired, record));
+            return Some(self.dead_letters.may_have_sent(
+                self.states,
+                self.options,
+                self.tables,
+                seq,
+                DeathReason::Expired,
+                record,
+            ));
         }
         segment
             .next_unloaded()
-            .is_none_or(|next| next.due.0 > self.recovered_ms + CLOCK_DIFFERENCE_MS)
+            .is_none_or(|next| !self.dead_letters.was_due_before_recovery(next.due.0))
             .then_some(false)
     }
 
     /// Removes a ready message, in the same log record as the messages that follow.
     fn remove_waiting(&mut self, seq: u64) {
-        self.withdraw_ready(seq);
-        self.messages.settle(seq, seq + 1);
-        self.change_tables(Change::Remove(seq));
+        self.states.discard_ready(seq);
+        self.tables.change(self.states, self.options, Change::Remove(seq));
     }
 
-    /// Replaces a ready message by a copy with another due time.
-    fn store_again(
-        &mut self,
-        seq: u64,
-        message: &Message<'_>,
-        copies: u32,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
+    /// Removes a ready message, and returns the copy with another due time that must be enqueued instead.
+    fn copy_waiting(&mut self, seq: u64, message: &Message<'_>, copies: u32) -> Batch {
         let mut record = Vec::new();
         message.encode(&mut record);
         batch::set_copies(&mut record, copies);
-        let batch = Batch::new(record, 1, 1);
         self.remove_waiting(seq);
-        let first = self.enqueue(0, &batch, now_ms, effects);
-        self.record_due_times(first, &batch);
+        Batch::new(record, 1, 1)
     }
 
-    /// Returns how many of the messages were still waiting.
+    /// Returns the copy with the new delay, or `None` if the message is not waiting any more.
     pub(super) fn reschedule(
         &mut self,
-        records: &[(u64, Bytes)],
+        seq: u64,
+        record: &[u8],
         delay_ms: u64,
         now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> u64 {
+    ) -> Option<Batch> {
         let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
-        let mut count = 0;
-        for (seq, record) in records {
-            let is_waiting = self.is_ready(*seq) && !self.may_have_sent(*seq, DeathReason::Expired, record);
-            if let Some((message, _)) = batch::read(record).filter(|_| is_waiting) {
-                self.store_again(
-                    *seq,
-                    &Message { due_at_ms, ..message },
-                    batch::copies(record),
-                    now_ms,
-                    effects,
-                );
-                count += 1;
-            }
-        }
-        count
+        let is_waiting = self.states.is_ready(seq)
+            && !self.dead_letters.may_have_sent(
+                self.states,
+                self.options,
+                self.tables,
+                seq,
+                DeathReason::Expired,
+                record,
+            );
+        let (message, _) = batch::read(record).filter(|_| is_waiting)?;
+        Some(self.copy_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record)))
     }
 
     /// Ends delays and retry delays. Returns how many of the messages had one.
     pub(super) fn release_now(&mut self, seqs: &[u64], now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
         let mut count = 0;
         for seq in seqs.iter().copied() {
-            if self.retries.remove(seq) {
-                self.retries.insert(seq, now_ms);
-            } else if self.options.is_delay_queue && self.is_ready(seq) {
+            if self.states.shorten_retry(seq, now_ms) {
+                count += 1;
+            } else if self.options.is_delay_queue && self.states.is_ready(seq) {
                 self.release(seq, effects);
-            } else {
-                continue;
+                count += 1;
             }
-            count += 1;
         }
         count
     }
 
     /// Routes a ready message of an exchange now, and again after a failure.
-    fn release(&mut self, seq: u64, effects: &mut Vec<Effect>) {
-        self.change_tables(Change::Release(seq));
+    pub(super) fn release(&mut self, seq: u64, effects: &mut Vec<Effect>) {
+        self.tables.change(self.states, self.options, Change::Release(seq));
         effects.push(Effect::SyncNow);
         // Target queues recognise only a limited number of messages in flight.
-        if self.may_send_dead_letters() {
-            self.remove_ready(seq, DeathReason::Expired, effects);
+        if self.dead_letters.may_send(self.states) {
+            self.dead_letters.remove_ready(self.states, seq, DeathReason::Expired, effects);
         } else {
-            self.send_later(seq);
+            self.dead_letters.send_later(self.states, seq);
         }
-    }
-
-    fn send_later(&mut self, seq: u64) {
-        self.withdraw_ready(seq);
-        self.withheld.insert(seq);
-        self.pending_dead_letters.push(seq, DeathReason::Expired);
     }
 
     pub(super) fn resend_released(&mut self) {
-        for seq in self.tables.as_mut().map(|tables| tables.resend_released()).unwrap_or_default() {
-            if self.is_ready(seq) {
-                self.send_later(seq);
+        for seq in self.tables.resend_released() {
+            if self.states.is_ready(seq) {
+                self.dead_letters.send_later(self.states, seq);
             }
-        }
-    }
-
-    /// Returns `None` if the message may also have left because it was due.
-    pub(super) fn was_released_before_recovery(&self, seq: u64) -> Option<bool> {
-        let is_resent = self.tables.as_ref()?.is_resent(seq);
-        (is_resent || self.settings().transactions.is_some()).then_some(is_resent)
-    }
-
-    /// Whether the message with this number is not settled.
-    #[must_use]
-    pub fn contains(&self, seq: u64) -> bool {
-        self.messages.is_alive(seq)
-    }
-
-    pub(super) fn waiting_stats(&self, to_unix_ms: &dyn Fn(u64) -> u64) -> WaitingStats {
-        let in_doubt = self.messages.names.as_ref().map_or(0, |names| names.in_doubt()).min(self.ready);
-        let on_disk = self.messages.segments().filter_map(Segment::next_unloaded).map(|next| next.due);
-        let next = on_disk.chain(self.due_times.first()).min().filter(|_| self.ready > in_doubt);
-        WaitingStats {
-            pending: self.ready - in_doubt,
-            in_doubt,
-            next_due_at_ms: next.map(|(at_ms, _)| to_unix_ms(at_ms)),
-            failed_resolutions: self.features.failed_resolutions.as_ref().map_or(0, |failed| failed.count()),
         }
     }
 }

@@ -13,8 +13,9 @@ pub use numbers::ProducerInfo;
 pub(super) use numbers::Producers;
 
 use super::operations::first_by_key;
-use super::tables::Change;
-use super::{Effect, Notice, Queue, SeqRange};
+use super::states::MessageStates;
+use super::tables::{Change, QueueTables};
+use super::{Effect, Notice, Options, SeqRange};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::Set;
 use crate::protocol::{properties, table};
@@ -72,6 +73,12 @@ impl SequenceChecker {
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         (!self.with_new_gaps.is_empty()).then_some(self.gaps_checked_ms + GAP_CHECK_INTERVAL_MS)
     }
+
+    pub(super) fn stats(&self, producers: &Producers, detects_gaps: bool) -> ProducerStats {
+        let with_gaps = producers.iter().take_while(|_| detects_gaps);
+        let missing = with_gaps.map(|(_, producer)| producer.missing_count()).fold(0, u64::saturating_add);
+        ProducerStats { count: producers.count(), missing, ..self.stats.clone() }
+    }
 }
 
 /// Returns the producer and the number of a message. The error says whether it has one of their headers.
@@ -125,38 +132,67 @@ fn split_new(rest: &mut Batch, name: &[u8], known: Option<&Producer>, now_ms: u6
     (run, numbers)
 }
 
-impl Queue {
-    pub(super) fn producers(&self) -> Option<&Producers> {
-        self.tables.as_ref()?.producers()
+impl Producers {
+    /// Records the numbers in a logged transaction. With `is_unchecked` it also drops the duplicates.
+    pub(super) fn replay_transaction(
+        &mut self,
+        states: &mut MessageStates,
+        first: u64,
+        batch: &Batch,
+        is_unchecked: bool,
+    ) {
+        let at_ms = batch::read(&batch.records).map_or(0, |(message, _)| message.enqueued_ms);
+        for (seq, name, number) in sequences(first, &batch.records) {
+            if is_unchecked && self.get(name).is_some_and(|known| known.has_received(number)) {
+                states.drop_ready(seq, seq + 1);
+            }
+            self.record(name, &[(number, 1)], at_ms);
+        }
     }
+}
 
+/// Messages that are neither duplicates nor refused.
+pub(super) struct AcceptedRun<'b> {
+    pub(super) batch: Batch,
+    /// Position of the first message in the original batch.
+    pub(super) position: u32,
+    /// Their producer, and when it was last seen before; 0 if it is new.
+    producer: Option<(&'b [u8], u64)>,
+}
+
+/// Checks and records the sequence numbers of one command.
+pub(super) struct Sequences<'q> {
+    pub(super) options: &'q Options,
+    pub(super) states: &'q mut MessageStates,
+    pub(super) tables: &'q mut QueueTables,
+    pub(super) state: &'q mut Option<Box<SequenceChecker>>,
+}
+
+impl Sequences<'_> {
     fn producer(&self, name: &[u8]) -> Option<&Producer> {
-        self.producers()?.get(name)
+        self.tables.producers()?.get(name)
     }
 
     fn producer_mut(&mut self, name: &[u8]) -> Option<&mut Producer> {
-        self.tables.as_mut()?.producers_mut()?.get_mut(name)
+        self.tables.producers_mut()?.get_mut(name)
     }
 
     fn checker(&mut self) -> &mut SequenceChecker {
-        self.features.sequences.get_or_insert_default()
+        self.state.get_or_insert_default()
     }
 
-    pub(super) fn detects_gaps(&self) -> bool {
-        self.settings().producers.is_some_and(|settings| settings.detects_gaps)
-    }
-
-    pub(super) fn configure_sequences(&mut self, now_ms: u64) {
-        let is_on = self.settings().producers.is_some();
-        if is_on != self.producers().is_some() {
-            self.change_tables(Change::TrackProducers(is_on));
+    pub(super) fn configure(&mut self, now_ms: u64) {
+        let is_on = self.options.settings().producers.is_some();
+        if is_on != self.tables.producers().is_some() {
+            self.tables.change(self.states, self.options, Change::TrackProducers(is_on));
         }
-        let Some(producers) = self.producers() else {
-            self.features.sequences = None;
+        let Some(producers) = self.tables.producers() else {
+            *self.state = None;
             return;
         };
-        let with_gaps =
-            producers.iter().filter(|(_, producer)| self.detects_gaps() && producer.missing_count() > 0);
+        let with_gaps = producers
+            .iter()
+            .filter(|(_, producer)| self.options.detects_gaps() && producer.missing_count() > 0);
         let with_gaps = with_gaps.map(|(name, _)| name.to_vec()).collect();
         let checker = self.checker();
         checker.with_new_gaps = with_gaps;
@@ -164,17 +200,24 @@ impl Queue {
         checker.gaps_checked_ms = checker.gaps_checked_ms.max(now_ms.saturating_sub(GAP_AGE_MS));
     }
 
-    pub(super) fn enqueue_in_sequence(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        let (records, count, mut rest) = (batch.records.clone(), batch.count, batch);
-        while let Some((next, _)) = batch::read(&records[records.len() - rest.records.len()..]) {
-            let position = count - rest.count;
+    /// Removes the next messages that must be enqueued from `rest`, which is the end of `batch`. Drops duplicates and
+    /// refused messages before them. [`Self::finish_run`] must follow.
+    pub(super) fn next_run<'b>(
+        &mut self,
+        batch: &'b Batch,
+        rest: &mut Batch,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Option<AcceptedRun<'b>> {
+        loop {
+            let (next, _) = batch::read(&batch.records[batch.records.len() - rest.records.len()..])?;
+            let position = batch.count - rest.count;
             let Ok((name, number)) = sequence_of(&next) else {
                 let invalid = &mut self.checker().stats.invalid;
                 let run = rest.split_while(|message| {
                     sequence_of(message).inspect_err(|is_invalid| *invalid += u64::from(*is_invalid)).is_err()
                 });
-                self.enqueue_without_duplicates(&run, position, now_ms, effects);
-                continue;
+                return Some(AcceptedRun { batch: run, position, producer: None });
             };
             if let Some(known) = self.producer(name).filter(|known| known.has_received(number)) {
                 let run = rest.split_while(|message| {
@@ -183,46 +226,59 @@ impl Queue {
                 });
                 self.count_duplicates(name, run.count.into());
                 effects.push(Effect::DuplicatesDropped);
-            } else if let Err(reason) = self.enqueue_new(&mut rest, position, name, now_ms, effects) {
-                let mut is_first = true;
-                let run = rest.split_while(|_| std::mem::take(&mut is_first));
-                effects.push(Effect::PublishRejected { position, count: 1, records: run.records });
-                self.report_refusal(name, reason, now_ms, effects);
+                continue;
+            }
+            let previous_ms = self.producer(name).map(Producer::last_seen_ms);
+            let producer = Some((name, previous_ms.unwrap_or(0)));
+            match self.split_accepted(rest, name, previous_ms.is_some(), now_ms) {
+                Ok(batch) => return Some(AcceptedRun { batch, position, producer }),
+                Err(reason) => {
+                    let mut is_first = true;
+                    let run = rest.split_while(|_| std::mem::take(&mut is_first));
+                    effects.push(Effect::PublishRejected { position, count: 1, records: run.records });
+                    self.report_refusal(name, reason, now_ms, effects);
+                }
             }
         }
     }
 
-    /// Enqueues new messages of a producer from the start of `rest`, or returns why the first one is refused.
-    fn enqueue_new(
+    /// Removes new messages of a producer from the start of `rest`, or returns why the first one is refused.
+    fn split_accepted(
         &mut self,
         rest: &mut Batch,
-        position: u32,
         name: &[u8],
+        is_known: bool,
         now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<(), &'static str> {
-        let previous_ms = self.producer(name).map(Producer::last_seen_ms);
-        if previous_ms.is_none() && !self.make_room_for_producers(1, now_ms) {
+    ) -> Result<Batch, &'static str> {
+        if !is_known && !self.make_room_for_producers(1, now_ms) {
             return Err(TOO_MANY_PRODUCERS);
         }
         let (run, numbers) = split_new(rest, name, self.producer(name), now_ms);
         if run.count == 0 {
             return Err(TOO_MANY_GAPS);
         }
-        let before = effects.len();
         self.checker().run = Some(Run { producer: name.to_vec(), numbers, count: run.count });
-        self.enqueue_without_duplicates(&run, position, now_ms, effects);
+        Ok(run)
+    }
+
+    /// Completes a run that the queue has enqueued. Its effects begin at the index `before`.
+    pub(super) fn finish_run(
+        &mut self,
+        run: &AcceptedRun<'_>,
+        before: usize,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some((name, previous_ms)) = run.producer else { return };
         if self.checker().run.take().is_some() && self.options.deduplication.is_some() {
-            self.record_dropped(name, &run, &effects[before..], now_ms);
+            self.record_dropped(name, &run.batch, &effects[before..], now_ms);
         }
-        let is_shared = |producer: &mut Producer| {
-            producer.set_connection(run.publisher, previous_ms.unwrap_or(0), now_ms)
-        };
+        let is_shared =
+            |producer: &mut Producer| producer.set_connection(run.batch.publisher, previous_ms, now_ms);
         if self.producer_mut(name).is_some_and(is_shared) {
             let name = String::from_utf8_lossy(name).into_owned();
             effects.push(Effect::Notify(Box::new(Notice::SharedProducerName(name))));
         }
-        Ok(())
     }
 
     /// Records the numbers of messages that deduplication by ID has dropped, because they are not missing.
@@ -237,8 +293,8 @@ impl Queue {
     }
 
     /// Records the numbers of messages that were added, if they belong to the current run.
-    pub(super) fn record_sequences(&mut self, batch: &Batch, now_ms: u64) {
-        let Some(run) = self.features.sequences.as_mut().and_then(|checker| checker.run.take()) else {
+    pub(super) fn record_batch(&mut self, batch: &Batch, now_ms: u64) {
+        let Some(run) = self.state.as_mut().and_then(|checker| checker.run.take()) else {
             return;
         };
         if batch.count == run.count {
@@ -253,9 +309,9 @@ impl Queue {
         if numbers.is_empty() {
             return;
         }
-        self.change_tables(Change::Sequences(name.into(), numbers.into(), now_ms));
+        self.tables.change(self.states, self.options, Change::Sequences(name.into(), numbers.into(), now_ms));
         let newest_gap = || self.producer(name)?.gaps().next_back();
-        if self.detects_gaps() && newest_gap().is_some_and(|(.., since_ms)| since_ms == now_ms) {
+        if self.options.detects_gaps() && newest_gap().is_some_and(|(.., since_ms)| since_ms == now_ms) {
             self.checker().with_new_gaps.insert(name.to_vec());
         }
     }
@@ -268,8 +324,8 @@ impl Queue {
     }
 
     /// Whether a transaction must fail because of a limit for producers.
-    pub(super) fn refuses_producers(&mut self, batch: &Batch) -> bool {
-        let Some((producers, (first, _))) = self.producers().zip(batch::read(&batch.records)) else {
+    pub(super) fn refuses(&mut self, batch: &Batch) -> bool {
+        let Some((producers, (first, _))) = self.tables.producers().zip(batch::read(&batch.records)) else {
             return false;
         };
         // The messages of a transaction arrive with its commit.
@@ -285,9 +341,9 @@ impl Queue {
     }
 
     /// Records the numbers in a transaction. Returns the message numbers of duplicates.
-    pub(super) fn record_committed_sequences(&mut self, first: u64, batch: &Batch, now_ms: u64) -> Vec<u64> {
+    pub(super) fn record_transaction(&mut self, first: u64, batch: &Batch, now_ms: u64) -> Vec<u64> {
         let mut duplicates = Vec::new();
-        if self.producers().is_none() {
+        if self.tables.producers().is_none() {
             return duplicates;
         }
         for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
@@ -303,33 +359,16 @@ impl Queue {
         duplicates
     }
 
-    /// Replays the messages of a transaction. Its log record was written before the queue checked them, and a crash
-    /// may have followed at once. So the replay records their numbers and drops duplicates itself.
-    pub fn replay_transaction(&mut self, first: u64, batch: &Batch) {
-        let before = self.ready;
-        self.replay_enqueue(first, batch);
-        // Otherwise the cold store has the result of the check.
-        let is_unchecked = self.ready > before;
-        let Some(producers) = self.tables.as_mut().and_then(|tables| tables.producers_mut()) else { return };
-        let at_ms = batch::read(&batch.records).map_or(0, |(message, _)| message.enqueued_ms);
-        for (seq, name, number) in sequences(first, &batch.records) {
-            if is_unchecked && producers.get(name).is_some_and(|known| known.has_received(number)) {
-                self.ready -= self.messages.settle(seq, seq + 1);
-            }
-            producers.record(name, &[(number, 1)], at_ms);
-        }
-    }
-
     /// Forgets the producers that were unseen for longest. Returns false if there are too few of them.
     fn make_room_for_producers(&mut self, count: u64, now_ms: u64) -> bool {
-        let count_max = self.settings().producers.map_or(0, |settings| settings.producers_max);
-        let excess = (self.producers().map_or(0, Producers::count) + count).saturating_sub(count_max);
+        let count_max = self.options.settings().producers.map_or(0, |settings| settings.producers_max);
+        let excess = (self.tables.producers().map_or(0, Producers::count) + count).saturating_sub(count_max);
         (0..excess.min(count))
             .all(|_| self.next_unseen(now_ms).is_some_and(|name| self.forget_producer(name)))
     }
 
     fn next_unseen(&mut self, now_ms: u64) -> Option<Vec<u8>> {
-        let (producers, checker) = (self.tables.as_ref()?.producers()?, self.features.sequences.as_mut()?);
+        let (producers, checker) = (self.tables.producers()?, self.state.as_mut()?);
         let free_at_ms = |producer: &Producer| producer.last_seen_ms() + UNSEEN_MS_MIN;
         loop {
             if checker.unseen.is_empty() && now_ms >= checker.search_at_ms {
@@ -351,7 +390,7 @@ impl Queue {
     pub(super) fn forget_producer(&mut self, name: Vec<u8>) -> bool {
         let is_known = self.producer(&name).is_some();
         if is_known {
-            self.change_tables(Change::ForgetProducer(name));
+            self.tables.change(self.states, self.options, Change::ForgetProducer(name));
         }
         is_known
     }
@@ -371,14 +410,9 @@ impl Queue {
 
     /// Reports the gaps that have reached [`GAP_AGE_MS`] since the last check, once for each producer.
     pub(super) fn report_gaps(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let checker = self
-            .features
-            .sequences
-            .as_mut()
-            .filter(|checker| checker.due_at_ms().is_some_and(|at_ms| at_ms <= now_ms));
-        let Some((checker, producers)) =
-            checker.zip(self.tables.as_ref().and_then(|tables| tables.producers()))
-        else {
+        let checker =
+            self.state.as_mut().filter(|checker| checker.due_at_ms().is_some_and(|at_ms| at_ms <= now_ms));
+        let Some((checker, producers)) = checker.zip(self.tables.producers()) else {
             return;
         };
         let checked_ms = std::mem::replace(&mut checker.gaps_checked_ms, now_ms);
@@ -394,12 +428,5 @@ impl Queue {
             }
             !young.is_empty()
         });
-    }
-
-    pub(super) fn producer_stats(&self) -> Option<ProducerStats> {
-        let (producers, checker) = (self.producers()?, self.features.sequences.as_ref()?);
-        let with_gaps = producers.iter().take_while(|_| self.detects_gaps());
-        let missing = with_gaps.map(|(_, producer)| producer.missing_count()).fold(0, u64::saturating_add);
-        Some(ProducerStats { count: producers.count(), missing, ..checker.stats.clone() })
     }
 }

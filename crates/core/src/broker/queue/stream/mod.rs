@@ -16,9 +16,14 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 pub use names::OffsetInfo;
+pub(super) use names::accepts_name;
 
-use super::tables::Change;
-use super::{ConsumerId, ConsumerSpec, Effect, GetReply, Queue, QueueCommand, SeqRange};
+use super::consumers::QueueConsumers;
+use super::counters::Counters;
+use super::lanes::SegmentPosition;
+use super::states::MessageStates;
+use super::tables::{Change, QueueTables};
+use super::{ConsumerId, ConsumerSpec, Effect, GetReply, Options, QueueCommand, SeqRange};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::Batch;
 use names::Names;
@@ -56,11 +61,37 @@ pub struct StreamStats {
     pub missed_messages: u64,
 }
 
+/// The parts of its queue that a stream works on.
+pub(super) struct StreamQueue<'q> {
+    pub(super) options: &'q Options,
+    pub(super) states: &'q mut MessageStates,
+    pub(super) consumers: &'q mut QueueConsumers,
+    pub(super) counters: &'q mut Counters,
+    pub(super) tables: &'q mut QueueTables,
+}
+
 impl Stream {
+    pub(super) fn configure(&mut self, queue: &mut StreamQueue<'_>, initial_offset: u64) {
+        if queue.tables.offsets().is_none() {
+            queue.tables.change(queue.states, queue.options, Change::BecomeStream);
+        }
+        // A consumer may have started after offsets that a failed commit had reserved. The log does not know these.
+        let stored = queue.tables.offsets().into_iter().flatten().map(|(_, stored)| stored.offset);
+        let floor = stored.fold(initial_offset, u64::max);
+        queue.states.messages.lanes.raise_floor(floor);
+        self.retention.check_now();
+    }
+
+    /// Keeps logged messages from the consumers until they are synced.
+    pub(super) fn hide_until_synced(&mut self, first: u64, effects: &mut Vec<Effect>) {
+        self.unsynced.push_back(first);
+        effects.push(Effect::AwaitSync);
+    }
+
     /// Executes the stream's part of a command and returns the rest.
     pub(super) fn execute(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut StreamQueue<'_>,
         command: QueueCommand,
         now_ms: u64,
         effects: &mut Vec<Effect>,
@@ -97,14 +128,14 @@ impl Stream {
     }
 
     /// Wakes the consumers that a command of the queue may let continue.
-    fn observe(&mut self, queue: &mut Queue, command: &QueueCommand) {
+    fn observe(&mut self, queue: &mut StreamQueue<'_>, command: &QueueCommand) {
         match command {
             QueueCommand::Credit(id, _) | QueueCommand::Resume(id) | QueueCommand::SetPrefetch(id, _) => {
                 return self.wake(*id);
             }
             QueueCommand::Synced => drop(self.unsynced.pop_front()),
             QueueCommand::ChunkLoaded(first, _) => {
-                self.retention.add_loaded(queue, *first, self.readers.len());
+                self.retention.add_loaded(queue.states, *first, self.readers.len());
             }
             QueueCommand::ReleaseReservation(_) => {}
             _ => return,
@@ -114,13 +145,13 @@ impl Stream {
 
     fn add_consumer(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut StreamQueue<'_>,
         mut spec: ConsumerSpec,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
         let Some(arguments) = spec.stream.take() else { return };
-        let (id, offset, name) = (spec.id, queue.offset_of(arguments.start), arguments.name.clone());
+        let (id, offset, name) = (spec.id, offset_of(queue.states, arguments.start), arguments.name.clone());
         if !matches!(arguments.start, StreamStart::TimeMs(_)) {
             effects.push(Effect::StreamPosition(id, offset));
         }
@@ -137,7 +168,7 @@ impl Stream {
 
     fn settle(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut StreamQueue<'_>,
         id: ConsumerId,
         ranges: &[SeqRange],
         requeues: bool,
@@ -179,20 +210,22 @@ impl Stream {
     }
 
     /// Returns the offset from which consumers must not receive messages yet.
-    fn visible_end(&self, queue: &Queue) -> u64 {
-        let reserved = queue.reservations.iter().map(|reservation| reservation.first);
-        reserved.chain(self.unsynced.front().copied()).fold(queue.offsets().end, u64::min)
-    }
-
-    fn may_deliver(queue: &Queue) -> bool {
-        !queue.options.paused && !queue.are_deliveries_recovering
+    fn visible_end(&self, states: &MessageStates) -> u64 {
+        let reserved = states.reservations.iter().map(|reservation| reservation.first);
+        reserved.chain(self.unsynced.front().copied()).fold(retained_offsets(states).end, u64::min)
     }
 
     /// Delivers messages, and does everything else that is due.
-    pub(super) fn work(&mut self, queue: &mut Queue, now_ms: u64, effects: &mut Vec<Effect>) {
-        let (end, mut examined) = (self.visible_end(queue), 0);
+    pub(super) fn work(
+        &mut self,
+        queue: &mut StreamQueue<'_>,
+        may_deliver: bool,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (end, mut examined) = (self.visible_end(queue.states), 0);
         while examined < MESSAGES_PER_STEP
-            && Self::may_deliver(queue)
+            && may_deliver
             && let Some(id) = self.turns.pop_front()
         {
             let Some(reader) = self.readers.get_mut(&id) else { continue };
@@ -212,95 +245,49 @@ impl Stream {
         }
     }
 
-    pub(super) fn due_at_ms(&self, queue: &Queue) -> u64 {
-        if !self.turns.is_empty() && Self::may_deliver(queue) {
+    pub(super) fn due_at_ms(&self, may_deliver: bool) -> u64 {
+        if !self.turns.is_empty() && may_deliver {
             0
         } else {
             self.retention.due_at_ms().min(self.names.due_at_ms())
         }
     }
 
-    pub(super) fn spill_candidates(
-        &mut self,
-        queue: &Queue,
-        bytes: usize,
-    ) -> Vec<super::lanes::SegmentPosition> {
-        self.retention.spill_candidates(queue, bytes)
+    pub(super) fn spill_candidates(&mut self, states: &MessageStates, bytes: usize) -> Vec<SegmentPosition> {
+        self.retention.spill_candidates(states, bytes)
     }
 
-    pub(super) fn stats(&self, queue: &Queue, to_unix_ms: &dyn Fn(u64) -> u64) -> StreamStats {
-        let first_offset = queue.offsets().start;
+    pub(super) fn stats(&self, states: &MessageStates, to_unix_ms: &dyn Fn(u64) -> u64) -> StreamStats {
+        let first_offset = retained_offsets(states).start;
         StreamStats {
             first_offset,
-            committed_offset: i64::try_from(self.visible_end(queue)).unwrap_or(i64::MAX) - 1,
-            first_timestamp: queue.arrival_ms(first_offset).map(to_unix_ms),
-            segments: queue.messages.lanes.get(0).segments.len() as u64,
+            committed_offset: i64::try_from(self.visible_end(states)).unwrap_or(i64::MAX) - 1,
+            first_timestamp: states.messages.arrival_ms(first_offset).map(to_unix_ms),
+            segments: states.lanes().get(0).segments.len() as u64,
             stream_bytes: self.retention.bytes(),
             missed_messages: self.missed,
         }
     }
 }
 
-impl Queue {
-    #[inline]
-    pub(super) fn is_stream(&self) -> bool {
-        self.settings().stream.is_some()
-    }
+/// Returns the offsets of the retained messages and of those in commits that have not ended.
+fn retained_offsets(states: &MessageStates) -> std::ops::Range<u64> {
+    let lane = states.lanes().get(0);
+    let first = lane.next_alive(0).map_or(lane.next_seq, |(_, first)| first);
+    states.reservations.iter().map(|reservation| reservation.first).fold(first, u64::min)..lane.next_seq
+}
 
-    /// Returns `None` if the queue is not the leader of a stream.
-    pub(super) fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut Self) -> T) -> Option<T> {
-        let mut stream = self.features.stream.take()?;
-        let result = work(&mut stream, self);
-        self.features.stream = Some(stream);
-        Some(result)
-    }
-
-    pub(super) fn configure_stream(&mut self) {
-        let Some(settings) = self.settings().stream else { return };
-        if self.stored_offsets().is_none() {
-            self.change_tables(Change::BecomeStream);
+/// Returns the offset for a start. For a time it is the start of a segment, so that no chunk must be read.
+pub(super) fn offset_of(states: &MessageStates, start: StreamStart) -> u64 {
+    let (all, segments) = (retained_offsets(states), &states.lanes().get(0).segments);
+    let offset = match start {
+        StreamStart::Offset(offset) => offset,
+        StreamStart::BeforeEnd(count) => all.end.saturating_sub(count),
+        StreamStart::TimeMs(at_ms) => {
+            let earlier =
+                segments.partition_point(|segment| segment.span > 0 && segment.first_enqueued_ms < at_ms);
+            segments.get(earlier.saturating_sub(1)).map_or(0, |segment| segment.first)
         }
-        // A consumer may have started after offsets that a failed commit had reserved. The log does not know these.
-        let stored = self.stored_offsets().into_iter().flatten().map(|(_, stored)| stored.offset);
-        let floor = stored.fold(settings.initial_offset, u64::max);
-        self.messages.lanes.raise_floor(floor);
-        self.features.stream.get_or_insert_default().retention.check_now();
-    }
-
-    /// Keeps logged messages from the consumers of a stream. A group delivers nothing before its commit anyway.
-    #[inline]
-    pub(super) fn hide_until_synced(&mut self, first: u64, effects: &mut Vec<Effect>) {
-        if let Some(stream) = self.features.stream.as_mut().filter(|_| !self.options.replicated) {
-            stream.unsynced.push_back(first);
-            effects.push(Effect::AwaitSync);
-        }
-    }
-
-    /// Returns the offsets of the retained messages and of those in commits that have not ended.
-    fn offsets(&self) -> std::ops::Range<u64> {
-        let lane = self.messages.lanes.get(0);
-        let first = lane.next_alive(0).map_or(lane.next_seq, |(_, first)| first);
-        self.reservations.iter().map(|reservation| reservation.first).fold(first, u64::min)..lane.next_seq
-    }
-
-    /// Returns the offset for a start. For a time it is the start of a segment, so that no chunk must be read.
-    pub(super) fn offset_of(&self, start: StreamStart) -> u64 {
-        let (all, segments) = (self.offsets(), &self.messages.lanes.get(0).segments);
-        let offset = match start {
-            StreamStart::Offset(offset) => offset,
-            StreamStart::BeforeEnd(count) => all.end.saturating_sub(count),
-            StreamStart::TimeMs(at_ms) => {
-                let earlier =
-                    segments.partition_point(|segment| segment.span > 0 && segment.first_enqueued_ms < at_ms);
-                segments.get(earlier.saturating_sub(1)).map_or(0, |segment| segment.first)
-            }
-        };
-        offset.clamp(all.start, all.end)
-    }
-
-    /// Returns when a message arrived. If it is only on disk, this is the time of its segment.
-    pub(super) fn arrival_ms(&self, seq: u64) -> Option<u64> {
-        let segment = self.segment_of(seq)?;
-        Some(segment.message(seq).map_or(segment.first_enqueued_ms, |message| message.enqueued_ms))
-    }
+    };
+    offset.clamp(all.start, all.end)
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Stream;
+use super::{Stream, StreamQueue, offset_of, retained_offsets};
 use crate::broker::arguments::StreamStart;
-use crate::broker::queue::tables::{Change, StoredOffset};
-use crate::broker::queue::{ConsumerId, ConsumerSpec, OperationResult, Queue};
+use crate::broker::queue::tables::{Change, QueueTables, StoredOffset};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, OperationResult};
 
 /// Changed offsets are stored after this time.
 const STORE_DELAY_MS: u64 = 200;
@@ -74,7 +74,7 @@ impl Names {
 }
 
 impl Stream {
-    pub(super) fn cancel(&mut self, queue: &mut Queue, id: ConsumerId, now_ms: u64) {
+    pub(super) fn cancel(&mut self, queue: &mut StreamQueue<'_>, id: ConsumerId, now_ms: u64) {
         let name = self.readers.get(&id).and_then(|reader| reader.name()).unwrap_or_default().to_owned();
         let Some(state) = self.names.in_use.get_mut(&name) else { return self.remove_reader(id) };
         state.members.retain(|member| member.id != id);
@@ -86,14 +86,14 @@ impl Stream {
         self.elect(queue, &name, now_ms);
     }
 
-    pub(super) fn elect_all(&mut self, queue: &mut Queue, now_ms: u64) {
+    pub(super) fn elect_all(&mut self, queue: &mut StreamQueue<'_>, now_ms: u64) {
         for name in self.names.in_use.keys().cloned().collect::<Vec<_>>() {
             self.elect(queue, &name, now_ms);
         }
     }
 
     /// Activates the first consumer of a name. One that is still there first settles its deliveries.
-    pub(super) fn elect(&mut self, queue: &mut Queue, name: &str, now_ms: u64) {
+    pub(super) fn elect(&mut self, queue: &mut StreamQueue<'_>, name: &str, now_ms: u64) {
         let Some(state) = self.names.in_use.get(name) else { return };
         let may_start = |member: &&Member| member.was_active || !queue.consumers.are_recovering();
         let (old, new) = (state.active, state.members.iter().find(may_start).map(|member| member.id));
@@ -111,7 +111,7 @@ impl Stream {
         }
         if let Some((id, reader)) = new.and_then(|id| Some((id, self.readers.get_mut(&id)?))) {
             reader.set_paused(false);
-            if let Some(stored) = queue.stored_offset(name).filter(|_| old != new) {
+            if let Some(stored) = queue.tables.stored_offset(name).filter(|_| old != new) {
                 reader.move_to(stored.offset);
             }
             self.store_offset(queue, name, id, now_ms);
@@ -123,19 +123,20 @@ impl Stream {
         }
     }
 
-    fn store_offset(&self, queue: &mut Queue, name: &str, id: ConsumerId, now_ms: u64) {
+    fn store_offset(&self, queue: &mut StreamQueue<'_>, name: &str, id: ConsumerId, now_ms: u64) {
         let Some(offset) = self.readers.get(&id).map(|reader| reader.offset_to_store()) else { return };
         let is_current =
             |stored: StoredOffset| stored.offset == offset && now_ms < stored.used_ms + CLEANUP_INTERVAL_MS;
-        if !queue.stored_offset(name).is_some_and(is_current) {
-            queue.change_tables(Change::Offset(
-                name.to_owned(),
-                Some(StoredOffset { offset, used_ms: now_ms }),
-            ));
+        if !queue.tables.stored_offset(name).is_some_and(is_current) {
+            queue.tables.change(
+                queue.states,
+                queue.options,
+                Change::Offset(name.to_owned(), Some(StoredOffset { offset, used_ms: now_ms })),
+            );
         }
     }
 
-    pub(super) fn store_due_offsets(&mut self, queue: &mut Queue, now_ms: u64) {
+    pub(super) fn store_due_offsets(&mut self, queue: &mut StreamQueue<'_>, now_ms: u64) {
         if now_ms < self.names.store_at_ms {
             return;
         }
@@ -145,12 +146,13 @@ impl Stream {
         // The first cleanup waits for one interval, so that consumers can return after a long stop of the broker.
         if (1..=now_ms).contains(&self.names.cleanup_at_ms) {
             let unused = queue
-                .stored_offsets()
+                .tables
+                .offsets()
                 .into_iter()
                 .flatten()
                 .filter(|(_, stored)| stored.used_ms + UNUSED_MS_MAX < now_ms);
             for name in unused.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-                queue.change_tables(Change::Offset(name, None));
+                queue.tables.change(queue.states, queue.options, Change::Offset(name, None));
             }
         }
         if self.names.cleanup_at_ms <= now_ms {
@@ -159,25 +161,26 @@ impl Stream {
         self.names.store_at_ms = self.names.cleanup_at_ms;
     }
 
-    pub(in crate::broker::queue) fn offsets(&self, queue: &Queue, now_ms: u64) -> Vec<OffsetInfo> {
-        let all = queue.offsets();
+    pub(in crate::broker::queue) fn offsets(&self, queue: &StreamQueue<'_>, now_ms: u64) -> Vec<OffsetInfo> {
+        let all = retained_offsets(queue.states);
         let describe = |(name, stored): (&String, &StoredOffset)| {
             let next = stored.offset.clamp(all.start, all.end);
+            let arrived_ms = queue.states.messages.arrival_ms(next);
             OffsetInfo {
                 name: name.clone(),
                 offset: stored.offset,
                 lag: all.end - next,
-                lag_seconds: queue.arrival_ms(next).map_or(0, |at_ms| now_ms.saturating_sub(at_ms) / 1000),
+                lag_seconds: arrived_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms) / 1000),
                 consumer: self.names.in_use.get(name).and_then(|state| state.active),
             }
         };
-        queue.stored_offsets().into_iter().flatten().map(describe).collect()
+        queue.tables.offsets().into_iter().flatten().map(describe).collect()
     }
 
     /// Stores an offset for an operator, or deletes it.
     pub(in crate::broker::queue) fn set_offset(
         &self,
-        queue: &mut Queue,
+        queue: &mut StreamQueue<'_>,
         name: String,
         start: Option<StreamStart>,
         now_ms: u64,
@@ -185,32 +188,22 @@ impl Stream {
         if self.names.in_use.contains_key(&name) {
             return OperationResult::Conflict(format!("a consumer uses the name '{name}': stop it first"));
         }
-        if start.is_none() && queue.stored_offset(&name).is_none() {
+        if start.is_none() && queue.tables.stored_offset(&name).is_none() {
             return OperationResult::NotFound;
         }
-        if !queue.accepts_consumer_name(&name) {
+        if !accepts_name(queue.tables, &name) {
             return OperationResult::Conflict(format!(
                 "the stream has {NAMES_MAX} offsets: delete unused ones"
             ));
         }
-        let stored = start.map(|start| StoredOffset { offset: queue.offset_of(start), used_ms: now_ms });
-        queue.change_tables(Change::Offset(name, stored));
+        let stored =
+            start.map(|start| StoredOffset { offset: offset_of(queue.states, start), used_ms: now_ms });
+        queue.tables.change(queue.states, queue.options, Change::Offset(name, stored));
         OperationResult::Done(1)
     }
 }
 
-impl Queue {
-    pub(super) fn stored_offsets(&self) -> Option<&BTreeMap<String, StoredOffset>> {
-        self.tables.as_ref()?.offsets()
-    }
-
-    fn stored_offset(&self, name: &str) -> Option<StoredOffset> {
-        self.stored_offsets()?.get(name).copied()
-    }
-
-    /// Whether the stream can store an offset under this name.
-    #[must_use]
-    pub fn accepts_consumer_name(&self, name: &str) -> bool {
-        self.stored_offsets().is_none_or(|offsets| offsets.len() < NAMES_MAX || offsets.contains_key(name))
-    }
+/// Whether the stream can store an offset under this name.
+pub(in crate::broker::queue) fn accepts_name(tables: &QueueTables, name: &str) -> bool {
+    tables.offsets().is_none_or(|offsets| offsets.len() < NAMES_MAX || offsets.contains_key(name))
 }

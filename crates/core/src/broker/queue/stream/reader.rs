@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
+use super::{StreamQueue, retained_offsets};
 use crate::broker::arguments::{StreamConsumer, StreamStart};
 use crate::broker::queue::consumers::MessageSource;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::segment::Segment;
-use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, Queue, SeqRange};
+use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, SeqRange};
 use crate::broker::seq_set::SeqSet;
 
 #[derive(Debug)]
@@ -114,17 +115,22 @@ impl Reader {
     }
 
     /// Delivers messages of one segment, below the offset `end`.
-    pub(super) fn take_turn(&mut self, queue: &mut Queue, end: u64, effects: &mut Vec<Effect>) -> Turn {
+    pub(super) fn take_turn(
+        &mut self,
+        queue: &mut StreamQueue<'_>,
+        end: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Turn {
         self.is_in_turns = false;
         if self.is_paused || queue.consumers.can_receive(self.id) != Some(true) {
             return Turn::default();
         }
-        let missed = self.skip_deleted(queue.offsets().start, effects);
+        let missed = self.skip_deleted(retained_offsets(queue.states).start, effects);
         let requeued = self.requeued.first();
         let range = requeued.clone().unwrap_or(self.cursor..end);
-        let next = queue.messages.lanes.get(0).next_alive(range.start).filter(|(_, seq)| *seq < range.end);
+        let next = queue.states.lanes().get(0).next_alive(range.start).filter(|(_, seq)| *seq < range.end);
         let at = next.map(|(index, _)| SegmentPosition { lane: 0, index });
-        let Some(at) = at.filter(|at| queue.ensure_hot(*at, effects)) else {
+        let Some(at) = at.filter(|at| queue.states.messages.ensure_hot(*at, effects)) else {
             return Turn {
                 examined: 0,
                 missed,
@@ -132,8 +138,8 @@ impl Reader {
             };
         };
         // Only once per segment: while memory is short, the next chunks would be loaded again in each turn.
-        if queue.messages.get(at).is_some_and(|segment| range.start <= segment.first) {
-            queue.read_ahead(at, effects);
+        if queue.states.messages.get(at).is_some_and(|segment| range.start <= segment.first) {
+            queue.states.messages.read_ahead(at, effects);
         }
         let reached = self.deliver(queue, at, range.clone(), requeued.is_some(), effects);
         match requeued {
@@ -156,13 +162,13 @@ impl Reader {
     /// Returns the offset at which the reader continues.
     fn deliver(
         &mut self,
-        queue: &mut Queue,
+        queue: &mut StreamQueue<'_>,
         at: SegmentPosition,
         range: Range<u64>,
         redelivered: bool,
         effects: &mut Vec<Effect>,
     ) -> u64 {
-        let Some(segment) = queue.messages.get(at) else { return range.start };
+        let Some(segment) = queue.states.messages.get(at) else { return range.start };
         let (next, end) = (range.start, range.end.min(segment.end()));
         let mut source = Matches {
             segment,

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 
+use super::StreamQueue;
 use crate::broker::batch::Batch;
-use crate::broker::queue::Queue;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::segment::{Segment, StoreState};
+use crate::broker::queue::states::MessageStates;
 
 const CHECK_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of segments that one command deletes.
@@ -47,17 +48,17 @@ impl Retention {
 
     /// Deletes segments that exceed a limit. The one with the last message before `end` stays. Returns whether it
     /// has deleted any.
-    pub(super) fn enforce(&mut self, queue: &mut Queue, end: u64, now_ms: u64) -> bool {
-        let Some(settings) = queue.settings().stream else { return false };
+    pub(super) fn enforce(&mut self, queue: &mut StreamQueue<'_>, end: u64, now_ms: u64) -> bool {
+        let Some(settings) = queue.options.settings().stream else { return false };
         // The command has dropped duplicates if it has settled messages.
-        if now_ms >= self.check_at_ms || !queue.messages.settled.is_empty() {
+        if now_ms >= self.check_at_ms || !queue.states.messages.settled.is_empty() {
             self.check_at_ms = now_ms + CHECK_INTERVAL_MS;
-            self.bytes = queue.messages.segments().map(|segment| segment.extent().0).sum();
+            self.bytes = queue.states.messages.segments().map(|segment| segment.extent().0).sum();
         }
         let mut deleted = 0;
         while deleted < SEGMENTS_PER_STEP
             && let Some(oldest) =
-                queue.messages.lanes.get(0).segments.front().filter(|oldest| oldest.end() < end)
+                queue.states.lanes().get(0).segments.front().filter(|oldest| oldest.end() < end)
         {
             let (bytes, last_ms) = oldest.extent();
             let is_too_large = settings.bytes_max.is_some_and(|max| self.bytes > max);
@@ -66,7 +67,7 @@ impl Retention {
             if oldest.alive == 0 || !is_too_large && !is_too_old {
                 break;
             }
-            queue.ready -= queue.messages.settle(oldest.first, oldest.end());
+            queue.states.drop_ready(oldest.first, oldest.end());
             self.bytes = self.bytes.saturating_sub(bytes);
             deleted += 1;
         }
@@ -75,14 +76,14 @@ impl Retention {
     }
 
     /// Notes a chunk that is about to be loaded, and drops earlier ones.
-    pub(super) fn add_loaded(&mut self, queue: &mut Queue, first: u64, consumers: usize) {
+    pub(super) fn add_loaded(&mut self, states: &mut MessageStates, first: u64, consumers: usize) {
         let excess = self.loaded.len().saturating_sub(LOADED_CHUNKS + LOADED_CHUNKS_PER_CONSUMER * consumers);
         for first in self.loaded.drain(..excess) {
             let is_stored = |at: &SegmentPosition| {
-                queue.messages.get(*at).is_some_and(|segment| segment.store_state == StoreState::Stored)
+                states.messages.get(*at).is_some_and(|segment| segment.store_state == StoreState::Stored)
             };
-            if let Some(at) = queue.messages.position_of_first(first).filter(is_stored) {
-                queue.drop_bytes(at);
+            if let Some(at) = states.messages.position_of_first(first).filter(is_stored) {
+                states.drop_bytes(at);
             }
         }
         self.loaded.push_back(first);
@@ -90,18 +91,22 @@ impl Retention {
 
     /// Returns segments of about this size: the oldest published ones, because most consumers read the newest, then
     /// the loaded ones.
-    pub(super) fn spill_candidates(&mut self, queue: &Queue, mut bytes: usize) -> Vec<SegmentPosition> {
-        let lane = queue.messages.lanes.get(0);
+    pub(super) fn spill_candidates(
+        &mut self,
+        states: &MessageStates,
+        mut bytes: usize,
+    ) -> Vec<SegmentPosition> {
+        let lane = states.lanes().get(0);
         let first_hot =
             lane.segments.range(lane.position_from(self.hot_from)..).find(|segment| segment.is_hot());
         self.hot_from = first_hot.map_or(lane.next_seq, |segment| segment.first);
         let published = (lane.position_from(self.hot_from)..lane.segments.len())
             .map(|index| SegmentPosition { lane: 0, index });
-        let loaded = self.loaded.iter().filter_map(|first| queue.messages.position_of_first(*first));
+        let loaded = self.loaded.iter().filter_map(|first| states.messages.position_of_first(*first));
         let mut candidates = Vec::new();
         for at in published.chain(loaded) {
             let Some(segment) =
-                queue.messages.get(at).filter(|segment| segment.is_hot() && !segment.is_open())
+                states.messages.get(at).filter(|segment| segment.is_hot() && !segment.is_open())
             else {
                 continue;
             };

@@ -16,7 +16,7 @@ impl TestQueue {
     }
 
     fn check_segments(&self) {
-        let messages = &self.queue.messages;
+        let messages = &self.queue.states.messages;
         let hot_bytes: usize = messages.segments().map(|segment| segment.hot_bytes()).sum();
         assert_eq!(messages.hot_bytes(), hot_bytes, "wrong memory usage");
         let mut end = 0;
@@ -41,26 +41,26 @@ impl TestQueue {
     }
 
     fn check_counts(&self) {
-        let queue = &self.queue;
-        let withheld = queue.withheld.len() as u64;
-        assert_eq!(queue.messages.alive, queue.ready + queue.unacked + withheld);
-        let alive: u64 = queue.messages.segments().map(|segment| u64::from(segment.alive)).sum();
-        assert_eq!(queue.messages.alive, alive);
-        let all = queue.messages.segments().flat_map(|segment| segment.alive());
-        assert_eq!(queue.ready, all.filter(|seq| queue.is_ready(*seq)).count() as u64);
+        let states = &self.queue.states;
+        let withheld = states.withheld().len() as u64;
+        assert_eq!(states.messages.alive, states.ready() + states.unacked() + withheld);
+        let alive: u64 = states.messages.segments().map(|segment| u64::from(segment.alive)).sum();
+        assert_eq!(states.messages.alive, alive);
+        let all = states.messages.segments().flat_map(|segment| segment.alive());
+        assert_eq!(states.ready(), all.filter(|seq| states.is_ready(*seq)).count() as u64);
         assert!(
-            queue
-                .requeued
+            states
+                .requeued()
                 .iter()
-                .all(|seq| *seq < queue.messages.cursor(*seq) && queue.messages.is_alive(*seq))
+                .all(|seq| *seq < states.messages.cursor(*seq) && states.messages.is_alive(*seq))
         );
-        assert!(queue.late_arrivals.is_subset(&queue.requeued));
-        assert!(queue.withheld.iter().all(|seq| queue.messages.is_alive(*seq) && !queue.is_ready(*seq)));
+        assert!(states.late_arrivals().is_subset(states.requeued()));
+        assert!(states.withheld().iter().all(|seq| states.messages.is_alive(*seq) && !states.is_ready(*seq)));
         let limited = self.was_limited;
         // A message that was dropped while it was not in memory leaves its due time in the set.
-        let is_dropped = |seq: u64| !queue.messages.is_alive(seq) || queue.withheld.contains(&seq);
-        let expires = |seq: u64| queue.is_ready(seq) || limited && is_dropped(seq);
-        assert!(queue.due_times.all(expires), "only ready messages may have due times");
+        let is_dropped = |seq: u64| !states.messages.is_alive(seq) || states.withheld().contains(&seq);
+        let expires = |seq: u64| states.is_ready(seq) || limited && is_dropped(seq);
+        assert!(states.due_times.all(expires), "only ready messages may have due times");
     }
 
     /// Compares every message with the model. Expired and dropped messages cause no effect, so their state is
@@ -69,13 +69,13 @@ impl TestQueue {
         let (queue, dead_letters) = (&self.queue, self.options.dead_letters);
         let (mut left, mut dropped) = (Vec::new(), Vec::new());
         for (seq, expected) in &mut self.model {
-            let state = if !queue.messages.is_alive(*seq) {
+            let state = if !queue.states.messages.is_alive(*seq) {
                 ExpectedState::Settled
-            } else if queue.is_ready(*seq) {
+            } else if queue.states.is_ready(*seq) {
                 ExpectedState::Ready
-            } else if let Some(due_at_ms) = queue.retries.due_at_ms(*seq) {
+            } else if let Some(due_at_ms) = queue.states.retries().due_at_ms(*seq) {
                 ExpectedState::Delayed(due_at_ms)
-            } else if queue.withheld.contains(seq) {
+            } else if queue.states.withheld().contains(seq) {
                 ExpectedState::Withheld
             } else {
                 ExpectedState::Unacked(0)
@@ -109,7 +109,7 @@ impl TestQueue {
         }
         let alive =
             self.model.values().filter(|expected| expected.state != ExpectedState::Settled).count() as u64;
-        assert_eq!(alive, queue.messages.alive, "the queue contains unknown messages");
+        assert_eq!(alive, queue.states.messages.alive, "the queue contains unknown messages");
         self.check_drops(&left, &dropped);
     }
 
@@ -117,7 +117,7 @@ impl TestQueue {
     /// settled ones.
     fn check_requeues(&self) {
         let mut counted = 0;
-        for segment in self.queue.messages.segments() {
+        for segment in self.queue.states.messages.segments() {
             for seq in segment.alive() {
                 let (expected, requeues) = (&self.model[&seq], segment.requeues(seq));
                 let uncounted = if self.options.retry.is_some() { u64::MAX } else { 0 };
@@ -130,7 +130,8 @@ impl TestQueue {
                 counted += usize::from(requeues > 0);
             }
         }
-        let bytes: usize = self.queue.messages.segments().map(|segment| segment.requeues.bytes()).sum();
+        let bytes: usize =
+            self.queue.states.messages.segments().map(|segment| segment.requeues.bytes()).sum();
         assert_eq!(bytes, counted * 32, "only requeued messages may use memory");
     }
 

@@ -4,7 +4,7 @@ use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
 use crate::broker::batch::Message;
 use crate::broker::queue::DeathReason;
-use crate::broker::queue::expiry::DEAD_LETTERS_IN_FLIGHT_MAX;
+use crate::broker::queue::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
 
 const ALL: usize = usize::MAX;
 

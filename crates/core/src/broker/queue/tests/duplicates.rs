@@ -158,7 +158,7 @@ fn queues_without_deduplication_have_no_overhead() {
     let mut queue = Queue::new(Options { durable: true, ..Options::default() }, 1000);
     let effects = publish(&mut queue, &[1, 1]);
     assert!(matches!(&effects[..], [Effect::LogEnqueue { count: 2, ids, .. }] if ids.is_empty()));
-    assert!(queue.id_cache.is_none());
+    assert!(!queue.ids.has_cache());
     let row = queue.row();
     assert!(row.len() < 10, "{row:?}");
 }
@@ -203,7 +203,7 @@ fn ids_are_recovered_from_the_log_and_the_row() {
     }
     let mut plain = restart(Some(&row), &log);
     plain.set_options(Options::default());
-    assert!(plain.id_cache.is_none());
+    assert!(!plain.ids.has_cache());
 }
 
 fn options_while_queued() -> Options {

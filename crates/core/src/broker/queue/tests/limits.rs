@@ -37,7 +37,7 @@ impl TestQueue {
         if self.options.overflow == Overflow::DropHead && !self.seqs(ExpectedState::Ready).is_empty() {
             assert!(!self.exceeds_limits(ready), "{ready:?} exceed the limits");
         }
-        let counted = self.queue.limits.ready_bytes;
+        let counted = self.queue.states.limits().ready_bytes();
         assert_eq!(counted, if self.options.max_length_bytes.is_some() { ready.1 } else { 0 });
     }
 
@@ -224,14 +224,17 @@ fn restarted(options: &Options, change: impl FnOnce(&mut ChunkWrite)) -> (TestQu
 #[test]
 fn body_lengths_are_known_after_a_restart() {
     let (mut queue, _) = restarted(&bytes_limit(209), |_| {});
-    assert_eq!((queue.queue.limits.ready_bytes, queue.queue.chunks_without_lengths()), (209, vec![]));
+    assert_eq!(
+        (queue.queue.states.limits().ready_bytes(), queue.queue.states.chunks_without_lengths()),
+        (209, vec![])
+    );
     publish_sizes(&mut queue, &[1]);
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 1]);
     publish_sizes(&mut queue, &[5]);
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 1, 2, 3]);
     assert!(
         queue.loads.is_empty()
-            && queue.queue.messages.segments().next().is_some_and(|segment| !segment.is_hot())
+            && queue.queue.states.messages.segments().next().is_some_and(|segment| !segment.is_hot())
     );
     queue.drain();
 }
@@ -244,10 +247,16 @@ fn chunks_without_body_lengths_are_loaded_once() {
         chunk.descriptor = segment.descriptor();
     };
     let (mut queue, _) = restarted(&bytes_limit(209), without_lengths);
-    assert_eq!((queue.queue.limits.ready_bytes, queue.queue.chunks_without_lengths()), (0, vec![0]));
+    assert_eq!(
+        (queue.queue.states.limits().ready_bytes(), queue.queue.states.chunks_without_lengths()),
+        (0, vec![0])
+    );
     queue.advance(0);
     queue.answer_loads();
-    assert_eq!((queue.queue.limits.ready_bytes, queue.queue.chunks_without_lengths()), (209, vec![]));
+    assert_eq!(
+        (queue.queue.states.limits().ready_bytes(), queue.queue.states.chunks_without_lengths()),
+        (209, vec![])
+    );
     publish_sizes(&mut queue, &[1]);
     assert_eq!((queue.seqs(ExpectedState::Settled), queue.loads.len()), (vec![0, 1], 0));
     queue.spill_under(MemoryPressure::High, ALL);
@@ -255,14 +264,20 @@ fn chunks_without_body_lengths_are_loaded_once() {
     let mut recovered = Queue::default();
     recovered.restore_chunk(0, &queue.cold[&0].descriptor).unwrap();
     recovered.set_options(bytes_limit(209));
-    assert_eq!((recovered.limits.ready_bytes, recovered.chunks_without_lengths()), (207, vec![]));
+    assert_eq!(
+        (recovered.states.limits().ready_bytes(), recovered.states.chunks_without_lengths()),
+        (207, vec![])
+    );
 }
 
 #[test]
 fn body_lengths_are_stored_only_with_a_limit_of_bytes() {
     let (queue, chunk) = restarted(&length_limit(30), |_| {});
     let segment = Segment::restore(chunk.first, &chunk.descriptor).unwrap();
-    assert_eq!((segment.body_lengths, queue.queue.chunks_without_lengths()), (BodyLengths::Unknown, vec![]));
+    assert_eq!(
+        (segment.body_lengths, queue.queue.states.chunks_without_lengths()),
+        (BodyLengths::Unknown, vec![])
+    );
 }
 
 #[test]

@@ -33,6 +33,7 @@ mod test_queue;
 use test_queue::TestQueue;
 
 use super::*;
+use crate::broker::batch::Batch;
 
 /// Creates an empty queue with these options.
 fn test_queue(options: Options) -> TestQueue {

@@ -276,7 +276,7 @@ impl TestQueue {
         while self.queue.is_enforcing_limits || self.queue.has_overdue_messages {
             assert!(ticks < 1000, "the queue never becomes idle");
             ticks += 1;
-            if self.queue.is_waiting_for_dead_letters() {
+            if self.queue.dead_letters.must_wait(&self.queue.states) {
                 self.complete_dead_letters(usize::MAX);
             }
             self.advance(0);
@@ -297,7 +297,7 @@ impl TestQueue {
         self.consume(id, |spec| spec.no_ack = true);
         self.finish_all_work();
         self.complete_dead_letters(usize::MAX);
-        assert_eq!((self.queue.messages.alive, self.seqs(ExpectedState::Ready)), (0, vec![]));
+        assert_eq!((self.queue.states.messages.alive, self.seqs(ExpectedState::Ready)), (0, vec![]));
         assert!(self.cold.is_empty(), "all chunks must be deleted");
     }
 }

@@ -201,7 +201,7 @@ fn is_delivered_below(seq: u64, marks: &[u64]) -> bool {
 
 /// Whether the later run uses only new message numbers.
 fn is_ahead(later: &TestQueue, earlier: &TestQueue) -> bool {
-    let next = |queue: &TestQueue, priority| queue.queue.messages.lanes.next_seq(priority);
+    let next = |queue: &TestQueue, priority| queue.queue.states.messages.lanes.next_seq(priority);
     (0..=u8::MAX).all(|priority| next(later, priority) > next(earlier, priority))
 }
 
@@ -343,7 +343,7 @@ fn small_logged_batches_before_a_chunk_share_a_segment() {
     queue.finish_writes(usize::MAX);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, usize::MAX, 0);
     let recovered = disk.recover(durable(), None, 2000);
-    assert!(recovered.queue.messages.segments().count() <= 3);
+    assert!(recovered.queue.states.messages.segments().count() <= 3);
 }
 
 #[test]
@@ -387,7 +387,7 @@ fn numbers_of_transient_messages_are_not_reused() {
     queue.publish(&[transient; 10]);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, 0, 0);
     let recovered = disk.recover(durable(), Some(&[0]), 1001);
-    assert!(recovered.queue.messages.lanes.next_seq(0) > 11);
+    assert!(recovered.queue.states.messages.lanes.next_seq(0) > 11);
     assert_eq!(recovered.queue.counts().ready, 1);
 }
 

@@ -111,7 +111,7 @@ impl Follower {
             let state = if is_delayed { expected.state } else { ExpectedState::Ready };
             // The last requeue of a message that exceeded the delivery limit is not counted.
             let requeues = if expected.state == ExpectedState::Withheld {
-                queue.queue.messages.requeues(*seq)
+                queue.queue.states.messages.requeues(*seq)
             } else {
                 expected.requeues
             };
@@ -268,7 +268,7 @@ fn an_ack_of_the_previous_leaders_delivery_settles_expired_messages() {
     // Late results of the dead letters have no effect.
     next.apply(QueueCommand::DeadLettered(0));
     next.apply(QueueCommand::ResendDeadLetter(1, DeathReason::Expired));
-    assert_eq!((next.dead_letters.len(), next.queue.dead_letters_in_flight()), (3, 0));
+    assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (3, 0));
     assert_empty_after_failover(&next);
 }
 
@@ -279,12 +279,12 @@ fn an_ack_settles_dead_letters_that_must_be_loaded_first() {
     next.finish_writes(usize::MAX);
     next.model.values_mut().for_each(|expected| expected.state = ExpectedState::Withheld);
     next.apply(QueueCommand::Reject(7, vec![(0, 3)]));
-    assert_eq!((next.dead_letters.len(), next.queue.pending_dead_letters.len()), (0, 3));
+    assert_eq!((next.dead_letters.len(), next.queue.dead_letters.pending_count()), (0, 3));
     mark_all_settled(&mut next);
     // This consumer had received the messages from an earlier leader.
     next.apply(QueueCommand::Ack(6, vec![(0, 3)]));
     next.answer_loads();
-    assert_eq!((next.dead_letters.len(), next.queue.dead_letters_in_flight()), (0, 0));
+    assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (0, 0));
     assert_empty_after_failover(&next);
 }
 
@@ -301,7 +301,7 @@ fn dead_letters_are_loaded_although_earlier_ones_were_acknowledged() {
     queue.apply(QueueCommand::Ack(6, vec![(0, 4)]));
     queue.answer_loads();
     assert_eq!(queue.dead_letters, [(4, DeathReason::Rejected)]);
-    assert!(queue.queue.pending_dead_letters.is_empty());
+    assert_eq!(queue.queue.dead_letters.pending_count(), 0);
 }
 
 #[test]
@@ -409,8 +409,11 @@ fn a_follower_with_a_long_history_stays_small() {
     }
     assert_eq!(follower.digest(), Digest::default());
     assert!(follower.queue.hot_bytes() < 64 * 1024, "{}", follower.queue.hot_bytes());
-    assert!(follower.queue.messages.settled.is_empty() && follower.queue.messages.segments().count() <= 1);
-    assert_eq!(follower.queue.due_times.len(), 0);
+    assert!(
+        follower.queue.states.messages.settled.is_empty()
+            && follower.queue.states.messages.segments().count() <= 1
+    );
+    assert_eq!(follower.queue.states.due_times.len(), 0);
 }
 
 #[test]

@@ -133,7 +133,7 @@ fn a_checkpoint_saves_new_requeue_counts() {
     recovered.replay_requeues(&[(1, 1, 4)]);
     recovered.set_options(limited(5));
     recovered.finish_recovery(None, 2000);
-    assert_eq!((recovered.messages.requeues(0), recovered.messages.requeues(1)), (1, 0));
+    assert_eq!((recovered.states.messages.requeues(0), recovered.states.messages.requeues(1)), (1, 0));
     let mut effects = Vec::new();
     recovered.apply(QueueCommand::Get { no_ack: false }, 2000, &mut effects);
     assert_eq!(effects, [Effect::LoadChunk(0)]);

@@ -123,7 +123,7 @@ impl TestQueue {
             self.release(0);
         }
         while self.fill() {}
-        assert!(self.queue.reservations.is_empty());
+        assert!(self.queue.states.reservations.iter().next().is_none());
     }
 
     /// Reserves numbers for messages with these one-byte bodies.
@@ -182,7 +182,7 @@ fn failed_transactions_leave_no_messages() {
     queue.release(0);
     queue.consume(7, |spec| spec.no_ack = true);
     assert_eq!(bodies(&queue.take_delivered()), [1, 3]);
-    assert_eq!(queue.queue.messages.alive, 0);
+    assert_eq!(queue.queue.states.messages.alive, 0);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn consecutive_transactions_share_a_segment() {
         queue.commit_and_fill();
         queue.commit_and_fill();
     }
-    assert_eq!(queue.queue.messages.segments().count(), 1);
+    assert_eq!(queue.queue.states.messages.segments().count(), 1);
     queue.drain();
 }
 
@@ -221,7 +221,7 @@ fn committed_messages_can_be_purged() {
     queue.get();
     assert_eq!(queue.seqs(ExpectedState::Ready), [1]);
     queue.purge();
-    assert_eq!((queue.queue.counts().ready, queue.queue.late_arrivals.len()), (0, 0));
+    assert_eq!((queue.queue.counts().ready, queue.queue.states.late_arrivals().len()), (0, 0));
 }
 
 #[test]

@@ -204,8 +204,9 @@ impl TestQueue {
             self.options.priorities.map_or(0, |priorities| priorities.of(message.priority))
         };
         let priorities = messages.iter().map(priority_of);
-        let mut next: BTreeMap<_, _> =
-            priorities.map(|priority| (priority, self.queue.messages.lanes.next_seq(priority))).collect();
+        let mut next: BTreeMap<_, _> = priorities
+            .map(|priority| (priority, self.queue.states.messages.lanes.next_seq(priority)))
+            .collect();
         let mut accepted = Vec::new();
         let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
         self.last_delivered.clear();

@@ -88,7 +88,7 @@ proptest! {
         let committed: BTreeSet<_> = with(Some(Role::Commit)).map(|(number, _)| number).collect();
         prop_assert_eq!(stored.sent.iter().collect::<BTreeSet<_>>(), committed);
         prop_assert_eq!(stored.stats().waiting.unwrap().in_doubt, with(None).count() as u64);
-        prop_assert_eq!(stored.queue.messages.alive, with(None).count() as u64);
+        prop_assert_eq!(stored.queue.states.messages.alive, with(None).count() as u64);
     }
 }
 

@@ -68,7 +68,10 @@ impl StoredQueue {
         let mut effects = Vec::new();
         self.queue.apply(command, self.now_ms, &mut effects);
         let queue = &self.queue;
-        assert_eq!(queue.messages.alive, queue.ready + queue.unacked + queue.withheld.len() as u64);
+        assert_eq!(
+            queue.states.messages.alive,
+            queue.states.ready() + queue.states.unacked() + queue.states.withheld().len() as u64
+        );
         effects.into_iter().for_each(|effect| self.carry_out(effect));
     }
 

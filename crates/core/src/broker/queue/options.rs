@@ -1,0 +1,81 @@
+//! The options of a queue.
+
+use super::{MigrationState, Priorities};
+use crate::broker::arguments::{Features, Overflow, RetrySchedule};
+use crate::broker::deduplication::Deduplication;
+
+/// Options from the declaration and policies of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// Persistent messages survive a restart.
+    pub durable: bool,
+    /// Other nodes replay the same log records and may become the leader. Message numbers therefore depend on
+    /// the records only, and clients may settle messages that an earlier leader delivered.
+    pub replicated: bool,
+    /// Delete the queue with its last consumer.
+    pub auto_delete: bool,
+    /// Time to live of messages in milliseconds.
+    pub message_ttl_ms: Option<u64>,
+    /// Time without use after which the queue is deleted, in milliseconds.
+    pub expires_ms: Option<u64>,
+    /// Whether the queue has a dead-letter exchange. The caller knows which one.
+    pub dead_letters: bool,
+    /// Messages are not delivered but leave like dead letters when their delay ends.
+    pub is_delay_queue: bool,
+    /// Deliver to one consumer at a time.
+    pub single_active_consumer: bool,
+    /// The single active consumer is replaced by one with a higher priority (RabbitMQ: Quorum Queues).
+    pub yields_to_priority: bool,
+    /// Maximum number of ready messages.
+    pub max_length: Option<u64>,
+    /// Maximum total body size of ready messages.
+    pub max_length_bytes: Option<u64>,
+    /// Behaviour when a limit is exceeded.
+    pub overflow: Overflow,
+    /// Maximum number of requeues. `u64::MAX` counts them without a limit, `None` does not count them.
+    pub delivery_limit: Option<u64>,
+    /// Delay before requeued messages are delivered again.
+    pub retry: Option<RetrySchedule>,
+    /// `None` ignores priorities.
+    pub priorities: Option<Priorities>,
+    /// Drop messages with repeated IDs.
+    pub deduplication: Option<Deduplication>,
+    /// Capacity of the ID cache for an exchange that checks for duplicates itself.
+    pub id_cache_size: Option<usize>,
+    /// An operator has paused deliveries. Publishing is still possible.
+    pub paused: bool,
+    /// Whether the queue replaces another one, whose messages are delivered first.
+    pub migration: MigrationState,
+    pub features: Option<Box<Features>>,
+}
+
+impl Options {
+    #[inline]
+    pub(super) fn settings(&self) -> &Features {
+        Features::or_none(self.features.as_deref())
+    }
+
+    #[inline]
+    pub(super) fn is_stream(&self) -> bool {
+        self.settings().stream.is_some()
+    }
+
+    /// Returns `None` if the queue ignores priorities.
+    pub(super) fn lane_priorities(&self) -> Option<Priorities> {
+        self.priorities.filter(|_| self.settings().groups.is_none())
+    }
+
+    /// Returns the priority of the lane for published messages of this priority.
+    pub(super) fn lane_priority(&self, priority: u8) -> u8 {
+        if self.migration == MigrationState::None { priority } else { priority.saturating_mul(2) }
+    }
+
+    pub(super) fn detects_gaps(&self) -> bool {
+        self.settings().producers.is_some_and(|settings| settings.detects_gaps)
+    }
+
+    /// Returns the maximum number of requeues if they are counted. Retry delays depend on the count.
+    pub(super) fn requeue_limit(&self) -> Option<u64> {
+        self.delivery_limit.or_else(|| self.retry.map(|_| u64::MAX))
+    }
+}

@@ -1,0 +1,326 @@
+//! The way of new messages into a queue.
+//!
+//! A batch passes these steps, and each may divide it: requests for named messages or producer sequences,
+//! deduplication, length limits, and the choice of lanes.
+
+use super::keyed::OVERFLOW_LANE;
+use super::migration::MIGRATED_LANE;
+use super::priorities::{split, split_by_priority, summarize_priorities};
+use super::states::MessageStates;
+use super::tables::Change;
+use super::{Effect, MIGRATED_PRIORITY_MAX, MigrationState, Priorities, Queue};
+use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::maps::Set;
+
+impl Queue {
+    /// Enqueues the messages of a publisher.
+    #[inline]
+    pub(super) fn enqueue_published(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        if self.options.is_delay_queue {
+            self.enqueue_named(batch, now_ms, effects);
+        } else if self.options.settings().producers.is_some() {
+            self.enqueue_in_sequence(&batch, now_ms, effects);
+        } else {
+            self.enqueue_without_duplicates(&batch, 0, now_ms, effects);
+        }
+    }
+
+    /// Enqueues the messages of a batch, and executes its requests.
+    fn enqueue_named(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        self.tables.forget_old_outcomes(now_ms);
+        let (count, mut in_run) = (rest.count, Set::default());
+        loop {
+            let run = self.named().split_messages(&mut rest, &mut in_run);
+            if run.count > 0 {
+                self.enqueue_all(&run, now_ms, effects);
+            }
+            let (position, mut is_first) = (count - rest.count, true);
+            let request =
+                rest.split_while(|message| std::mem::take(&mut is_first) || message.role == Role::Reason);
+            if request.count == 0 {
+                return;
+            }
+            if self.named().execute(&request, position, now_ms, effects) {
+                self.enqueue_all(&request, now_ms, effects);
+            }
+            // The confirm of a repeated request waits for the first one.
+            effects.push(Effect::DuplicatesDropped);
+        }
+    }
+
+    fn enqueue_in_sequence(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let mut rest = batch.clone();
+        while let Some(run) = self.sequences().next_run(batch, &mut rest, now_ms, effects) {
+            let before = effects.len();
+            self.enqueue_without_duplicates(&run.batch, run.position, now_ms, effects);
+            self.sequences().finish_run(&run, before, now_ms, effects);
+        }
+    }
+
+    /// Enqueues the messages of a batch whose IDs are new. `position` is that of its first message in the original
+    /// batch.
+    fn enqueue_without_duplicates(
+        &mut self,
+        batch: &Batch,
+        position: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.options.deduplication.is_none() {
+            return self.enqueue_within_limits(batch, position, now_ms, effects);
+        }
+        let mut rest = batch.clone();
+        while rest.count > 0 {
+            let position = position + batch.count - rest.count;
+            let (run, is_new) = self.ids.split_new(&self.states, &self.options, &mut rest, now_ms);
+            if is_new {
+                self.enqueue_within_limits(&run, position, now_ms, effects);
+            } else if self.options.durable {
+                effects.push(Effect::DuplicatesDropped);
+            }
+        }
+    }
+
+    /// Enqueues dead letters and messages that have waited in an exchange.
+    pub(super) fn enqueue_transferred(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let count = rest.count;
+        loop {
+            let committed = rest.split_while(|message| message.role == Role::Committed);
+            self.enqueue_committed(&committed, now_ms, effects);
+            let position = count - rest.count;
+            let batch = rest.split_while(|message| message.role != Role::Committed);
+            if batch.count == 0 {
+                return;
+            }
+            match self.options.migration {
+                MigrationState::InProgress => self.enqueue_migrated(&batch, now_ms, effects),
+                // The predecessor may still send messages. They must not be rejected, because the predecessor
+                // would lose them.
+                MigrationState::Complete => self.enqueue_all(&batch, now_ms, effects),
+                MigrationState::None => self.enqueue_within_limits(&batch, position, now_ms, effects),
+            }
+        }
+    }
+
+    /// Enqueues committed messages, unless they have arrived before. A full queue cannot reject them, because the
+    /// producer's transaction is final.
+    fn enqueue_committed(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        if batch.count == 0 {
+            return;
+        }
+        // A key must be in the same log record as its message, and each lane has its own records.
+        let has_lanes = self.options.lane_priorities().is_some() || self.options.settings().tenants.is_some();
+        let together = Batch::of(batch::messages(&batch.records).filter_map(|message| {
+            let key = message.enqueued_ms;
+            if self.tables.has_committed(key) {
+                return None;
+            }
+            // A transient message may be lost while its key is not.
+            if message.persistent || !self.options.durable {
+                self.tables.change(&mut self.states, &self.options, Change::Committed(key, now_ms));
+            }
+            let message = Message { enqueued_ms: now_ms, role: Role::Message, ..message };
+            if self.options.is_delay_queue {
+                let delayed = self.named().delay_committed(message);
+                self.enqueue_all(&delayed, now_ms, effects);
+            } else if has_lanes {
+                self.enqueue_all(&Batch::of([message]), now_ms, effects);
+            } else {
+                return Some(message);
+            }
+            None
+        }));
+        if together.count > 0 {
+            self.enqueue_all(&together, now_ms, effects);
+        }
+        effects.extend([Effect::DuplicatesDropped, Effect::SyncNow]);
+    }
+
+    /// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the
+    /// predecessor may have delivered them.
+    fn enqueue_migrated(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let parts = match self.options.priorities {
+            Some(priorities) => split_by_priority(batch, priorities),
+            // This selects the first lane, which existing queues on disk use for migrated messages.
+            None => vec![(MIGRATED_PRIORITY_MAX, batch.clone())],
+        };
+        let mut enqueued = Vec::with_capacity(parts.len());
+        for (priority, part) in parts {
+            let lane =
+                self.states.messages.lanes.lane_of_priority(priority.saturating_mul(2) | MIGRATED_LANE);
+            enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
+            let lane = self.states.messages.lanes.get_mut(lane);
+            lane.redelivered_below = lane.next_seq;
+        }
+        self.serve_consumers(effects);
+        enqueued.iter().for_each(|(first, part)| self.states.record_due_times(*first, part));
+        self.expire(now_ms, effects);
+    }
+
+    /// Enqueues the messages of a batch that fit and rejects the others. `position` is the index of the first
+    /// message in the original batch.
+    pub(super) fn enqueue_within_limits(
+        &mut self,
+        batch: &Batch,
+        position: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.states.limits().may_reject() {
+            return self.enqueue_all(batch, now_ms, effects);
+        }
+        let mut rest = batch.clone();
+        while rest.count > 0 {
+            let position = position + batch.count - rest.count;
+            let tenants = self.features.tenants().zip(self.options.max_length);
+            let mut shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
+            let has_share = |record: &[u8]| shares.as_mut().is_none_or(|shares| shares.take(record));
+            let (run, fits) = self.states.split_fitting(&mut rest, has_share);
+            if fits {
+                self.enqueue_all(&run, now_ms, effects);
+            } else {
+                effects.push(Effect::PublishRejected { position, count: run.count, records: run.records });
+            }
+        }
+    }
+
+    fn enqueue_all(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        if self.options.settings().tenants.is_some() {
+            let parts = self.split_by_tenant(batch);
+            self.enqueue_parts(parts, now_ms, effects);
+        } else if let Some(priorities) = self.options.lane_priorities() {
+            self.enqueue_by_priority(batch, priorities, now_ms, effects);
+        } else {
+            let lane = self.states.messages.publish_lane(&self.options);
+            let first = self.enqueue(lane, batch, now_ms, effects);
+            // Deliver before expiring messages, because the time to live may be 0.
+            self.serve_consumers(effects);
+            self.states.record_due_times(first, batch);
+        }
+        self.expire(now_ms, effects);
+    }
+
+    /// Enqueues each message in the lane of its priority.
+    fn enqueue_by_priority(
+        &mut self,
+        batch: &Batch,
+        priorities: Priorities,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let parts = summarize_priorities(batch, priorities);
+        if let [only] = parts.as_slice() {
+            let lane = self.states.messages.lanes.lane_of_priority(self.options.lane_priority(only.priority));
+            let first = self.enqueue(lane, batch, now_ms, effects);
+            self.serve_consumers(effects);
+            return self.states.record_due_times(first, batch);
+        }
+        let parts = split(batch, priorities, &parts)
+            .into_iter()
+            .map(|(priority, part)| (self.options.lane_priority(priority), part));
+        self.enqueue_parts(parts.collect(), now_ms, effects);
+    }
+
+    /// Enqueues each batch in the lane with its priority.
+    fn enqueue_parts(&mut self, parts: Vec<(u8, Batch)>, now_ms: u64, effects: &mut Vec<Effect>) {
+        let mut enqueued = Vec::with_capacity(parts.len());
+        for (priority, part) in parts {
+            let lane = self.states.messages.lanes.lane_of_priority(priority);
+            enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
+        }
+        self.serve_consumers(effects);
+        enqueued.iter().for_each(|(first, part)| self.states.record_due_times(*first, part));
+    }
+
+    /// Enqueues a waiting message again. It is neither delivered nor expired in this call.
+    pub(super) fn enqueue_copy(&mut self, copy: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let first = self.enqueue(0, copy, now_ms, effects);
+        self.states.record_due_times(first, copy);
+    }
+
+    fn enqueue(&mut self, lane: usize, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
+        let first = self.states.push(lane, batch, self.has_ready_consumer());
+        let ids = self.ids.record_batch(&self.states, &self.options, first, batch, now_ms);
+        if self.has_features() {
+            self.on_arrival(first, batch, now_ms, effects);
+        }
+        if self.options.durable && batch.persistent > 0 {
+            let (records, ids) = (batch.records.clone(), self.tables.with_changes(ids));
+            effects.push(Effect::LogEnqueue { first, count: batch.count, records, ids });
+            // A group delivers nothing before its commit anyway.
+            if let Some(stream) = self.features.stream.as_mut().filter(|_| !self.options.replicated) {
+                stream.hide_until_synced(first, effects);
+            }
+        }
+        first
+    }
+
+    fn split_by_tenant(&mut self, batch: &Batch) -> Vec<(u8, Batch)> {
+        match self.features.tenants_mut() {
+            Some(tenants) => tenants.split(&mut self.states, &self.options, &mut self.tables, batch),
+            None => vec![(OVERFLOW_LANE, batch.clone())],
+        }
+    }
+
+    /// Reserves numbers for the messages of a transaction. Returns batches with their first numbers, in the
+    /// order in which they must be filled. Returns `None` if the queue rejects messages because it is full.
+    pub fn reserve(&mut self, batch: &Batch, body_bytes: u64) -> Option<Vec<(u64, Batch)>> {
+        let (ready, bytes) = self.states.usage_with_reservations();
+        let (ready, bytes) = (ready.saturating_add(batch.count.into()), bytes.saturating_add(body_bytes));
+        if self.states.limits().may_reject() && self.states.limits().exceeded_by(ready, bytes) {
+            return None;
+        }
+        if self.sequences().refuses(batch) {
+            return None;
+        }
+        let batch = self.adapt_batch(batch.clone());
+        let parts = if self.options.settings().tenants.is_some() {
+            Some(self.split_by_tenant(&batch))
+        } else {
+            self.options.lane_priorities().map(|priorities| split_by_priority(&batch, priorities))
+        };
+        let MessageStates { messages, reservations, .. } = &mut self.states;
+        let mut numbered = if let Some(parts) = parts {
+            reservations.reserve_parts(messages, parts)
+        } else {
+            let lane = messages.publish_lane(&self.options);
+            vec![(reservations.reserve_in(messages, lane, batch.count), batch)]
+        };
+        // The highest priority is delivered first.
+        numbered.sort_unstable_by_key(|(first, _)| *first);
+        reservations.record_bytes(body_bytes);
+        // The lanes are created again, with higher numbers, when the messages arrive.
+        messages.drop_idle_lanes();
+        Some(numbered)
+    }
+
+    /// Enqueues messages at their reserved numbers. The caller has logged them.
+    pub(super) fn fill_reservation(
+        &mut self,
+        first: u64,
+        batch: &Batch,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let reservation = self.states.reservations.take(first);
+        debug_assert_eq!(reservation.map(|reservation| reservation.count), Some(batch.count.into()));
+        if reservation.is_none() {
+            return;
+        }
+        self.expire(now_ms, effects);
+        self.states.fill(first, batch, self.has_ready_consumer());
+        let mut duplicates =
+            self.ids.record_transaction(&self.states, &self.options, first, batch, now_ms, effects);
+        if self.has_features() {
+            duplicates.extend(self.named().repeated_half_messages(first, batch));
+            duplicates.extend(self.sequences().record_transaction(first, batch, now_ms));
+            duplicates.sort_unstable();
+            duplicates.dedup();
+            self.on_arrival(first, batch, now_ms, effects);
+        }
+        self.states.finish_fill(first, batch, &duplicates);
+        // Deliver before expiring messages, because the time to live may be 0.
+        self.serve_consumers(effects);
+        self.states.record_due_times(first, batch);
+    }
+}

@@ -1,0 +1,325 @@
+//! The messages of a queue and their states. Only this module changes a state, and it keeps the counts.
+//!
+//! Each message has a number. Messages below the cursor were delivered at least once, or are withheld from
+//! delivery. With priorities, each lane has its own cursor:
+//!
+//! ```text
+//!    settled | requeued (ready) | unacknowledged | withheld     cursor     ready
+//! --------------------------------------------------------------^----------------- next_seq
+//! ```
+//!
+//! `alive` = `ready` + `unacked` + `withheld` is true after every command. Withheld messages are being
+//! dead-lettered, are in a retry delay, or are claimed by an operator.
+//!
+//! - `order`: the next ready message, and its assignment to a consumer
+//! - `withheld`: retry delays and claims
+//! - `limits`: length limits and the size of ready bodies
+//! - `replay`: states after a restart or leader change
+//! - `watch`: changes of states for message groups and tenants
+
+mod limits;
+mod order;
+mod replay;
+mod watch;
+mod withheld;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) use order::DeliveredSpan;
+
+use super::due_times::DueTimes;
+use super::lanes::{Lanes, SegmentPosition};
+use super::messages::Messages;
+use super::reservation::Reservations;
+use super::segment::Segment;
+use super::{Effect, MessageState};
+use crate::broker::batch::{self, Batch};
+use limits::Limits;
+use watch::Watch;
+use withheld::Retries;
+
+#[derive(Debug, Default)]
+pub(super) struct MessageStates {
+    pub(super) messages: Messages,
+    /// Message numbers for open transactions.
+    pub(super) reservations: Reservations,
+    /// Due times of ready messages in memory.
+    pub(super) due_times: DueTimes,
+    pub(super) watch: Watch,
+    ready: u64,
+    unacked: u64,
+    /// Requeued messages that are ready.
+    requeued: BTreeSet<u64>,
+    /// Messages in `requeued` that were never delivered, because they arrived after the cursor had passed
+    /// them.
+    late_arrivals: BTreeSet<u64>,
+    /// Messages that are neither ready nor unacknowledged: being dead-lettered, in a retry delay, or claimed.
+    withheld: BTreeSet<u64>,
+    retries: Retries,
+    /// Messages in `withheld` that an operator moves, and whether each was delivered before.
+    claims: BTreeMap<u64, bool>,
+    limits: Limits,
+}
+
+impl MessageStates {
+    #[inline]
+    pub(super) fn lanes(&self) -> &Lanes {
+        &self.messages.lanes
+    }
+
+    #[inline]
+    pub(super) fn ready(&self) -> u64 {
+        self.ready
+    }
+
+    #[inline]
+    pub(super) fn unacked(&self) -> u64 {
+        self.unacked
+    }
+
+    #[inline]
+    pub(super) fn requeued(&self) -> &BTreeSet<u64> {
+        &self.requeued
+    }
+
+    #[inline]
+    pub(super) fn withheld(&self) -> &BTreeSet<u64> {
+        &self.withheld
+    }
+
+    #[inline]
+    pub(super) fn retries(&self) -> &Retries {
+        &self.retries
+    }
+
+    #[inline]
+    pub(super) fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    #[cfg(test)]
+    pub(super) fn late_arrivals(&self) -> &BTreeSet<u64> {
+        &self.late_arrivals
+    }
+
+    /// Whether a message can be delivered now.
+    pub(super) fn is_ready(&self, seq: u64) -> bool {
+        let is_undelivered = seq >= self.messages.cursor(seq) && !self.withheld.contains(&seq);
+        (is_undelivered || self.requeued.contains(&seq)) && self.messages.is_alive(seq)
+    }
+
+    pub(super) fn is_unacked(&self, seq: u64) -> bool {
+        let is_undelivered = seq >= self.messages.cursor(seq);
+        let is_ready_or_withheld =
+            is_undelivered || self.requeued.contains(&seq) || self.withheld.contains(&seq);
+        !is_ready_or_withheld && self.messages.is_alive(seq)
+    }
+
+    /// Whether all unsettled messages in `from..to` are unacknowledged. Clients can send wrong ranges, which
+    /// must not settle ready messages.
+    pub(super) fn is_all_unacked(&self, from: u64, to: u64) -> bool {
+        to <= self.messages.cursor(from)
+            && (from >= to
+                || self.requeued.range(from..to).next().is_none()
+                    && self.withheld.range(from..to).next().is_none())
+    }
+
+    /// Whether a ready message was delivered before.
+    pub(super) fn was_returned(&self, seq: u64) -> bool {
+        self.requeued.contains(&seq) && !self.late_arrivals.contains(&seq)
+    }
+
+    /// Whether a message will never be delivered again.
+    pub(super) fn has_left(&self, seq: u64) -> bool {
+        !self.messages.is_alive(seq)
+            || self.withheld.contains(&seq) && !self.retries.contains(seq) && !self.claims.contains_key(&seq)
+    }
+
+    pub(super) fn message_state(&self, seq: u64) -> MessageState {
+        if self.retries.contains(seq) {
+            MessageState::Delayed
+        } else if self.withheld.contains(&seq) {
+            MessageState::DeadLettering
+        } else if seq >= self.messages.cursor(seq) || self.requeued.contains(&seq) {
+            MessageState::Ready
+        } else {
+            MessageState::Unacked
+        }
+    }
+
+    /// Returns the number of pending and sent dead letters.
+    pub(super) fn dead_letter_count(&self) -> u64 {
+        let count = self.withheld.len().saturating_sub(self.claims.len()) as u64;
+        count.saturating_sub(self.retries.len())
+    }
+
+    /// Adds ready messages to a lane and returns their first number.
+    #[inline]
+    pub(super) fn push(&mut self, lane: usize, batch: &Batch, has_ready_consumer: bool) -> u64 {
+        let first = self.messages.push(lane, batch, self.ready == 0 && has_ready_consumer);
+        self.ready += u64::from(batch.count);
+        if self.limits.counts_bytes() {
+            self.count_batch(batch);
+        }
+        first
+    }
+
+    /// Adds ready messages at reserved numbers. [`Self::finish_fill`] must follow.
+    pub(super) fn fill(&mut self, first: u64, batch: &Batch, has_ready_consumer: bool) {
+        self.messages.fill(first, batch, self.ready == 0 && has_ready_consumer);
+        self.ready += u64::from(batch.count);
+        if self.limits.counts_bytes() && first >= self.messages.lanes.uncounted_below(first) {
+            self.count_batch(batch);
+        }
+    }
+
+    /// Drops the duplicates of a filled reservation. The other messages count as requeued if the cursor has passed
+    /// them.
+    pub(super) fn finish_fill(&mut self, first: u64, batch: &Batch, duplicates: &[u64]) {
+        for seq in duplicates.iter().copied() {
+            self.count_body(seq, false);
+            self.drop_ready(seq, seq + 1);
+        }
+        if first < self.messages.cursor(first) {
+            let seqs = first..first + u64::from(batch.count);
+            let seqs: Vec<_> = seqs.filter(|seq| self.messages.is_alive(*seq)).collect();
+            seqs.iter().for_each(|seq| self.put_back(*seq));
+            self.late_arrivals.extend(seqs);
+        }
+    }
+
+    /// Adds a message below the cursor to the ready ones.
+    fn put_back(&mut self, seq: u64) {
+        self.requeued.insert(seq);
+        self.watch.examine(seq);
+    }
+
+    /// Updates the state for a message that is no longer ready.
+    fn withdraw_ready(&mut self, seq: u64) {
+        if let Some(segment) = self.messages.segment_of(seq) {
+            remove_due_time(segment, seq, &mut self.due_times);
+        }
+        self.count_body(seq, false);
+        self.requeued.remove(&seq);
+        self.late_arrivals.remove(&seq);
+        self.watch.state_changed(seq);
+        self.ready -= 1;
+    }
+
+    pub(super) fn withhold_ready(&mut self, seq: u64) {
+        self.withdraw_ready(seq);
+        self.withheld.insert(seq);
+    }
+
+    /// Settles a ready message.
+    pub(super) fn discard_ready(&mut self, seq: u64) {
+        self.withdraw_ready(seq);
+        self.messages.settle(seq, seq + 1);
+    }
+
+    /// Settles the ready messages in `from..to`, which must not be requeued. Leaves due times and the byte count to
+    /// the caller.
+    pub(super) fn drop_ready(&mut self, from: u64, to: u64) {
+        self.ready -= self.messages.settle(from, to);
+    }
+
+    /// Makes an unacknowledged message ready again.
+    pub(super) fn requeue_delivery(&mut self, seq: u64, effects: &mut Vec<Effect>) {
+        self.count_body(seq, true);
+        self.put_back(seq);
+        self.record_due_time(seq, effects);
+        self.unacked -= 1;
+        self.ready += 1;
+    }
+
+    /// Withholds an unacknowledged message.
+    pub(super) fn withhold_delivery(&mut self, seq: u64) {
+        self.withheld.insert(seq);
+        self.unacked -= 1;
+    }
+
+    /// Settles `from..to`, which must contain no ready or withheld messages. Returns how many were unsettled.
+    #[inline]
+    pub(super) fn settle_deliveries(&mut self, from: u64, to: u64) -> u64 {
+        let count = self.messages.settle(from, to);
+        self.unacked -= count;
+        count
+    }
+
+    /// Drops ready messages and those in a retry delay. Deliveries and dead letters in flight stay.
+    pub(super) fn purge(&mut self) {
+        self.purge_retries();
+        for seq in std::mem::take(&mut self.requeued) {
+            self.ready -= self.messages.settle(seq, seq + 1);
+        }
+        self.late_arrivals.clear();
+        (0..self.messages.lanes.count()).for_each(|lane| self.purge_lane(lane));
+        self.limits.ready_bytes = 0;
+        self.due_times.clear();
+    }
+
+    fn purge_lane(&mut self, lane: usize) {
+        let lane = self.messages.lanes.get_mut(lane);
+        let end = lane.next_seq;
+        let mut from = std::mem::replace(&mut lane.cursor, end);
+        for withheld in self.withheld.range(from..end) {
+            self.ready -= self.messages.settle(from, *withheld);
+            from = withheld + 1;
+        }
+        self.ready -= self.messages.settle(from, end);
+    }
+
+    /// Settles a dead letter that its targets have stored.
+    pub(super) fn dead_lettered(&mut self, seq: u64) {
+        if self.withheld.remove(&seq) {
+            self.messages.settle(seq, seq + 1);
+        }
+    }
+
+    /// Records the due times of the ready messages in a batch.
+    pub(super) fn record_due_times(&mut self, first: u64, batch: &Batch) {
+        let segment = self.messages.segment_of(first);
+        if !segment.is_some_and(|segment| segment.has_due_times) {
+            return;
+        }
+        let mut records: &[u8] = &batch.records;
+        let mut seq = first;
+        while let Some(record) = batch::summarize(records) {
+            if record.has_due_time
+                && self.is_ready(seq)
+                && let Some((message, _)) = batch::read(records)
+            {
+                self.due_times.extend(message.due_at_ms.map(|due_at_ms| (due_at_ms, seq)));
+            }
+            records = records.get(record.length..).unwrap_or_default();
+            seq += 1;
+        }
+    }
+
+    /// Records the due time of a requeued message. Requests its chunk if the message is not in memory.
+    pub(super) fn record_due_time(&mut self, seq: u64, effects: &mut Vec<Effect>) {
+        let Some(at) = self.messages.position(seq) else { return };
+        let Some(segment) = self.messages.get(at).filter(|segment| segment.has_due_times) else { return };
+        if segment.record(seq).is_some() || self.messages.ensure_hot(at, effects) {
+            let message = self.messages.get(at).and_then(|segment| segment.message(seq));
+            self.due_times
+                .extend(message.and_then(|message| message.due_at_ms).map(|due_at_ms| (due_at_ms, seq)));
+        }
+    }
+
+    /// Records the due times of all ready messages in a loaded segment.
+    pub(super) fn record_segment_due_times(&mut self, at: SegmentPosition) {
+        let Some(segment) = self.messages.get(at) else { return };
+        let due_times = segment.due_times().filter(|(_, seq)| self.is_ready(*seq)).collect::<Vec<_>>();
+        self.due_times.extend(due_times);
+    }
+}
+
+/// Removes the due time of a message that is no longer ready. Only ready messages expire.
+fn remove_due_time(segment: &Segment, seq: u64, due_times: &mut DueTimes) {
+    if segment.has_due_times
+        && let Some(due_at_ms) = segment.message(seq).and_then(|message| message.due_at_ms)
+    {
+        due_times.remove((due_at_ms, seq));
+    }
+}

@@ -1,0 +1,309 @@
+//! The order of ready messages, and their assignment to consumers.
+//!
+//! `x-message-ttl` is the same for all messages, so the oldest ready message of each lane is also the next to expire.
+
+use std::collections::BTreeSet;
+
+use super::{MessageStates, remove_due_time};
+use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
+use crate::broker::queue::due_times::DueTimes;
+use crate::broker::queue::lanes::{Lane, SegmentPosition, priority_of};
+use crate::broker::queue::migration::MIGRATED_LANE;
+use crate::broker::queue::segment::{Segment, StoreState};
+use crate::broker::queue::{DeliveryEntry, MigrationState, Options};
+
+/// Maximum number of withheld messages that are skipped to find the oldest ready one.
+const HEADS_SEARCHED_MAX: usize = 256;
+
+/// Messages of one segment that were assigned in a round.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::broker::queue) struct DeliveredSpan {
+    pub(in crate::broker::queue) count: u64,
+    /// Range of bytes in the segment that contains their records.
+    pub(in crate::broker::queue) from: u32,
+    pub(in crate::broker::queue) to: u32,
+}
+
+impl DeliveredSpan {
+    fn add(&mut self, offset: u32, length: u32) {
+        self.from = if self.count == 0 { offset } else { self.from.min(offset) };
+        self.to = self.to.max(offset + length);
+        self.count += 1;
+    }
+
+    fn add_run(&mut self, from: u32, to: u32, count: u64) {
+        self.add(from, to - from);
+        self.count += count - 1;
+    }
+}
+
+/// Messages of one segment that were never delivered.
+struct UndeliveredMessages<'q> {
+    segment: &'q Segment,
+    next: Option<u64>,
+    /// End of the segment, or the next withheld message.
+    end: u64,
+    cursor: u64,
+    redelivered_below: u64,
+    due_times: &'q mut DueTimes,
+    delivered: DeliveredSpan,
+}
+
+impl MessageSource for UndeliveredMessages<'_> {
+    #[inline]
+    fn is_empty(&self) -> bool {
+        self.next.is_none_or(|seq| seq >= self.end)
+    }
+
+    #[inline]
+    fn take(&mut self) -> Option<(DeliveryEntry, u32)> {
+        let seq = self.next?;
+        let (offset, length) = self.segment.locate(seq)?;
+        remove_due_time(self.segment, seq, self.due_times);
+        self.cursor = seq + 1;
+        self.next = self.segment.next_alive(seq + 1);
+        self.delivered.add(offset, length);
+        let requeues = self.segment.entry_requeues(seq);
+        Some((DeliveryEntry { seq, offset, redelivered: seq < self.redelivered_below, requeues }, length))
+    }
+
+    fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64 {
+        let Some(first) = self.next.filter(|seq| *seq >= self.redelivered_below) else { return 0 };
+        let end = self.end.min(first.saturating_add(max));
+        let Some((count, records)) = self.segment.take_plain_run(first..end, bytes, entries) else {
+            return 0;
+        };
+        self.delivered.add_run(records.start, records.end, count);
+        self.cursor = first + count;
+        self.next = self.segment.next_alive(self.cursor);
+        u64::from(records.end - records.start)
+    }
+}
+
+/// Requeued messages of one segment.
+struct RequeuedMessages<'q> {
+    segment: &'q Segment,
+    /// The first one may be preceded by requeued messages that cannot be delivered yet.
+    next: Option<u64>,
+    requeued: &'q mut BTreeSet<u64>,
+    late_arrivals: &'q mut BTreeSet<u64>,
+    due_times: &'q mut DueTimes,
+    delivered: DeliveredSpan,
+}
+
+impl MessageSource for RequeuedMessages<'_> {
+    fn is_empty(&self) -> bool {
+        self.next.is_none_or(|seq| seq >= self.segment.end())
+    }
+
+    fn take(&mut self) -> Option<(DeliveryEntry, u32)> {
+        let seq = self.next?;
+        let (offset, length) = self.segment.locate(seq)?;
+        remove_due_time(self.segment, seq, self.due_times);
+        self.requeued.remove(&seq);
+        self.next = self.requeued.range(seq..).next().copied();
+        self.delivered.add(offset, length);
+        let requeues = self.segment.entry_requeues(seq);
+        let redelivered = !self.late_arrivals.remove(&seq);
+        Some((DeliveryEntry { seq, offset, redelivered, requeues }, length))
+    }
+
+    fn take_run(&mut self, _: u64, _: u64, _: &mut Vec<DeliveryEntry>) -> u64 {
+        0
+    }
+}
+
+impl MessageStates {
+    /// Returns the next message that may be delivered, and its segment.
+    pub(in crate::broker::queue) fn next_deliverable(
+        &mut self,
+        options: &Options,
+    ) -> Option<(SegmentPosition, u64)> {
+        if options.migration == MigrationState::InProgress {
+            return self.next_ready_in(|lane| priority_of(lane.base) & MIGRATED_LANE != 0);
+        }
+        self.next_ready()
+    }
+
+    /// Returns the next ready message and its segment.
+    pub(in crate::broker::queue) fn next_ready(&mut self) -> Option<(SegmentPosition, u64)> {
+        self.next_ready_in(|_| true)
+    }
+
+    /// Returns the next ready message in the lanes for which `accepts` returns true.
+    #[inline]
+    fn next_ready_in(&mut self, accepts: impl Fn(&Lane) -> bool) -> Option<(SegmentPosition, u64)> {
+        let lanes = &self.messages.lanes;
+        let requeued = self.requeued.iter().copied().find(|seq| accepts(lanes.get(lanes.lane_of(*seq))));
+        // Requeued messages precede the others of their lane, but lanes of higher priority come first.
+        let lanes_before = requeued.map_or_else(|| lanes.count(), |seq| lanes.lane_of(seq));
+        for lane in 0..lanes_before {
+            if accepts(self.messages.lanes.get(lane))
+                && let Some(next) = self.next_undelivered(lane)
+            {
+                return Some(next);
+            }
+        }
+        let seq = requeued?;
+        self.messages.position(seq).map(|at| (at, seq))
+    }
+
+    /// Returns the oldest ready message of a lane and its segment.
+    pub(in crate::broker::queue) fn oldest_ready_of(
+        &mut self,
+        lane: usize,
+    ) -> Option<(SegmentPosition, u64)> {
+        let state = self.messages.lanes.get(lane);
+        match self.requeued.range(state.base..).next().copied().filter(|seq| *seq < state.cursor) {
+            Some(seq) => self.messages.position(seq).map(|at| (at, seq)),
+            None => self.next_undelivered(lane),
+        }
+    }
+
+    /// Returns the next message of a lane that was never delivered. Moves the cursor past withheld messages.
+    fn next_undelivered(&mut self, lane: usize) -> Option<(SegmentPosition, u64)> {
+        loop {
+            let (at, seq) = self.messages.next_undelivered(lane)?;
+            if self.withheld.is_empty() || !self.withheld.contains(&seq) {
+                return Some((at, seq));
+            }
+            self.messages.lanes.get_mut(lane).cursor = seq + 1;
+            if !self.has_left(seq) {
+                self.watch.examine(seq);
+            }
+        }
+    }
+
+    /// Returns the next ready message of a lane.
+    pub(in crate::broker::queue) fn head_of<'q>(&self, lane: &'q Lane) -> Option<(&'q Segment, u64)> {
+        let requeued = self.requeued.range(lane.base..).next().copied().filter(|seq| *seq < lane.cursor);
+        let mut from = requeued.unwrap_or(lane.cursor);
+        for _ in 0..HEADS_SEARCHED_MAX {
+            let (index, seq) = lane.next_alive(from)?;
+            if !self.withheld.contains(&seq) {
+                return lane.segments.get(index).map(|segment| (segment, seq));
+            }
+            from = seq + 1;
+        }
+        None
+    }
+
+    /// Returns the next expiry by the queue's time to live. The oldest message of each lane is a candidate.
+    pub(in crate::broker::queue) fn next_ttl_expiry(&mut self, options: &Options) -> Option<(u64, u64)> {
+        let ttl_ms = options.message_ttl_ms.filter(|_| self.ready > 0)?;
+        (0..self.messages.lanes.count()).filter_map(|lane| self.next_ttl_expiry_of(lane, ttl_ms)).min()
+    }
+
+    /// Returns `None` while the chunk is loading, because the message cannot be processed before.
+    fn next_ttl_expiry_of(&mut self, lane: usize, ttl_ms: u64) -> Option<(u64, u64)> {
+        let (at, seq) = self.oldest_ready_of(lane)?;
+        let segment = self.messages.get(at).filter(|segment| !segment.is_loading)?;
+        let enqueued_ms =
+            if segment.is_hot() { segment.message(seq)?.enqueued_ms } else { segment.first_enqueued_ms };
+        Some((ttl_expiry_ms(enqueued_ms, ttl_ms), seq))
+    }
+
+    /// Assigns requeued or new messages to consumers. Also returns the first number of the segment.
+    pub(in crate::broker::queue) fn assign_to_consumers(
+        &mut self,
+        consumers: &mut QueueConsumers,
+        at: SegmentPosition,
+        seq: u64,
+        served: &mut Vec<usize>,
+    ) -> Option<(u64, DeliveredSpan)> {
+        let (segment, lane) = (self.messages.get(at)?, self.messages.lanes.get(at.lane));
+        let (first, hint) = (segment.first, u64::from(segment.alive));
+        let span = if seq >= lane.cursor {
+            let next_withheld = self.withheld.range(seq..).next().copied();
+            let mut run = UndeliveredMessages {
+                segment,
+                next: Some(seq),
+                end: next_withheld.unwrap_or(u64::MAX).min(segment.end()),
+                cursor: lane.cursor,
+                redelivered_below: lane.redelivered_below,
+                due_times: &mut self.due_times,
+                delivered: DeliveredSpan::default(),
+            };
+            consumers.serve(&mut run, hint, served);
+            let (cursor, span) = (run.cursor, run.delivered);
+            self.messages.lanes.get_mut(at.lane).cursor = cursor;
+            span
+        } else {
+            let (requeued, late_arrivals, due_times) =
+                (&mut self.requeued, &mut self.late_arrivals, &mut self.due_times);
+            let mut run = RequeuedMessages {
+                segment,
+                next: Some(seq),
+                requeued,
+                late_arrivals,
+                due_times,
+                delivered: DeliveredSpan::default(),
+            };
+            consumers.serve(&mut run, hint, served);
+            run.delivered
+        };
+        self.ready -= span.count;
+        self.unacked += span.count;
+        Some((first, span))
+    }
+
+    /// Records the delivery of a requeued message, or of the next one of its lane. Returns whether it was delivered
+    /// before.
+    pub(in crate::broker::queue) fn take_one(&mut self, at: SegmentPosition, seq: u64, no_ack: bool) -> bool {
+        if let Some(segment) = self.messages.get(at) {
+            remove_due_time(segment, seq, &mut self.due_times);
+        }
+        self.count_body(seq, false);
+        let lane = self.messages.lanes.get_mut(at.lane);
+        let was_requeued = seq < lane.cursor && self.requeued.remove(&seq);
+        lane.cursor = lane.cursor.max(seq + 1);
+        let redelivered = was_requeued && !self.late_arrivals.remove(&seq) || seq < lane.redelivered_below;
+        self.ready -= 1;
+        self.unacked += 1;
+        if no_ack {
+            self.unacked -= self.messages.settle(seq, seq + 1);
+        }
+        redelivered
+    }
+
+    /// Moves the cursor past the next message of a lane without delivering it.
+    pub(in crate::broker::queue) fn pass(&mut self, lane: usize, seq: u64, is_ready: bool) {
+        let lane = self.messages.lanes.get_mut(lane);
+        lane.cursor = seq + 1;
+        if is_ready {
+            self.requeued.insert(seq);
+            self.late_arrivals.extend((seq >= lane.redelivered_below).then_some(seq));
+        }
+    }
+
+    pub(in crate::broker::queue) fn settle_each(&mut self, mut seqs: Vec<u64>) {
+        seqs.sort_unstable();
+        for run in seqs.chunk_by(|one, other| one + 1 == *other) {
+            if let (Some(first), Some(last)) = (run.first(), run.last()) {
+                self.unacked -= self.messages.settle(*first, last + 1);
+            }
+        }
+    }
+
+    /// Drops delivered messages from memory if the cold store has them.
+    pub(in crate::broker::queue) fn unload_behind_cursor(&mut self, options: &Options, first: u64) {
+        let Some(at) = self.messages.position_of_first(first) else { return };
+        let cursor = self.messages.lanes.get(at.lane).cursor;
+        let can_unload = self.messages.get(at).is_some_and(|segment| {
+            segment.store_state == StoreState::Stored
+                && segment.is_hot()
+                && segment.end() <= cursor
+                && self.requeued.range(segment.first..segment.end()).next().is_none()
+        });
+        // The trace entry for an acknowledgement needs the IDs of its message.
+        if can_unload && !options.settings().is_traced {
+            self.drop_bytes(at);
+        }
+    }
+}
+
+/// Adds one millisecond because arrival times are truncated, and a message must not expire early. A time to
+/// live of 0 allows only immediate delivery.
+fn ttl_expiry_ms(enqueued_ms: u64, ttl_ms: u64) -> u64 {
+    enqueued_ms.saturating_add(ttl_ms).saturating_add(u64::from(ttl_ms > 0))
+}

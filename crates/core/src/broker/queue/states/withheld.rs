@@ -1,0 +1,182 @@
+//! Messages that are withheld for some time, and neither ready nor unacknowledged.
+//!
+//! A retry delay postpones the redelivery of a requeued message (RabbitMQ: Quorum Queues, Delayed Retry). Its segment
+//! stores the end of the delay, so that it survives a restart.
+//!
+//! A claim withholds a ready message that an operator moves, until it is stored elsewhere or released. Claims are not
+//! logged. After a crash or a leader change, claimed messages are ready again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::MessageStates;
+use crate::broker::queue::segment::Segment;
+use crate::broker::queue::{BrowsedMessage, Effect, MessageState};
+
+/// Messages in a retry delay, by message number and by the end of the delay.
+#[derive(Debug, Default)]
+pub(in crate::broker::queue) struct Retries {
+    due_by_seq: BTreeMap<u64, u64>,
+    seqs_by_due: BTreeSet<(u64, u64)>,
+}
+
+impl Retries {
+    pub(in crate::broker::queue) fn len(&self) -> u64 {
+        self.due_by_seq.len() as u64
+    }
+
+    pub(in crate::broker::queue) fn first(&self) -> Option<(u64, u64)> {
+        self.seqs_by_due.first().copied()
+    }
+
+    pub(in crate::broker::queue) fn contains(&self, seq: u64) -> bool {
+        self.due_by_seq.contains_key(&seq)
+    }
+
+    /// Returns the end of a message's delay.
+    #[cfg(test)]
+    pub(in crate::broker::queue) fn due_at_ms(&self, seq: u64) -> Option<u64> {
+        self.due_by_seq.get(&seq).copied()
+    }
+
+    fn insert(&mut self, seq: u64, due_at_ms: u64) {
+        self.due_by_seq.insert(seq, due_at_ms);
+        self.seqs_by_due.insert((due_at_ms, seq));
+    }
+
+    fn pop_due(&mut self, now_ms: u64) -> Option<u64> {
+        let (_, seq) = self.first().filter(|(due_at_ms, _)| *due_at_ms <= now_ms)?;
+        self.seqs_by_due.pop_first();
+        self.due_by_seq.remove(&seq);
+        Some(seq)
+    }
+
+    /// Returns false if the message was not delayed.
+    fn remove(&mut self, seq: u64) -> bool {
+        let Some(due_at_ms) = self.due_by_seq.remove(&seq) else { return false };
+        self.seqs_by_due.remove(&(due_at_ms, seq))
+    }
+
+    /// Removes all messages and returns their numbers.
+    fn take_all(&mut self) -> impl Iterator<Item = u64> {
+        self.seqs_by_due.clear();
+        std::mem::take(&mut self.due_by_seq).into_keys()
+    }
+}
+
+impl MessageStates {
+    pub(in crate::broker::queue) fn claim(&mut self, seqs: &[u64]) -> Vec<u64> {
+        let mut claimed = Vec::new();
+        for message in BrowsedMessage::find(self, seqs)
+            .into_iter()
+            .filter(|message| message.state == MessageState::Ready)
+        {
+            let seq = message.seq;
+            if self.claims.contains_key(&seq) {
+                continue;
+            }
+            self.withhold_ready(seq);
+            self.claims.insert(seq, message.redelivered);
+            claimed.push(seq);
+        }
+        claimed
+    }
+
+    pub(in crate::broker::queue) fn is_claimed(&self, seq: u64) -> bool {
+        self.claims.contains_key(&seq)
+    }
+
+    pub(in crate::broker::queue) fn settle_claimed(&mut self, seqs: &[u64]) {
+        for seq in seqs.iter().copied() {
+            if self.claims.remove(&seq).is_some() {
+                self.withheld.remove(&seq);
+                self.messages.settle(seq, seq + 1);
+                self.watch.state_changed(seq);
+            }
+        }
+    }
+
+    /// Makes claimed messages ready again at their old positions.
+    pub(in crate::broker::queue) fn release_claims(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) {
+        for seq in seqs.iter().copied() {
+            let Some(was_delivered) = self.claims.remove(&seq) else { continue };
+            self.withheld.remove(&seq);
+            if seq < self.messages.cursor(seq) {
+                self.put_back(seq);
+                if !was_delivered {
+                    self.late_arrivals.insert(seq);
+                }
+            }
+            self.ready += 1;
+            self.count_body(seq, true);
+            self.record_due_time(seq, effects);
+        }
+    }
+
+    /// Delays the redelivery of an unacknowledged message.
+    pub(in crate::broker::queue) fn delay_redelivery(&mut self, seq: u64, due_at_ms: u64) {
+        self.count_body(seq, true);
+        self.messages.record_retry(seq, due_at_ms);
+        self.withhold_delivery(seq);
+        self.retries.insert(seq, due_at_ms);
+    }
+
+    /// Lets a retry delay end now. Returns false if the message has none.
+    pub(in crate::broker::queue) fn shorten_retry(&mut self, seq: u64, now_ms: u64) -> bool {
+        let is_delayed = self.retries.remove(seq);
+        if is_delayed {
+            self.retries.insert(seq, now_ms);
+        }
+        is_delayed
+    }
+
+    /// Removes the retry delay of a message, which stays withheld. Returns false if it has none.
+    pub(in crate::broker::queue) fn cancel_retry(&mut self, seq: u64) -> bool {
+        let is_delayed = self.retries.remove(seq);
+        if is_delayed {
+            self.count_body(seq, false);
+        }
+        is_delayed
+    }
+
+    /// Makes messages ready again at their old positions when their delay has ended.
+    pub(in crate::broker::queue) fn end_retries(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        while let Some(seq) = self.retries.pop_due(now_ms) {
+            self.withheld.remove(&seq);
+            if seq < self.messages.cursor(seq) {
+                self.put_back(seq);
+            }
+            self.ready += 1;
+            self.record_due_time(seq, effects);
+        }
+    }
+
+    /// Drops all messages in a retry delay.
+    pub(super) fn purge_retries(&mut self) {
+        for seq in self.retries.take_all() {
+            self.withheld.remove(&seq);
+            self.messages.settle(seq, seq + 1);
+        }
+    }
+
+    /// Restores unfinished delays after a replay.
+    pub(super) fn restore_retries(&mut self, now_ms: u64) {
+        for (seq, due_at_ms) in self.messages.segments().flat_map(Segment::retries).collect::<Vec<_>>() {
+            if due_at_ms > now_ms && self.is_ready(seq) {
+                self.withheld.insert(seq);
+                self.retries.insert(seq, due_at_ms);
+                self.ready -= 1;
+            }
+        }
+    }
+
+    /// Settles withheld messages in `from..to`. Their acknowledgement was accepted, so the next leader must
+    /// not deliver them again. Dead letters or moved copies that are already in flight may still arrive.
+    pub(in crate::broker::queue) fn settle_withheld(&mut self, from: u64, to: u64) {
+        for seq in self.withheld.range(from..to).copied().collect::<Vec<_>>() {
+            self.withheld.remove(&seq);
+            self.claims.remove(&seq);
+            self.cancel_retry(seq);
+            self.messages.settle(seq, seq + 1);
+        }
+    }
+}
