@@ -3,13 +3,12 @@
 //! The topology is behind one lock. Only the metadata task writes it. Routing reads it when a channel's cache
 //! has no answer.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
-use dashmap::DashMap;
-use tokio::sync::{Notify, oneshot};
+use arc_swap::ArcSwap;
+use tokio::sync::{SetOnce, oneshot};
 
 use super::clock::Clock;
 use super::cluster::handle::Cluster;
@@ -17,27 +16,19 @@ use super::inputs::{
     AppliedCommand, ClientInput, ClientLink, Commit, MetadataInput, ShardInput, TransactionInput,
 };
 use super::mailbox::Mailbox;
-use crate::broker::ids::{
-    ConnectionId, FIRST_NODE, MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base,
-};
+use crate::broker::ids::{FIRST_NODE, MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
 use crate::broker::topology::{self, QueueEntry, Topology};
 use crate::config::Config;
-use crate::node::admin::events::emit::ListenerCache;
+use crate::node::admin::Admin;
 use crate::node::admin::events::topology::PendingEvents;
-use crate::node::admin::events::tracing::TracedVhosts;
-use crate::node::admin::logging::Logging;
-use crate::node::admin::message_jobs::jobs::MessageJobs;
 use crate::node::admin::statistics::Statistics;
-use crate::node::clients::auth::{LoginThrottle, Oauth, Passwords};
-use crate::node::clients::connection_registry::ConnectionRegistry;
-use crate::node::clients::connection_slots::ConnectionSlots;
-use crate::node::clients::replies::Replies;
+use crate::node::clients::Clients;
+use crate::node::clients::auth::Logins;
+use crate::node::clients::auth::Oauth;
 use crate::node::metadata::sync::MetadataSync;
-use crate::node::queues::full_queues::FullQueues;
 use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::resources::large_message_budget::LargeMessageBudget;
-use crate::node::resources::resource_alarm::ResourceAlarms;
+use crate::node::resources::Resources;
 use crate::node::shovels::supervisor::RunningShovels;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -71,39 +62,19 @@ pub(crate) struct Shared {
     /// ([`MailboxLayout`]).
     pub(crate) shards: Vec<Arc<Mailbox<ShardInput>>>,
     pub(crate) layout: MailboxLayout,
-    pub(crate) full_queues: FullQueues,
+
     pub(crate) metadata: Arc<Mailbox<MetadataInput>>,
     pub(crate) transactions: Arc<Mailbox<TransactionInput>>,
     pub(crate) metadata_sync: MetadataSync,
-    /// Every connection holds a slot. The configuration and the limit of open files determine their number.
-    pub(crate) connection_slots: Arc<ConnectionSlots>,
-    pub(crate) clients: DashMap<ConnectionId, Arc<ClientLink>>,
-    /// Channels that wait for direct replies.
-    pub(crate) replies: Replies,
-    pub(crate) large_message_budget: LargeMessageBudget,
-    /// Memory for message IDs in the queues of all shards and groups.
-    pub(crate) message_id_bytes: Arc<AtomicUsize>,
-    pub(crate) resource_alarms: ResourceAlarms,
-    pub(crate) connection_registry: ConnectionRegistry,
-    /// Whether events are published.
-    pub(crate) event_listeners: ListenerCache,
-    /// Log filters of the process, if it has set them.
-    pub(crate) logging: OnceLock<Arc<Logging>>,
-    /// Vhosts with the firehose tracer enabled.
-    pub(crate) tracing: TracedVhosts,
-    /// Operators' jobs that move, copy or delete messages.
-    pub(crate) message_jobs: MessageJobs,
+    pub(crate) clients: Clients,
+    pub(crate) logins: Logins,
+    pub(crate) resources: Resources,
+    pub(crate) admin: Admin,
     pub(crate) shovels: RunningShovels,
     pub(crate) statistics: Statistics,
-    /// Password checks.
-    pub(crate) passwords: Passwords,
-    /// Failed logins and their delays.
-    pub(crate) login_attempts: LoginThrottle,
-    /// Checks access tokens, if OAuth 2.0 is enabled.
-    pub(crate) oauth: ArcSwapOption<Oauth>,
     next_id: AtomicU64,
-    stopping: AtomicBool,
-    stop_notify: Notify,
+    /// Set when the shutdown begins.
+    stopping: SetOnce<()>,
 }
 
 impl Shared {
@@ -123,12 +94,14 @@ impl Shared {
         layout: MailboxLayout,
         cluster: Option<Arc<Cluster>>,
     ) -> Self {
-        let oauth = config.security.oauth2.clone().map(Oauth::new).map(Arc::new);
         let mailbox_bytes = config.limits.mailbox_bytes;
-        let connection_slots = ConnectionSlots::new(config.listener.connections_max);
-        let large_message_bytes = config.memory.large_messages_bytes;
+
         Self {
             live_config: ArcSwap::from_pointee(config.clone()),
+            clients: Clients::new(&config),
+            logins: Logins::new(&config),
+            resources: Resources::new(&config),
+            admin: Admin::default(),
             config,
             format_file: OnceLock::new(),
             clock,
@@ -136,26 +109,12 @@ impl Shared {
             topology: RwLock::new(topology),
             layout,
             shards: (0..layout.mailbox_count()).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect(),
-            full_queues: FullQueues::default(),
+
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
             transactions: Arc::new(Mailbox::new(mailbox_bytes)),
             metadata_sync: MetadataSync::default(),
-            connection_slots,
-            clients: DashMap::new(),
-            replies: Replies::default(),
-            large_message_budget: LargeMessageBudget::new(large_message_bytes),
-            message_id_bytes: Arc::default(),
-            resource_alarms: ResourceAlarms::default(),
-            connection_registry: ConnectionRegistry::default(),
-            event_listeners: ListenerCache::default(),
-            logging: OnceLock::new(),
-            tracing: TracedVhosts::default(),
-            message_jobs: MessageJobs::default(),
             shovels: RunningShovels::default(),
             statistics: Statistics::default(),
-            passwords: Passwords::default(),
-            login_attempts: LoginThrottle::default(),
-            oauth: ArcSwapOption::new(oauth),
             // Consumer IDs are sent to other nodes, so they must be unique in the cluster.
             next_id: AtomicU64::new(if cluster.is_some() {
                 connection_id_base(layout.node, 0) + 1
@@ -163,8 +122,7 @@ impl Shared {
                 1
             }),
             cluster,
-            stopping: AtomicBool::new(false),
-            stop_notify: Notify::new(),
+            stopping: SetOnce::new(),
         }
     }
 
@@ -177,7 +135,7 @@ impl Shared {
             tracing::info!(
                 "security.oauth2 or one of its files changed: applying it to new logins with tokens"
             );
-            self.oauth.store(oauth2.map(Oauth::new).map(Arc::new));
+            self.logins.oauth.store(oauth2.map(Oauth::new).map(Arc::new));
         }
     }
 
@@ -258,7 +216,7 @@ impl Shared {
     /// Counts a group of queues that lost or regained its majority. Notifies all clients when the last alarm has
     /// ended.
     pub(crate) fn track_missing_majority(&self, is_missing: bool) {
-        if self.resource_alarms.track_missing_majority(is_missing) {
+        if self.resources.alarms.track_missing_majority(is_missing) {
             self.unblock_publishers();
         }
     }
@@ -410,25 +368,21 @@ impl Shared {
 
     /// Starts the shutdown of the node.
     pub(crate) fn begin_stop(&self) {
-        self.stopping.store(true, Ordering::SeqCst);
-        self.stop_notify.notify_waiters();
+        // Fails if the shutdown has begun already.
+        let _ = self.stopping.set(());
         // A client that registers later checks the flag itself.
-        for client in &self.clients {
+        for client in &self.clients.links {
             client.mailbox.push(ClientInput::Stopping);
         }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::SeqCst)
+        self.stopping.initialized()
     }
 
     /// Waits for the start of the shutdown.
     pub(crate) async fn stopped(&self) {
-        let mut notified = std::pin::pin!(self.stop_notify.notified());
-        notified.as_mut().enable();
-        if !self.is_stopping() {
-            notified.await;
-        }
+        self.stopping.wait().await;
     }
 }
 

@@ -10,3 +10,23 @@ pub(crate) mod events;
 pub(crate) mod logging;
 pub(crate) mod message_jobs;
 pub mod statistics;
+
+use std::sync::{Arc, OnceLock};
+
+use events::emit::ListenerCache;
+use events::tracing::TracedVhosts;
+use logging::Logging;
+use message_jobs::jobs::MessageJobs;
+
+/// The tools that operators have switched on or started.
+#[derive(Debug, Default)]
+pub(crate) struct Admin {
+    /// Whether events are published.
+    pub(crate) event_listeners: ListenerCache,
+    /// Log filters of the process, if it has set them.
+    pub(crate) logging: OnceLock<Arc<Logging>>,
+    /// Vhosts with the firehose tracer enabled.
+    pub(crate) tracing: TracedVhosts,
+    /// Jobs that move, copy or delete messages.
+    pub(crate) message_jobs: MessageJobs,
+}

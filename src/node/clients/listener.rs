@@ -34,7 +34,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
             },
             () = shared.stopped() => return,
         };
-        let Some(slot) = shared.connection_slots.take().map(Arc::new) else {
+        let Some(slot) = shared.clients.slots.take().map(Arc::new) else {
             tracing::warn!(
                 %peer,
                 connections_max = shared.config.listener.connections_max,

@@ -20,3 +20,37 @@ pub(crate) mod listener;
 mod proxy;
 pub(crate) mod replies;
 pub(crate) mod tls;
+
+use std::sync::Arc;
+
+use dashmap::DashMap;
+
+use crate::broker::ids::ConnectionId;
+use crate::config::Config;
+use crate::node::inputs::ClientLink;
+use connection_registry::ConnectionRegistry;
+use connection_slots::ConnectionSlots;
+use replies::Replies;
+
+/// All connections of a node.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    /// Every connection holds a slot. The configuration and the limit of open files determine their number.
+    pub(crate) slots: Arc<ConnectionSlots>,
+    pub(crate) links: DashMap<ConnectionId, Arc<ClientLink>>,
+    /// Those that have opened a vhost.
+    pub(crate) registry: ConnectionRegistry,
+    /// Channels that wait for direct replies.
+    pub(crate) replies: Replies,
+}
+
+impl Clients {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            slots: ConnectionSlots::new(config.listener.connections_max),
+            links: DashMap::new(),
+            registry: ConnectionRegistry::default(),
+            replies: Replies::default(),
+        }
+    }
+}

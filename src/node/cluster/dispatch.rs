@@ -57,7 +57,9 @@ impl PeerHandler for Dispatcher {
                 cluster.manager.push(ManagerInput::PeerRequest(from, number, request));
             }
             PeerMessage::DiskAlarm(is_on) => shared.disk_alarm_changed(from, is_on),
-            PeerMessage::DirectReply(reply) => shared.replies.deliver_remote(shared.clock.now_ms(), &reply),
+            PeerMessage::DirectReply(reply) => {
+                shared.clients.replies.deliver_remote(shared.clock.now_ms(), &reply);
+            }
             PeerMessage::AdminResponse(number, answer) => {
                 cluster.manager.push(ManagerInput::PeerResponse(number, answer));
             }

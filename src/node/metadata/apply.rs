@@ -130,7 +130,7 @@ impl MetadataGroup {
         let MetadataCommand::Topology(Command::DeclareQueue { exclusive: true, owner, .. }) = command else {
             return;
         };
-        if !self.shared.clients.contains_key(owner) {
+        if !self.shared.clients.links.contains_key(owner) {
             let command = MetadataCommand::Topology(Command::DeleteExclusiveQueues { owner: *owner });
             self.proposals.add(command, ProposalReply::None, true, self.now_ms);
         }

@@ -69,7 +69,7 @@ impl Effects<'_> {
 
     /// Moves this node's consumers to the successor of a migrated queue.
     fn notify_consumers(&self, queue: QueueId) {
-        for client in &self.shared.clients {
+        for client in &self.shared.clients.links {
             client.mailbox.push(ClientInput::QueueMigrated(queue));
         }
     }
@@ -138,10 +138,10 @@ impl Effects<'_> {
         }
         let vhosts: BTreeSet<_> = after.vhosts().into_iter().collect();
         for vhost in before.vhosts().iter().filter(|vhost| !vhosts.contains(*vhost)) {
-            self.shared.connection_registry.close_vhost_connections(vhost);
+            self.shared.clients.registry.close_vhost_connections(vhost);
         }
         for user in before.users().iter().filter(|user| after.user(&user.name).is_none()) {
-            self.shared.connection_registry.close_user_connections(&user.name);
+            self.shared.clients.registry.close_user_connections(&user.name);
         }
         // Policies may have changed, so queues of this node may need a migration.
         self.shared.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());

@@ -242,8 +242,8 @@ impl AffectedConnections {
 
     fn close_connections(&self, shared: &Shared) {
         match self {
-            Self::Vhost(name) => shared.connection_registry.close_vhost_connections(name),
-            Self::User(name) => shared.connection_registry.close_user_connections(name),
+            Self::Vhost(name) => shared.clients.registry.close_vhost_connections(name),
+            Self::User(name) => shared.clients.registry.close_user_connections(name),
             Self::None => {}
         }
     }

@@ -40,7 +40,7 @@ pub(crate) async fn run(
     let (mut schedule, mut checks_since_flush) = (Schedule::default(), 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let is_disk_short = shared.resource_alarms.is_active(Resource::Disk);
+        let is_disk_short = shared.resources.alarms.is_active(Resource::Disk);
         checks_since_flush = if is_disk_short { checks_since_flush + 1 } else { 0 };
         if checks_since_flush == CHECKS_PER_FLUSH {
             checks_since_flush = 0;

@@ -35,7 +35,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         monitor.update_memory_limit();
         monitor.trim_allocator();
         monitor.check_memory();
-        let was_disk_low = monitor.shared.resource_alarms.is_active(Resource::Disk);
+        let was_disk_low = monitor.shared.resources.alarms.is_active(Resource::Disk);
         monitor.check_disk();
         monitor.report_disk_alarm(was_disk_low);
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -72,10 +72,10 @@ impl ResourceMonitor {
 
     fn check_memory(&mut self) {
         // Read first: otherwise memory that is released in between would count as used by others.
-        let incomplete_bytes = self.shared.large_message_budget.bytes() as u64;
+        let incomplete_bytes = self.shared.resources.large_message_budget.bytes() as u64;
         let Some(used_bytes) = self.value_or_warn("memory", machine::resident_bytes()) else { return };
         let (limit_bytes, was_on) =
-            (self.memory_limit_bytes, self.shared.resource_alarms.is_active(Resource::Memory));
+            (self.memory_limit_bytes, self.shared.resources.alarms.is_active(Resource::Memory));
         self.shared.statistics.update_resource_usage(|usage| {
             (usage.memory_bytes, usage.memory_limit_bytes) = (used_bytes, limit_bytes);
         });
@@ -103,9 +103,9 @@ impl ResourceMonitor {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let now_ms = self.shared.clock.now_ms();
         for ExcessUsage { connection, user, bytes } in
-            self.shared.large_message_budget.enforce_limit(bytes_max, now_ms)
+            self.shared.resources.large_message_budget.enforce_limit(bytes_max, now_ms)
         {
-            let Some(client) = self.shared.clients.get(&connection) else { continue };
+            let Some(client) = self.shared.clients.links.get(&connection) else { continue };
             tracing::warn!(
                 connection,
                 %user,
@@ -126,7 +126,7 @@ impl ResourceMonitor {
     /// allocates, which may not happen while publishers are blocked. mimalloc returns all memory that was freed a
     /// second ago when a thread ends that has allocated.
     fn trim_allocator(&self) {
-        if self.shared.resource_alarms.is_active(Resource::Memory) {
+        if self.shared.resources.alarms.is_active(Resource::Memory) {
             let allocate = || drop(std::hint::black_box(Box::new(0_u8)));
             // If the system has no thread left, the next check tries again.
             let _ = std::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);
@@ -140,7 +140,7 @@ impl ResourceMonitor {
         self.shared.statistics.update_resource_usage(|usage| {
             (usage.disk_free_bytes, usage.disk_free_limit_bytes) = (free_bytes, free_bytes_min);
         });
-        let was_on = self.shared.resource_alarms.is_active(Resource::Disk);
+        let was_on = self.shared.resources.alarms.is_active(Resource::Disk);
         match (was_on, is_under(was_on, free_bytes, free_bytes_min)) {
             (false, true) => tracing::warn!(
                 free_bytes,
@@ -174,7 +174,7 @@ impl ResourceMonitor {
             };
             vec![("resource", text(name)), ("node", text(&self.shared.config.node.name))]
         });
-        if self.shared.resource_alarms.set(resource, on) {
+        if self.shared.resources.alarms.set(resource, on) {
             self.shared.unblock_publishers();
         }
     }
@@ -182,7 +182,7 @@ impl ResourceMonitor {
     /// Reports the disk alarm to the other nodes, because their publishers fill this disk, too. While it is on
     /// this is repeated, for nodes that have just started.
     fn report_disk_alarm(&mut self, was_on: bool) {
-        let is_on = self.shared.resource_alarms.is_active(Resource::Disk);
+        let is_on = self.shared.resources.alarms.is_active(Resource::Disk);
         self.checks_until_report = self.checks_until_report.saturating_sub(1);
         if is_on == was_on && (!is_on || self.checks_until_report > 0) {
             return;

@@ -102,14 +102,14 @@ impl ResourceAlarms {
 impl Shared {
     /// Notifies all clients that the last alarm has ended.
     pub(crate) fn unblock_publishers(&self) {
-        for client in &self.clients {
+        for client in &self.clients.links {
             client.mailbox.push(ClientInput::AlarmsCleared);
         }
     }
 
     /// Handles the report of another node about its disk space.
     pub(crate) fn disk_alarm_changed(&self, node: NodeId, is_on: bool) {
-        let (has_changed, is_last) = self.resource_alarms.track_full_node(node, is_on);
+        let (has_changed, is_last) = self.resources.alarms.track_full_node(node, is_on);
         if has_changed && is_on {
             tracing::warn!(node, "disk alarm on another node: publishers are blocked");
         } else if has_changed {

@@ -51,7 +51,7 @@ fn identity_of(shared: &Shared, owner: Option<&str>) -> Result<Identity, String>
 
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
 fn open_pipe(shared: &Arc<Shared>, identity: Option<Identity>) -> Result<DuplexStream, OpenError> {
-    let slot = shared.connection_slots.take().ok_or("the node has reached listener.connections_max")?;
+    let slot = shared.clients.slots.take().ok_or("the node has reached listener.connections_max")?;
     slot.protect();
     // Connections are named by their addresses, so each pipe gets different ones. No socket has port 0.
     let [node, .., high, middle, low] = shared.next_id().to_be_bytes();

@@ -330,7 +330,7 @@ impl Node {
     /// Gives the node access to the log configuration of the process.
     pub fn set_logging(&self, logging: Arc<Logging>) {
         let lines = Arc::clone(&logging.lines);
-        if self.shared.logging.set(logging).is_ok() {
+        if self.shared.admin.logging.set(logging).is_ok() {
             self.supervise("log exchange", log_exchange::run(Arc::clone(&self.shared), lines));
         }
     }
@@ -382,9 +382,9 @@ impl Node {
     /// Cancels message jobs and waits until they have settled the messages they have moved. This needs the
     /// queues, so it comes first.
     async fn cancel_jobs(&self) {
-        self.shared.message_jobs.list().iter().for_each(|job| job.cancel());
+        self.shared.admin.message_jobs.list().iter().for_each(|job| job.cancel());
         let all_ended = async {
-            while self.shared.message_jobs.are_running() {
+            while self.shared.admin.message_jobs.are_running() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -398,13 +398,13 @@ impl Node {
     /// Waits until all clients have disconnected. Their tasks send `connection.close`.
     async fn wait_for_clients(&self) {
         let all_closed = async {
-            while !self.shared.clients.is_empty() {
+            while !self.shared.clients.links.is_empty() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, all_closed).await.is_err() {
             tracing::warn!(
-                connections = self.shared.clients.len(),
+                connections = self.shared.clients.links.len(),
                 "some clients did not close their connections in time"
             );
         }

@@ -107,7 +107,7 @@ impl Control {
     /// Returns the log configuration of the process, if the node has access to it.
     #[must_use]
     pub fn logging(&self) -> Option<&Logging> {
-        self.shared.logging.get().map(|logging| &**logging)
+        self.shared.admin.logging.get().map(|logging| &**logging)
     }
 
     /// Returns the handle for the cluster's status and commands.
@@ -219,14 +219,14 @@ impl Control {
         if !self.shared.topology().has_vhost(vhost) {
             return Err(ControlError::NotFound(format!("no vhost '{vhost}'")));
         }
-        self.shared.tracing.set(vhost, is_on);
+        self.shared.admin.tracing.set(vhost, is_on);
         Ok(())
     }
 
     /// Returns whether this node traces a vhost.
     #[must_use]
     pub fn is_traced(&self, vhost: &str) -> bool {
-        self.shared.tracing.is_on(vhost)
+        self.shared.admin.tracing.is_on(vhost)
     }
 
     /// Serves AMQP over a stream until the connection ends. Returns false if the connection limit is reached.
@@ -239,7 +239,7 @@ impl Control {
         peer: SocketAddr,
         may_be_foreign_page: bool,
     ) -> bool {
-        let Some(slot) = self.shared.connection_slots.take().map(Arc::new) else { return false };
+        let Some(slot) = self.shared.clients.slots.take().map(Arc::new) else { return false };
         let client =
             ClientEndpoint { is_websocket: true, may_be_foreign_page, ..ClientEndpoint::new(peer, None) };
         let serving =

@@ -417,7 +417,7 @@ impl ClusterStatistics {
 /// Closes a connection of this node with RabbitMQ's reply code for operators. Returns false if there is no
 /// such connection.
 pub(in crate::node) fn close_own_connection(shared: &Shared, id: ConnectionId, reason: &str) -> bool {
-    let Some(client) = shared.clients.get(&id) else { return false };
+    let Some(client) = shared.clients.links.get(&id) else { return false };
     let error = AmqpError::connection(ReplyCode::ConnectionForced, reason);
     client.mailbox.push(ClientInput::Close(Box::new(error)));
     true

@@ -112,7 +112,7 @@ impl Control {
         };
         let is_unchanged = move || {
             let password = shared.config.security.default_password.as_bytes();
-            shared.passwords.verify(&user.name, &user.password_hash, password)
+            shared.logins.passwords.verify(&user.name, &user.password_hash, password)
         };
         auth::run_hashing(is_unchanged).await.unwrap_or(false)
     }
@@ -143,7 +143,7 @@ impl Control {
     fn log_refused_login(&self, user: &str, from: LoginSource, error: &LoginError) {
         let (peer, reason, now_ms) = (from.address, error.to_string(), self.shared.clock.now_ms());
         let user = auth::shorten_user_name(user);
-        if self.shared.login_attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
+        if self.shared.logins.attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
             tracing::warn!(%peer, user, reason, "login over HTTP refused");
         }
     }
@@ -158,17 +158,17 @@ impl Control {
     /// Returns recent login attempts, by source address and user.
     #[must_use]
     pub fn login_attempts(&self) -> Vec<LoginAttempts> {
-        self.shared.login_attempts.list()
+        self.shared.logins.attempts.list()
     }
 
     /// Returns the numbers of successful and failed logins of a protocol.
     #[must_use]
     pub fn login_totals(&self, protocol: LoginProtocol) -> (u64, u64) {
-        self.shared.login_attempts.totals(protocol)
+        self.shared.logins.attempts.totals(protocol)
     }
 
     /// Clears the recorded login attempts.
     pub fn clear_login_attempts(&self) {
-        self.shared.login_attempts.clear();
+        self.shared.logins.attempts.clear();
     }
 }

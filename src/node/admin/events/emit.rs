@@ -26,7 +26,7 @@ impl Shared {
     /// Returns whether the event exchange has bindings.
     pub(crate) fn has_event_listeners(&self) -> bool {
         let version = self.topology_version();
-        let cached = self.event_listeners.0.load(Ordering::Relaxed);
+        let cached = self.admin.event_listeners.0.load(Ordering::Relaxed);
         if cached >> 1 == version && cached != 0 {
             return cached & 1 == 1;
         }
@@ -34,7 +34,7 @@ impl Shared {
             .topology()
             .exchange(EVENT_VHOST, EVENT_EXCHANGE)
             .is_some_and(|exchange| exchange.bindings_from() > 0);
-        self.event_listeners.0.store(version << 1 | u64::from(has_bindings), Ordering::Relaxed);
+        self.admin.event_listeners.0.store(version << 1 | u64::from(has_bindings), Ordering::Relaxed);
         has_bindings
     }
 

@@ -46,7 +46,7 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &Arc<Mess
         dry_run = spec.dry_run,
         "message job started"
     );
-    let mut job_run = JobRun { shared, queue, job };
+    let job_run = JobRun { shared, queue, job };
     let outcome = job_run.run().await;
     let state = match &outcome {
         Ok(()) if job.is_cancelled() => JobState::Cancelled,
@@ -110,7 +110,7 @@ impl JobRun<'_> {
     async fn may_continue(&self) -> bool {
         let publishes = self.job.spec.action.destination().is_some() && !self.job.spec.dry_run;
         let is_ending = || self.job.is_cancelled() || self.shared.is_stopping();
-        while publishes && self.shared.resource_alarms.any_active() && !is_ending() {
+        while publishes && self.shared.resources.alarms.any_active() && !is_ending() {
             tokio::select! {
                 () = tokio::time::sleep(ALARM_CHECK_INTERVAL) => {}
                 () = interrupted(self.shared, self.job) => {}

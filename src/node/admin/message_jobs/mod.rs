@@ -61,9 +61,9 @@ pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) ->
             Err(response) => response,
         },
         JobRequest::Jobs => JobResponse::Jobs(
-            shared.message_jobs.list().iter().map(|job| status(shared, job, &node)).collect(),
+            shared.admin.message_jobs.list().iter().map(|job| status(shared, job, &node)).collect(),
         ),
-        JobRequest::Cancel(id) => match shared.message_jobs.get(&id) {
+        JobRequest::Cancel(id) => match shared.admin.message_jobs.get(&id) {
             Some(job) => {
                 job.cancel();
                 JobResponse::Job(Box::new(status(shared, &job, &node)))
@@ -209,7 +209,7 @@ fn start_job(shared: &Arc<Shared>, queue: QueueAccess, mut spec: JobSpec) -> Job
         return JobResponse::NotFound(reason);
     }
     let node = shared.own_node();
-    let job = match shared.message_jobs.begin(node, spec, shared.clock.now_ms()) {
+    let job = match shared.admin.message_jobs.begin(node, spec, shared.clock.now_ms()) {
         Ok(job) => job,
         Err(reason) => return JobResponse::Rejected(reason),
     };

@@ -119,7 +119,7 @@ impl TestQueues {
             dry_run: false,
             user: "guest".to_owned(),
         };
-        self.shared.message_jobs.begin(1, spec, 0).unwrap()
+        self.shared.admin.message_jobs.begin(1, spec, 0).unwrap()
     }
 
     async fn run(&mut self, job: &Arc<MessageJob>) {
@@ -254,7 +254,7 @@ async fn cancelled_job_ends_without_confirms() {
 async fn moves_wait_for_resource_alarms() {
     let mut queues = TestQueues::new();
     queues.fill(0..3, 8);
-    queues.shared.resource_alarms.set(Resource::Disk, true);
+    queues.shared.resources.alarms.set(Resource::Disk, true);
     let job = queues.begin(move_all(), None);
     let (shared, queue) = (Arc::clone(&queues.shared), queues.access().await);
     let mut run = pin!(job::run(&shared, queue, &job));
@@ -267,7 +267,7 @@ async fn moves_wait_for_resource_alarms() {
     cancelled.cancel();
     queues.run(&cancelled).await;
     assert_eq!(cancelled.progress().done, 0);
-    shared.resource_alarms.set(Resource::Disk, false);
+    shared.resources.alarms.set(Resource::Disk, false);
     queues.serve(run).await;
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![1, 2], vec![]));
 }

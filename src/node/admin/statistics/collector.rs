@@ -252,7 +252,7 @@ pub(crate) async fn own_queue_totals(shared: &Shared) -> TotalsByType {
 
 pub(crate) fn connection_stats(shared: &Shared) -> Vec<(ConnectionDetails, ConnectionStats)> {
     let name = &shared.config.node.name;
-    let has_alarm = shared.resource_alarms.any_active();
+    let has_alarm = shared.resources.alarms.any_active();
     let all = shared.statistics.connections.iter();
     all.map(|record| {
         let mut stats = record.stats();
@@ -314,7 +314,7 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
             publishers += publishing.count() as u64;
         });
     }
-    let alarms = &shared.resource_alarms;
+    let alarms = &shared.resources.alarms;
     NodeStats {
         node: shared.own_node(),
         name: shared.config.node.name.clone(),

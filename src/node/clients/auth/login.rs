@@ -26,19 +26,19 @@ pub(crate) async fn authenticate(
     password: &[u8],
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    if let Some(oauth) = shared.oauth.load_full().filter(|_| Oauth::is_token(password)) {
+    if let Some(oauth) = shared.logins.oauth.load_full().filter(|_| Oauth::is_token(password)) {
         let found = check_token(shared, &oauth, password, source).await;
         record(shared, protocol, name, source, found.is_ok());
         return found;
     }
     let user = find_user(shared, name, source);
     if let Ok(user) = &user
-        && shared.passwords.is_known(name, &user.password_hash, password)
+        && shared.logins.passwords.is_known(name, &user.password_hash, password)
     {
         record(shared, protocol, name, source, true);
         return Ok(Identity::of(user));
     }
-    let turn = shared.login_attempts.turn(protocol, source.address, name, shared.clock.now_ms());
+    let turn = shared.logins.attempts.turn(protocol, source.address, name, shared.clock.now_ms());
     let Ok(_turn) = tokio::time::timeout(TURN_TIMEOUT, turn.acquire()).await else {
         record(shared, protocol, name, source, false);
         return Err(LoginError::new("too many failed attempts"));
@@ -62,7 +62,7 @@ async fn check_password(
     let user = user?;
     let (checker, password) = (Arc::clone(shared), password.to_vec());
     let (name, hash) = (Arc::clone(&user.name), user.password_hash.clone());
-    let right = run_hashing(move || checker.passwords.verify(&name, &hash, &password)).await;
+    let right = run_hashing(move || checker.logins.passwords.verify(&name, &hash, &password)).await;
     if right.unwrap_or(false) { Ok(Identity::of(&user)) } else { Err(LoginError::new("wrong password")) }
 }
 
@@ -71,7 +71,7 @@ fn record(shared: &Shared, protocol: LoginProtocol, user: &str, source: LoginSou
     let event = if is_right { "user.authentication.success" } else { "user.authentication.failure" };
     let address = source.address;
     shared.emit_event(event, || vec![("name", text(user)), ("peer_host", text(&address.to_string()))]);
-    shared.login_attempts.record(protocol, address, user, is_right, shared.clock.now_ms())
+    shared.logins.attempts.record(protocol, address, user, is_right, shared.clock.now_ms())
 }
 
 /// Checks an access token and ignores the user name sent with it.
@@ -84,12 +84,12 @@ pub(crate) async fn authenticate_token(
     token: &[u8],
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    let outcome = match shared.oauth.load_full() {
+    let outcome = match shared.logins.oauth.load_full() {
         Some(oauth) => check_token(shared, &oauth, token, source).await,
         None => Err(LoginError::new("logins with tokens are disabled (security.oauth2)")),
     };
     let name = outcome.as_ref().map_or("", |identity| &identity.name);
-    shared.login_attempts.record(protocol, source.address, name, outcome.is_ok(), shared.clock.now_ms());
+    shared.logins.attempts.record(protocol, source.address, name, outcome.is_ok(), shared.clock.now_ms());
     outcome
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn authenticate_without_password(
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
     let found = find_user(shared, name, source).map(|user| Identity::of(&user));
-    shared.login_attempts.record(
+    shared.logins.attempts.record(
         LoginProtocol::Amqp,
         source.address,
         name,

@@ -15,6 +15,11 @@ mod login;
 mod oauth;
 mod passwords;
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+
+use crate::config::Config;
 pub use access::ObjectKind;
 pub(crate) use access::{VhostAccess, access_refused, vhost_access_refused};
 pub use attempts::{LoginAttempts, LoginProtocol};
@@ -24,3 +29,24 @@ pub use identity::{Identity, LoginError};
 pub(crate) use login::{authenticate, authenticate_token, authenticate_without_password};
 pub(crate) use oauth::Oauth;
 pub(crate) use passwords::{Passwords, hash_password, run_hashing};
+
+/// The state that all logins of a node share.
+#[derive(Debug)]
+pub(crate) struct Logins {
+    pub(crate) passwords: Passwords,
+    /// Failed logins and their delays.
+    pub(crate) attempts: LoginThrottle,
+    /// Checks access tokens, if OAuth 2.0 is enabled.
+    pub(crate) oauth: ArcSwapOption<Oauth>,
+}
+
+impl Logins {
+    pub(crate) fn new(config: &Config) -> Self {
+        let oauth = config.security.oauth2.clone().map(Oauth::new).map(Arc::new);
+        Self {
+            passwords: Passwords::default(),
+            attempts: LoginThrottle::default(),
+            oauth: ArcSwapOption::new(oauth),
+        }
+    }
+}

@@ -24,7 +24,7 @@ pub(super) enum BlockState {
 impl BlockState {
     /// Whether publishes must wait for alarms. Checked once per read.
     pub(super) fn respects_alarms(&self, shared: &Shared) -> bool {
-        shared.resource_alarms.any_active() && !matches!(self, Self::Closing)
+        shared.resources.alarms.any_active() && !matches!(self, Self::Closing)
     }
 
     /// Whether the next method must wait until the alarm ends. Closing connections are never blocked.
@@ -34,7 +34,7 @@ impl BlockState {
 
     /// Blocks the connection if an alarm is on. Called before a publish is read.
     pub(super) fn block(&mut self, context: &mut Context, connection: &Connection) -> bool {
-        let Some(reason) = context.shared.resource_alarms.reason() else { return false };
+        let Some(reason) = context.shared.resources.alarms.reason() else { return false };
         if !connection.is_running() {
             return false;
         }
@@ -56,7 +56,7 @@ impl BlockState {
     /// Unblocks the connection when all alarms are over.
     pub(super) fn check_alarms(&mut self, context: &mut Context, connection: &Connection) {
         if let Self::Blocked { is_notified, .. } = *self
-            && !context.shared.resource_alarms.any_active()
+            && !context.shared.resources.alarms.any_active()
         {
             *self = Self::Unblocked;
             context.counters.report_soon();

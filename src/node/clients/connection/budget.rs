@@ -40,7 +40,7 @@ impl BudgetShare {
     fn set_usage(&mut self, context: &Context, usage: Usage) {
         self.reported_ms = context.now_ms;
         if std::mem::replace(&mut self.usage, usage) != usage {
-            context.shared.large_message_budget.set_usage(
+            context.shared.resources.large_message_budget.set_usage(
                 &context.link,
                 &context.access.identity().name,
                 usage,
@@ -63,7 +63,7 @@ impl Client {
         let incomplete_bytes =
             self.inbound.incomplete_bytes() + publisher.transaction_bytes() + unhandled_bytes;
         share.report(context, Usage::new(incomplete_bytes, publisher.sent_large_bytes()));
-        let budget = &context.shared.large_message_budget;
+        let budget = &context.shared.resources.large_message_budget;
         if share.usage.is_empty() || !budget.is_exceeded() {
             share.retry_ms = None;
             return;

@@ -227,7 +227,7 @@ impl Session {
     pub(super) fn cancel_reply_consumer(&mut self, number: u16) {
         let consumer = self.context.channels.get(number).and_then(|channel| channel.reply_consumer.as_ref());
         let Some(consumer) = consumer else { return };
-        self.context.shared.replies.remove(&consumer.name);
+        self.context.shared.clients.replies.remove(&consumer.name);
         self.drain_mailbox();
         // Repliers no longer wait for this consumer. If another channel has one, the next flush pauses them
         // again.

@@ -34,12 +34,12 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Registers the link of a new client. The owner removes it from [`Shared::clients`] at its end.
+    /// Registers the link of a new client. The owner removes it from the links of the node at its end.
     pub(super) fn new(shared: Arc<Shared>, endpoint: ClientEndpoint) -> Self {
         let config = shared.live_config.load_full();
         let link =
             Arc::new(ClientLink { id: shared.next_id(), mailbox: Mailbox::new(config.limits.outbox_bytes) });
-        shared.clients.insert(link.id, Arc::clone(&link));
+        shared.clients.links.insert(link.id, Arc::clone(&link));
         Self {
             link,
             endpoint,

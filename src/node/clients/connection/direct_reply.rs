@@ -15,7 +15,6 @@ use crate::broker::ids::node_of;
 use crate::broker::queue::ConsumerId;
 use crate::node::clients::replies::{REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix};
 use crate::node::cluster::manager::admin_requests::AdminRequest;
-use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -37,7 +36,7 @@ impl Context {
         let name = generate_name(&reply_to_prefix(node_of(self.link.id)))?;
         let id = self.shared.next_id();
         let requester = Requester::new(self.access.vhost().to_owned(), Arc::clone(&self.link), number, id);
-        self.shared.replies.add(name.clone(), requester);
+        self.shared.clients.replies.add(name.clone(), requester);
 
         let tag_bytes = Bytes::from(tag.clone());
         self.channel(number)?.reply_consumer = Some(ReplyConsumer { id, tag: tag_bytes, name });
@@ -92,7 +91,7 @@ impl Context {
         let mut names: Vec<_> = keys.iter().filter(|key| is_reply_name(key)).collect();
         names.sort_unstable();
         names.dedup();
-        let Shared { replies, cluster, .. } = &*self.shared;
+        let (replies, cluster) = (&self.shared.clients.replies, &self.shared.cluster);
         let is_reached = |node| cluster.as_ref().is_some_and(|cluster| cluster.peers.is_up(node));
         names.iter().filter_map(|name| replies.route(self.access.vhost(), name, is_reached)).collect()
     }

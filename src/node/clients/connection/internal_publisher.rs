@@ -76,7 +76,7 @@ impl PendingPublish {
         (vhost, identity): (&str, &Identity),
         message: &Publish<'_>,
     ) -> Result<Self, AmqpError> {
-        if let Some(reason) = shared.resource_alarms.reason() {
+        if let Some(reason) = shared.resources.alarms.reason() {
             return Err(AmqpError::channel(
                 ReplyCode::ResourceError,
                 format!("publishers are blocked: {reason}"),
@@ -138,6 +138,6 @@ impl PendingPublish {
 
 impl Drop for PendingPublish {
     fn drop(&mut self) {
-        self.context.shared.clients.remove(&self.context.link.id);
+        self.context.shared.clients.links.remove(&self.context.link.id);
     }
 }

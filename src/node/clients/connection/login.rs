@@ -54,7 +54,7 @@ impl Session {
 
     fn log_refused_login(&self, user: &str, mechanism: &str, reason: &str) {
         let (source, user) = (self.context.endpoint.peer.ip(), shorten_user_name(user));
-        if self.context.shared.login_attempts.should_log(
+        if self.context.shared.logins.attempts.should_log(
             LoginProtocol::Amqp,
             source,
             user,
@@ -188,7 +188,7 @@ impl Session {
             }
             Err(error) => {
                 self.log_refused(&vhost, &error.text);
-                self.context.shared.connection_registry.unregister(self.context.link.id);
+                self.context.shared.clients.registry.unregister(self.context.link.id);
                 self.close_connection(&error, (10, 40));
             }
         }
@@ -196,7 +196,7 @@ impl Session {
 
     fn log_refused(&self, vhost: &str, reason: &str) {
         let source = self.context.endpoint.peer.ip();
-        if self.context.shared.login_attempts.should_log(
+        if self.context.shared.logins.attempts.should_log(
             LoginProtocol::Amqp,
             source,
             self.context.access.user(),
@@ -209,7 +209,7 @@ impl Session {
 
     fn enter_vhost(&self, vhost: &str) -> Result<(), AmqpError> {
         let (vhost_limits, user_limits) = self.connection_limits(vhost)?;
-        self.context.shared.connection_registry.register(
+        self.context.shared.clients.registry.register(
             &self.context.link,
             (vhost, vhost_limits),
             (self.context.access.user(), user_limits),
@@ -253,7 +253,7 @@ impl Session {
             .user(self.context.access.user())
             .map(|user| user.limits)
             .unwrap_or_default();
-        self.context.shared.connection_registry.open_channel(self.context.link.id, limits)
+        self.context.shared.clients.registry.open_channel(self.context.link.id, limits)
     }
 }
 

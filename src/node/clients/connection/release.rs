@@ -47,7 +47,7 @@ impl Session {
         self.context.emit_channel_event("channel.closed", number);
         self.context.shared.statistics.count_churn(ChurnEvent::ChannelClosed, 1);
         self.context.counters.report_soon();
-        self.context.shared.connection_registry.close_channel(self.context.link.id);
+        self.context.shared.clients.registry.close_channel(self.context.link.id);
     }
 
     /// Ends the connection: first all channels, then the exclusive queues. Later calls do nothing.
@@ -74,8 +74,8 @@ impl Session {
             .shared
             .apply(self.context.access.user(), Command::DeleteExclusiveQueues { owner: self.context.link.id })
             .await;
-        self.context.shared.connection_registry.unregister(self.context.link.id);
-        self.context.shared.clients.remove(&self.context.link.id);
+        self.context.shared.clients.registry.unregister(self.context.link.id);
+        self.context.shared.clients.links.remove(&self.context.link.id);
     }
 
     /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because
@@ -98,7 +98,7 @@ impl Session {
             .statistics
             .count_churn(ChurnEvent::ChannelClosed, (before - self.context.channels.len()) as u64);
         (self.context.channels.len()..before)
-            .for_each(|_| self.context.shared.connection_registry.close_channel(self.context.link.id));
+            .for_each(|_| self.context.shared.clients.registry.close_channel(self.context.link.id));
     }
 }
 
@@ -137,13 +137,13 @@ impl Drop for Session {
         }
         for replies in self.context.channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref())
         {
-            self.context.shared.replies.remove(&replies.name);
+            self.context.shared.clients.replies.remove(&replies.name);
         }
         self.context.send_settled();
         let (reply, _) = oneshot::channel();
         let command = Command::DeleteExclusiveQueues { owner: self.context.link.id };
         self.context.shared.metadata.push(MetadataInput::Apply(Box::new(command), reply));
-        self.context.shared.connection_registry.unregister(self.context.link.id);
-        self.context.shared.clients.remove(&self.context.link.id);
+        self.context.shared.clients.registry.unregister(self.context.link.id);
+        self.context.shared.clients.links.remove(&self.context.link.id);
     }
 }

@@ -115,7 +115,7 @@ fn small_changes_of_incomplete_data_are_reported_once_a_second() {
     let mut report = |kib: usize, after_ms: u64| {
         session.context.now_ms += after_ms;
         session.budget.report(&session.context, Usage::new(kib << 10, 0));
-        session.context.shared.large_message_budget.bytes() >> 10
+        session.context.shared.resources.large_message_budget.bytes() >> 10
     };
     // A publisher of messages with 100 KiB.
     assert_eq!([64, 96, 0, 64, 96, 32].map(|kib| report(kib, 1)), [64, 96, 96, 96, 96, 96]);
@@ -125,7 +125,7 @@ fn small_changes_of_incomplete_data_are_reported_once_a_second() {
 }
 
 fn slot(shared: &Shared) -> Arc<ConnectionSlot> {
-    Arc::new(shared.connection_slots.take().unwrap())
+    Arc::new(shared.clients.slots.take().unwrap())
 }
 
 #[tokio::test]

@@ -270,7 +270,7 @@ impl Environment for NodeEnvironment {
     }
 
     fn has_reply_consumer(&self, vhost: &str, name: &str) -> AdminResponse {
-        match self.shared.replies.find(vhost, name) {
+        match self.shared.clients.replies.find(vhost, name) {
             Some(_) => AdminResponse::Done("replies are expected".to_owned()),
             None => AdminResponse::reject("no channel on this node expects replies"),
         }

@@ -388,7 +388,7 @@ impl Shard {
         }
         self.memory.queues.queue_changed(id, slot.hot_bytes, 0);
         if slot.is_full {
-            self.shared.full_queues.set_full(id, false);
+            self.shared.resources.full_queues.set_full(id, false);
         }
         self.cold.count_deleted(bytes_on_disk(&slot));
         self.message_ids.queue_changed(slot.id_bytes, 0);

@@ -126,7 +126,7 @@ pub(crate) struct ShardStart {
 impl Shard {
     pub(crate) fn new(start: ShardStart) -> Self {
         let limit_bytes = start.shared.memory_per_shard_bytes();
-        let message_ids = MessageIdAccount::new(Arc::clone(&start.shared.message_id_bytes));
+        let message_ids = MessageIdAccount::new(Arc::clone(&start.shared.resources.message_id_bytes));
         let mut shard = Self {
             shared: start.shared,
             mailbox: start.mailbox,
@@ -297,7 +297,7 @@ impl Shard {
         // nodes.
         let is_full = slot.queue.is_outpaced() && !self.transfers.is_blocked(id) && !self.log.is_group();
         if is_full != slot.is_full {
-            self.shared.full_queues.set_full(id, is_full);
+            self.shared.resources.full_queues.set_full(id, is_full);
             slot.is_full = is_full;
         }
     }

@@ -31,7 +31,7 @@ impl FullReceiver {
     fn has_capacity(&self, shared: &Shared, now_ms: u64) -> bool {
         match self {
             Self::Shard(target) => shared.shard(*target).has_capacity(),
-            Self::Queue(id, until_ms) => !shared.full_queues.contains(*id) || *until_ms <= now_ms,
+            Self::Queue(id, until_ms) => !shared.resources.full_queues.contains(*id) || *until_ms <= now_ms,
             Self::Requester(requester, until_ms) => requester.has_capacity() || *until_ms <= now_ms,
         }
     }
@@ -75,7 +75,7 @@ impl FullReceivers {
 
     #[inline]
     fn add_queue_if_full(&mut self, shared: &Shared, target: TargetQueue) {
-        if shared.full_queues.contains(target.id) {
+        if shared.resources.full_queues.contains(target.id) {
             self.add(FullReceiver::Queue(target.id, shared.clock.now_ms() + QUEUE_WAIT_MAX_MS));
         }
     }

@@ -26,10 +26,11 @@ impl Publisher {
     #[inline]
     pub(in crate::node::clients::connection) fn check_tracing(&mut self, context: &mut Context) {
         // The vhost is known only after the handshake.
-        let version = Some(context.shared.tracing.version()).filter(|_| !context.access.vhost().is_empty());
+        let version =
+            Some(context.shared.admin.tracing.version()).filter(|_| !context.access.vhost().is_empty());
         if version != self.tracing_version {
             self.tracing_version = version;
-            let is_traced = context.shared.tracing.is_on(context.access.vhost());
+            let is_traced = context.shared.admin.tracing.is_on(context.access.vhost());
             if std::mem::replace(&mut self.is_traced, is_traced) != is_traced {
                 self.clear_routes(context);
             }

@@ -88,23 +88,23 @@ fn repeated_rejections_do_not_extend_the_leader_timeout() {
 fn publishers_are_blocked_until_there_is_a_majority() {
     let mut test = TestClient::new(QueueHome::Group(1), "leader_timeout_ms = 100");
     let watcher = client();
-    test.shared.clients.insert(watcher.id, Arc::clone(&watcher));
+    test.shared.clients.links.insert(watcher.id, Arc::clone(&watcher));
     test.round(200);
-    assert!(!test.shared.resource_alarms.any_active(), "there are no publishers");
+    assert!(!test.shared.resources.alarms.any_active(), "there are no publishers");
     test.publish(0..3);
     test.round(0);
-    let reason = test.shared.resource_alarms.reason().unwrap();
+    let reason = test.shared.resources.alarms.reason().unwrap();
     assert!(reason.starts_with("the cluster has no majority for"), "{reason}");
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(matches!(received.as_slice(), [ClientInput::MajorityMissing]), "{received:?}");
     test.announce_leader(1, 1);
     test.round(0);
-    assert!(test.shared.resource_alarms.any_active(), "no leader has responded");
+    assert!(test.shared.resources.alarms.any_active(), "no leader has responded");
     let sent = test.local_batches().pop().unwrap();
     test.answer(&sent, vec![Response::AcceptsMessages(true), Response::Done(1, 1)]);
     test.round(0);
-    assert!(!test.shared.resource_alarms.any_active());
+    assert!(!test.shared.resources.alarms.any_active());
     assert_eq!(confirms(&test.client), [(vec![(0, 3)], true)]);
     let mut received = Vec::new();
     watcher.mailbox.take(&mut received);
@@ -122,7 +122,7 @@ fn publishes_are_rejected_if_configured() {
     test.publish(3..4);
     test.round(0);
     assert_eq!(confirms(&test.client), [(vec![(3, 1)], false)]);
-    assert!(!test.shared.resource_alarms.any_active() && test.queues.has_capacity());
+    assert!(!test.shared.resources.alarms.any_active() && test.queues.has_capacity());
     // Rejected messages must not be sent to the next leader.
     test.announce_leader(1, 1);
     test.publish(4..5);
