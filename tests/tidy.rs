@@ -1,8 +1,9 @@
-//! Checks rules that no compiler knows: the order of the layers, the size and form of files, plain English,
+//! Checks rules that no compiler knows: the order of the layers, the size of files and structs, plain English,
 //! and documents whose links and paths exist.
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -33,6 +34,11 @@ const UNFINISHED: [&str; 9] =
 
 /// Maximum length of a Rust file in `src` and `crates`.
 const LINES_MAX: usize = 600;
+
+/// Limits for a struct outside `protocol`, whose structs follow the AMQP specification. A larger one has parts that
+/// deserve a name.
+const FIELDS_MAX: usize = 20;
+const METHOD_FILES_MAX: usize = 5;
 
 /// Words and phrases that make readers stop. Use plain English and the terms of AMQP, RabbitMQ and Raft
 /// instead.
@@ -137,6 +143,49 @@ fn files_are_small() {
         .map(|(lines, file)| format!("{} has {lines} lines", file.display()))
         .collect();
     assert_none(&large);
+}
+
+#[test]
+fn structs_are_small() {
+    let is_checked = |file: &PathBuf| {
+        !file.starts_with(root().join(LAYERS[0]))
+            && !file.iter().any(|part| part == "tests" || part == "tests.rs")
+    };
+    let files: Vec<_> =
+        source_files().into_iter().filter(is_checked).map(|file| (read(&file), file)).collect();
+    let mut problems = Vec::new();
+    let mut definitions = BTreeMap::<_, Vec<_>>::new();
+    for (text, file) in &files {
+        for (name, fields) in structs(text) {
+            definitions.entry(name).or_default().push(file);
+            if fields > FIELDS_MAX {
+                problems.push(format!("{name} in {} has {fields} fields", file.display()));
+            }
+        }
+    }
+    let mut method_files = BTreeMap::<_, BTreeSet<_>>::new();
+    for (text, file) in &files {
+        for name in types_with_methods(text) {
+            // Of several structs with this name, the nearest is meant.
+            let nearness = |other: &&&PathBuf| other.iter().zip(file).take_while(|(a, b)| a == b).count();
+            if let Some(definition) = definitions.get(name).and_then(|all| all.iter().max_by_key(nearness)) {
+                method_files.entry((name, definition)).or_default().insert(file);
+            }
+        }
+    }
+    for ((name, file), all) in method_files.iter().filter(|(_, all)| all.len() > METHOD_FILES_MAX) {
+        problems.push(format!("{name} in {} has methods in {} files", file.display(), all.len()));
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn fields_and_methods_are_found_in_code() {
+    let text = "pub(crate) struct A<T> {\n    /// Unit: bytes.\n    pub(super) a: Map<\n        std::B,\n    >,\n    \
+                #[serde(skip)]\n    b: T,\n}\nstruct B(u8);\n\
+                impl<T: Into<u8>> A<T> {\n}\nimpl Drop for B {\n}\nimpl super::C {\n}\n";
+    assert_eq!(structs(text), [("A", 2), ("B", 0)]);
+    assert_eq!(types_with_methods(text), ["A", "C"]);
 }
 
 #[test]
@@ -364,6 +413,32 @@ fn group_heads(group: &str) -> Vec<&str> {
     }
     heads.retain(|head| !head.is_empty());
     heads
+}
+
+/// Returns the structs of a formatted file with the number of their named fields.
+fn structs(text: &str) -> Vec<(&str, usize)> {
+    let (mut found, mut lines) = (Vec::new(), text.lines());
+    while let Some(line) = lines.next() {
+        let Some((visibility, rest)) = line.split_once("struct ") else { continue };
+        if visibility.is_empty() || visibility.starts_with("pub") {
+            let is_field = |line: &&str| {
+                line.strip_prefix("    ").is_some_and(|rest| rest.starts_with(char::is_alphabetic))
+            };
+            let body = lines.by_ref().take_while(|line| *line != "}").filter(is_field);
+            found.push((identifier(rest), if line.ends_with('{') { body.count() } else { 0 }));
+        }
+    }
+    found
+}
+
+/// Returns the type of each `impl` block that is not for a trait.
+fn types_with_methods(text: &str) -> Vec<&str> {
+    let heads =
+        text.lines().filter_map(|line| line.strip_prefix("impl")).filter(|head| !head.contains(" for "));
+    let types = heads.map(|head| {
+        if head.starts_with('<') { head.split_once("> ").map_or("", |(_, rest)| rest) } else { head }
+    });
+    types.filter_map(|path| path.rsplit("::").next()).map(identifier).collect()
 }
 
 /// Returns the refused words in a line of text or code.
