@@ -240,6 +240,9 @@ impl Migration {
         }
         let (queue, consumer) = (self.predecessor.target(), self.consumer);
         let is_stored = transfers.outcomes().iter().all(|outcome| *outcome == Some(TransferOutcome::Stored));
+        if !is_stored {
+            sleep_unless_stopped(&self.shared, RETRY_DELAY).await?;
+        }
         let kind = if is_stored { Settlement::Ack } else { Settlement::Requeue };
         self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
         self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));

@@ -36,16 +36,15 @@ pub(super) struct Context {
 impl Context {
     /// Registers the link of a new client. The owner removes it from the links of the node at its end.
     pub(super) fn new(shared: Arc<Shared>, endpoint: ClientEndpoint) -> Self {
-        let config = shared.live_config.load_full();
-        let link =
-            Arc::new(ClientLink { id: shared.next_id(), mailbox: Mailbox::new(config.limits.outbox_bytes) });
+        let outbox_bytes = shared.config.limits.outbox_bytes;
+        let link = Arc::new(ClientLink { id: shared.next_id(), mailbox: Mailbox::new(outbox_bytes) });
         shared.clients.links.insert(link.id, Arc::clone(&link));
         Self {
             link,
             endpoint,
             access: UserAccess::new(Arc::clone(&shared)),
             channels: Channels::default(),
-            output: Output::new(&config),
+            output: Output::new(&shared.live_config.load(), outbox_bytes),
             counters: SessionCounters::default(),
             now_ms: shared.clock.now_ms(),
             shared,

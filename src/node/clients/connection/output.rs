@@ -62,12 +62,12 @@ pub(super) struct Flushed {
 }
 
 impl Output {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, outbox_bytes: usize) -> Self {
         Self {
             frames: Outbound::new(config.limits.frame_max_bytes),
             written: 0,
             sent_bytes: 0,
-            queued_bytes_max: QUEUED_OUTBOXES_MAX * config.limits.outbox_bytes,
+            queued_bytes_max: QUEUED_OUTBOXES_MAX * outbox_bytes,
             queued_delivery_bytes: 0,
             queued_reply_bytes: 0,
             barriers: VecDeque::new(),

@@ -102,14 +102,17 @@ impl ExchangeDedup {
     }
 
     /// Ends a transfer. Returns the command that records the ID, and the publishers that wait for the outcome.
-    pub(super) fn finish(&mut self, number: u64) -> (Option<(QueueId, QueueCommand)>, Vec<ReplyTo>) {
+    pub(super) fn finish(
+        &mut self,
+        number: u64,
+    ) -> (Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>) {
         let Some(PassedMessage { key, id_expires_at_ms, is_id_durable, publisher }) =
             self.messages.remove(&number)
         else {
-            return (None, Vec::new());
+            return (None, None.into_iter().chain(Vec::new()));
         };
-        let mut publishers = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
-        publishers.insert(0, publisher);
+        let duplicates = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
+        let publishers = Some(publisher).into_iter().chain(duplicates);
         (
             key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable))),
             publishers,

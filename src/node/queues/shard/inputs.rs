@@ -270,11 +270,11 @@ impl Shard {
             Origin::Deduplication(number) => {
                 let (record_id, publishers) = self.exchange_dedup.finish(number);
                 if outcome != TransferOutcome::Stored {
-                    return publishers.into_iter().for_each(|publisher| self.log.reject(publisher));
+                    return publishers.for_each(|publisher| self.log.reject(publisher));
                 }
                 let recorded = record_id.and_then(|(id, command)| self.apply(id, command, now_ms));
                 let index = recorded.unwrap_or_default().log_index;
-                publishers.into_iter().for_each(|publisher| self.log.confirm_at(index, publisher));
+                publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
             }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
             Origin::Task(_) => {}
