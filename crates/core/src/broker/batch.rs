@@ -436,6 +436,7 @@ fn priority(head: &[u8; FIXED_LENGTH], flags: u16) -> Option<u8> {
     (flags & HAS_PRIORITY != 0 || head[18] > 0).then_some(head[18])
 }
 
+#[inline]
 fn u32_at(head: &[u8; FIXED_LENGTH], at: usize) -> u32 {
     u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]])
 }

@@ -35,6 +35,7 @@ impl Default for ConfirmTracker {
 
 impl ConfirmTracker {
     /// Registers a publish that was routed to this number of queues and returns its publish number.
+    #[inline]
     pub fn publish(&mut self, queues: usize) -> u64 {
         let queues_left = u32::try_from(queues).unwrap_or(u32::MAX);
         self.pending.push_back(PendingPublish { queues_left, is_rejected: false });
@@ -53,6 +54,7 @@ impl ConfirmTracker {
     }
 
     /// Returns the next reply that can be sent.
+    #[inline]
     pub fn next_reply(&mut self) -> Option<ConfirmReply> {
         let rejected = self.pending.front().filter(|entry| entry.queues_left == 0)?.is_rejected;
         let first = self.first_number;

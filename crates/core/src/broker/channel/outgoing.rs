@@ -51,6 +51,7 @@ fn rejection_run_at(offset: u64, rejected: &[(u32, u32)]) -> (bool, u64) {
     }
 }
 
+#[inline]
 fn push_range(ranges: &mut Vec<SeqRange>, (number, length): SeqRange) {
     match ranges.last_mut() {
         Some((first, count)) if *first + *count == number => *count += length,
@@ -97,7 +98,7 @@ impl OpenBatch {
     }
 
     /// Appends a message and returns the length of its record.
-    #[inline]
+    #[inline(always)]
     fn append(&mut self, persistent: bool, number: Option<u64>, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let before = self.records.len();
         encode(&mut self.records);

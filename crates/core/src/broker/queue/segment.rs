@@ -320,10 +320,12 @@ impl Segment {
     }
 
     /// Returns a message if it is in memory.
+    #[inline]
     pub(super) fn message(&self, seq: u64) -> Option<batch::Message<'_>> {
         self.record(seq).and_then(batch::read).map(|(message, _)| message)
     }
 
+    #[inline]
     pub(super) fn record(&self, seq: u64) -> Option<&[u8]> {
         match self.locate(seq) {
             Some((offset, length)) => self.bytes().get(to_usize(offset)..to_usize(offset + length)),

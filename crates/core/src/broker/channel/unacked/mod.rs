@@ -127,6 +127,7 @@ pub struct Unacked {
 
 impl Unacked {
     /// Returns the tag of a delivery that needs no acknowledgement.
+    #[inline]
     pub fn next_tag(&mut self) -> u64 {
         self.last_tag += 1;
         self.last_tag
@@ -164,6 +165,7 @@ impl Unacked {
     }
 
     /// Records a delivery and returns its tag.
+    #[inline]
     pub fn deliver(&mut self, source: u32, seq: u64) -> u64 {
         self.last_tag += 1;
         self.count += 1;
