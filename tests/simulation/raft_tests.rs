@@ -55,6 +55,10 @@ struct Outcome {
     problems: Vec<String>,
     confirmed: usize,
     terms: usize,
+    #[cfg_attr(
+        not(feature = "simulation"),
+        expect(dead_code, reason = "only this feature makes runs repeatable")
+    )]
     hash: u64,
 }
 

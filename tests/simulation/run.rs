@@ -33,6 +33,10 @@ const RECOVERY_MAX_US: u64 = 180_000_000;
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) problems: Vec<String>,
+    #[cfg_attr(
+        not(feature = "simulation"),
+        expect(dead_code, reason = "only this feature makes runs repeatable")
+    )]
     pub(super) fingerprint: u64,
     pub(super) sent: usize,
     pub(super) delivered: usize,

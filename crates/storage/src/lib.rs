@@ -10,7 +10,8 @@
 pub mod cold;
 pub mod error;
 mod format_file;
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 #[path = "../../../tests/golden.rs"]
 mod golden;
 pub mod lock;

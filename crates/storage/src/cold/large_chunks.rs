@@ -398,7 +398,8 @@ fn remove(path: &Path) -> Result<(), StorageError> {
     }
 }
 
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 mod tests {
     use std::sync::Arc;
 

@@ -20,9 +20,11 @@ mod restore;
 mod rocks;
 mod simulated;
 mod snapshot;
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 mod snapshot_tests;
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 mod tests;
 
 use std::path::{Path, PathBuf};

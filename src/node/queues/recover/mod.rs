@@ -322,5 +322,6 @@ fn damaged_topology(reason: &str) -> StorageError {
     StorageError::Cold { action: "read the metadata in", reason: reason.to_owned() }
 }
 
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 mod tests;
