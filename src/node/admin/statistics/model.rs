@@ -511,7 +511,7 @@ pub struct StorageStats {
     pub log_written_bytes: u64,
     /// Total duration of log syncs in microseconds.
     pub log_sync_us: u64,
-    /// Histogram of sync durations: for each of [`SYNC_BUCKETS_US`], the number of syncs that took at most
+    /// Histogram of sync durations: for each of [`SYNC_BUCKETS_US`](crate::storage::log::SYNC_BUCKETS_US), the number of syncs that took at most
     /// that long.
     pub log_syncs_within: Vec<u64>,
 }
