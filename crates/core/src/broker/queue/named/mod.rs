@@ -197,19 +197,24 @@ impl NamedMessages<'_> {
     fn may_have_left(&self, seq: u64) -> Option<bool> {
         let segment = self.states.messages.segment_of(seq)?;
         if let Some(record) = segment.record(seq) {
-            return Some(self.dead_letters.may_have_sent(
-                self.states,
-                self.options,
-                self.tables,
-                seq,
-                DeathReason::Expired,
-                record,
-            ));
+            return Some(self.may_have_sent(seq, record));
         }
         segment
             .next_unloaded()
             .is_none_or(|next| !self.dead_letters.was_due_before_recovery(next.due.0))
             .then_some(false)
+    }
+
+    /// Whether the delay may have ended before the restart or leader change.
+    fn may_have_sent(&self, seq: u64, record: &[u8]) -> bool {
+        self.dead_letters.may_have_sent(
+            self.states,
+            self.options,
+            self.tables,
+            seq,
+            DeathReason::Expired,
+            record,
+        )
     }
 
     /// Removes a ready message, in the same log record as the messages that follow.
@@ -236,15 +241,7 @@ impl NamedMessages<'_> {
         now_ms: u64,
     ) -> Option<Batch> {
         let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
-        let is_waiting = self.states.is_ready(seq)
-            && !self.dead_letters.may_have_sent(
-                self.states,
-                self.options,
-                self.tables,
-                seq,
-                DeathReason::Expired,
-                record,
-            );
+        let is_waiting = self.states.is_ready(seq) && !self.may_have_sent(seq, record);
         let (message, _) = batch::read(record).filter(|_| is_waiting)?;
         Some(self.copy_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record)))
     }
