@@ -36,11 +36,13 @@ impl Family {
     }
 }
 
-/// Changes in the order in which they were added. All keys and values except large chunks are copied into one
-/// buffer.
+/// Changes in the order in which they were added. Keys and values are copied into one buffer, except for the
+/// records of chunks, which are shared with their queue.
 #[derive(Clone, Debug, Default)]
 pub struct ColdBatch {
     bytes: Vec<u8>,
+    /// Size of the records in `changes`.
+    records_bytes: usize,
     changes: Vec<BatchChange>,
     deleted_chunks: Vec<(u64, Range<u64>)>,
     large_chunks: Vec<LargeChunk>,
@@ -54,6 +56,8 @@ struct BatchChange {
     start: usize,
     split: usize,
     end: usize,
+    /// The rest of a chunk's value.
+    records: Bytes,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +70,8 @@ enum ChangeKind {
 /// A change as the store applies it.
 #[derive(Clone, Copy)]
 pub(super) enum BatchOperation<'b> {
-    Put(&'b [u8], &'b [u8]),
+    /// The key, and the value in two parts.
+    Put(&'b [u8], [&'b [u8]; 2]),
     Delete(&'b [u8]),
     /// From the first key up to and excluding the second.
     DeleteRange(&'b [u8], &'b [u8]),
@@ -88,7 +93,7 @@ impl ColdBatch {
     /// Size of keys and values in bytes, without large chunks.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes.len()
+        self.bytes.len() + self.records_bytes
     }
 
     /// Writes a row of the broker's topology.
@@ -121,7 +126,7 @@ impl ColdBatch {
     }
 
     /// Writes a chunk whose bytes are in two parts. If it is large or other queues have the same records, it
-    /// gets a file, and `records` is not copied.
+    /// gets a file.
     pub fn put_records(
         &mut self,
         queue: u64,
@@ -142,9 +147,9 @@ impl ColdBatch {
             return;
         }
         self.push(ChangeKind::Put, Family::Data, &keys::chunk(queue, first_seq), &front);
-        self.bytes.extend_from_slice(&records);
+        self.records_bytes += records.len();
         if let Some(change) = self.changes.last_mut() {
-            change.end = self.bytes.len();
+            change.records = records;
         }
     }
 
@@ -180,6 +185,7 @@ impl ColdBatch {
     pub fn append(&mut self, later: Self) {
         let (bytes, deletions) = (self.bytes.len(), self.deleted_chunks.len());
         self.bytes.extend_from_slice(&later.bytes);
+        self.records_bytes += later.records_bytes;
         self.changes.extend(later.changes.into_iter().map(|change| BatchChange {
             start: change.start + bytes,
             split: change.split + bytes,
@@ -207,7 +213,7 @@ impl ColdBatch {
             let first = &self.bytes[change.start..change.split];
             let second = &self.bytes[change.split..change.end];
             let operation = match change.kind {
-                ChangeKind::Put => BatchOperation::Put(first, second),
+                ChangeKind::Put => BatchOperation::Put(first, [second, &change.records]),
                 ChangeKind::Delete => BatchOperation::Delete(first),
                 ChangeKind::DeleteRange => BatchOperation::DeleteRange(first, second),
             };
@@ -225,6 +231,7 @@ impl ColdBatch {
         self.bytes.extend_from_slice(first);
         let split = self.bytes.len();
         self.bytes.extend_from_slice(second);
-        self.changes.push(BatchChange { kind, family, start, split, end: self.bytes.len() });
+        let end = self.bytes.len();
+        self.changes.push(BatchChange { kind, family, start, split, end, records: Bytes::new() });
     }
 }

@@ -103,7 +103,7 @@ fn apply(families: &mut [MemoryRows; Family::ALL.len()], batch: &ColdBatch) {
     for (family, operation) in batch.operations() {
         let rows = &mut families[family as usize];
         match operation {
-            BatchOperation::Put(key, value) => drop(rows.insert(key.to_vec(), value.to_vec())),
+            BatchOperation::Put(key, value) => drop(rows.insert(key.to_vec(), value.concat())),
             BatchOperation::Delete(key) => drop(rows.remove(key)),
             BatchOperation::DeleteRange(from, to) => {
                 let gone: Vec<_> = rows

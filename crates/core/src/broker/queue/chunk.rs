@@ -151,12 +151,12 @@ impl Segment {
         let (positions, records) = rest.split_at_checked(count.checked_mul(4)?)?;
         let positions = read_positions(positions, self.span)?;
         let offsets = read_offsets(records, count)?;
-        let missing = self.alive().any(|seq| positions.binary_search(&self.position(seq)).is_err());
-        if missing {
+        let is_complete = count == to_usize(self.span);
+        if !is_complete && self.alive().any(|seq| positions.binary_search(&self.position(seq)).is_err()) {
             return None;
         }
         self.data = SegmentData::Sealed(chunk.slice(chunk.len() - records.len()..));
-        self.positions = if count == to_usize(self.span) { Vec::new() } else { positions };
+        self.positions = if is_complete { Vec::new() } else { positions };
         self.offsets = offsets;
         self.is_loading = false;
         if let Some(index) = &mut self.due_index {

@@ -142,12 +142,17 @@ impl Engine for Rocks {
     fn write(&self, batch: &ColdBatch) -> Result<(), StorageError> {
         let families = self.families()?;
         let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + batch.bytes() / 8);
+        let mut value = Vec::new();
         for (family, operation) in batch.operations() {
             for (family, prefix) in locations(family) {
                 let family = families[*family as usize];
                 let stored = |key: &[u8]| [prefix, key].concat();
                 match operation {
-                    BatchOperation::Put(key, value) => writes.put_cf(family, stored(key), value),
+                    BatchOperation::Put(key, parts) => {
+                        value.clear();
+                        parts.iter().for_each(|part| value.extend_from_slice(part));
+                        writes.put_cf(family, stored(key), &value);
+                    }
                     BatchOperation::Delete(key) => writes.delete_cf(family, stored(key)),
                     BatchOperation::DeleteRange(from, to) => {
                         writes.delete_range_cf(family, stored(from), stored(to));
