@@ -66,6 +66,7 @@ mod length_limits;
 mod command_line;
 mod command_line_features;
 mod configuration;
+mod control_socket;
 mod definitions;
 mod events;
 mod firehose;

@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use warren::config::{Config, EffectiveConfig, LogFormat};
 use warren::management;
-use warren::node::{FileLimits, HttpListeners, Logging, Node, StartError};
+use warren::node::{FileLimits, HttpListener, HttpListeners, Logging, Node, StartError};
 
 use cli::CliError;
 use reload::Reload;
@@ -71,13 +71,8 @@ enum Command {
         #[command(subcommand)]
         command: settings::ConfigCommand,
     },
-    /// Shows and manages a cluster
-    ///
-    /// Connects to the HTTP API of --node, like other commands. With --config or --data-dir it connects to the node on this
-    /// machine that uses them, without a login.
-    Cluster(cli::cluster::ClusterArgs),
     #[command(flatten)]
-    Client(cli::ClientCommand),
+    Client(Box<cli::ClientCommand>),
     /// Generates load on a broker, verifies every message and reports throughput, latency and cost
     Perf(Box<warren_perf::Arguments>),
 }
@@ -146,14 +141,13 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Client(client) => cli::run(client, Arguments::command()),
+        Command::Client(client) => cli::run(*client, Arguments::command()),
         Command::Server(server) => run_server(server).map_err(CliError::usage),
         Command::Config { command } => {
             let text = settings::run_config_command(&command).map_err(CliError::usage)?;
             print_line(&mut std::io::stdout(), &text);
             Ok(())
         }
-        Command::Cluster(cluster) => run_cluster_command(cluster),
         Command::Perf(arguments) => warren_perf::run(&arguments, &mut std::io::stdout())
             .map_err(|error| CliError::usage(error.to_string())),
     }
@@ -178,14 +172,6 @@ fn run_server(server: ServerArgs) -> Result<(), String> {
         signal_hook::low_level::exit(CliError::USAGE.into());
     }
     result
-}
-
-fn run_cluster_command(cluster: cli::cluster::ClusterArgs) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::usage(format!("cannot start: {error}")))?;
-    runtime.block_on(cli::cluster::run(cluster, |line| print_line(&mut std::io::stderr(), line)))
 }
 
 async fn serve(
@@ -222,9 +208,13 @@ async fn serve(
         exit_on_signal(systemd::extend_start_timeout(starting), &mut terminate, &mut interrupt, &logging)
             .await?;
     let effective = Arc::new(ArcSwap::from_pointee(effective));
-    let (control, settings) = (node.control(), Arc::clone(&effective));
-    let listeners = management.stop().await;
-    let management = management::start(control, &config, settings, listeners, management_threads);
+    let serve_api = |listeners| {
+        management::start(node.control(), &config, Arc::clone(&effective), listeners, management_threads)
+    };
+    // A server of its own, because it must end before the node unlocks the data directory.
+    let control_socket =
+        serve_api(Vec::from_iter(HttpListener::control_socket(&config.node.data_dir, file_limits)));
+    let management = serve_api(management.stop().await);
     let metrics = management::metrics::start(node.control(), metrics.stop().await, management_threads);
     tracing::info!(data_dir = %config.node.data_dir.display(), "started");
     // The web UI's address is the last line on a terminal.
@@ -255,6 +245,7 @@ async fn serve(
     }
     systemd::stopping(STOP_TIMEOUT);
     let (management, metrics) = (unavailable(management.stop().await), unavailable(metrics.stop().await));
+    control_socket.stop().await;
     node.stop().await?;
     management.stop().await;
     metrics.stop().await;

@@ -6,6 +6,7 @@ use tokio::runtime::Runtime;
 
 use super::alone;
 use super::declarations::{declare, is_confirmed, open};
+use super::http_api::eventually;
 use super::load::Load;
 use super::nodes::Nodes;
 
@@ -89,6 +90,10 @@ fn the_last_node_continues_alone_by_command() {
     let refused = nodes.command(2, &["continue-alone"]).expect_err("two of three nodes are up");
     assert!(refused.contains("a majority of the nodes is up"), "{refused}");
     nodes.kill(1);
+    // The control socket also opens without a majority.
+    nodes.kill(2);
+    nodes.start_node(2);
+    eventually("the control socket", || nodes.command(2, &["status"]).ok());
     let text = nodes.command(2, &["continue-alone"]).expect("no other node is up");
     assert!(text.contains("node3 continues alone"), "{text}");
     assert_eq!(runtime.block_on(publish(&nodes.addresses()[2])), 1);

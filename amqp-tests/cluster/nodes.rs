@@ -32,6 +32,8 @@ pub(super) struct Nodes {
 
 struct Node {
     host: String,
+    /// The program of its last start.
+    program: PathBuf,
     /// The process, and a watchdog that kills it if the test process ends without cleaning up.
     process: Option<(Child, Child)>,
 }
@@ -65,7 +67,7 @@ impl Nodes {
         free_bytes_min: u64,
     ) -> Self {
         let dir = TempDir::with_prefix("warren-cluster-").expect("a temporary directory");
-        let nodes = hosts.into_iter().map(|host| Node { host, process: None }).collect();
+        let nodes = hosts.into_iter().map(|host| Node { host, program: program(), process: None }).collect();
         let cluster = Self { nodes, network, dir, free_bytes_min };
         for index in 0..cluster.nodes.len() {
             if let Some((_, disk)) = separate_disk.filter(|(own, _)| *own == index) {
@@ -185,6 +187,7 @@ impl Nodes {
             .expect("the node starts");
         let watchdog = watch(child.id(), self.dir.path());
         self.nodes[index].process = Some((child, watchdog));
+        self.nodes[index].program = program.to_owned();
     }
 
     /// Kills a node as `kill -9` does.
@@ -217,9 +220,9 @@ impl Nodes {
         status
     }
 
-    /// Runs `warren cluster` for a running node. Returns its output, or its error.
+    /// Runs `warren cluster` through the control socket of a node. Returns its output, or its error.
     pub(super) fn command(&self, index: usize, arguments: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(program());
+        let mut command = Command::new(&self.nodes[index].program);
         command.arg("cluster").args(arguments).arg("--config").arg(self.file(index, "toml"));
         let output = command.output().expect("the command runs");
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
@@ -287,14 +290,8 @@ impl Nodes {
     /// Waits until all nodes are up and have all replicas, so that any single node may fail.
     pub(super) fn await_healthy(&mut self) {
         self.check_running();
-        let output = Command::new(program())
-            .args(["cluster", "status", "--wait", "90", "--nodes", &self.count().to_string(), "--config"])
-            .arg(self.file(0, "toml"))
-            .args(["--peer", &format!("{}:{PEER_PORT}", self.nodes[0].host)])
-            .output()
-            .expect("the command runs");
-        let text = [output.stdout, output.stderr].concat();
-        assert!(output.status.success(), "the cluster does not recover:\n{}", String::from_utf8_lossy(&text));
+        let status = self.command(0, &["status", "--wait", "90", "--nodes", &self.count().to_string()]);
+        status.unwrap_or_else(|error| panic!("the cluster does not recover:\n{error}"));
         // A node opens its port for clients a moment later.
         let end = Instant::now() + Duration::from_secs(10);
         for node in self.nodes.iter().filter(|node| node.process.is_some()) {

@@ -7,9 +7,12 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use ureq::tls::{Certificate, PemItem, parse_pem};
+use warren::config::Config;
+use warren::node::control_socket_path;
 
 use super::error::CliError;
 use super::http::encode_segment;
+use crate::settings;
 
 const DEFAULT_NODE: &str = "http://127.0.0.1:15672";
 const DEFAULT_USER: &str = "guest";
@@ -22,6 +25,12 @@ pub(crate) struct Access {
     /// HTTP address of the node [env: WARREN_NODE] [default: http://127.0.0.1:15672]
     #[arg(long = "node", global = true, value_name = "URL")]
     node_url: Option<String>,
+    /// Data directory of a node on this machine; replaces --node and needs no login
+    #[arg(long, global = true, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Like --data-dir, with the directory that this configuration file names
+    #[arg(long = "config", global = true, value_name = "FILE")]
+    config_file: Option<PathBuf>,
     /// User name [env: WARREN_USER] [default: guest]
     #[arg(long = "user", short = 'u', global = true, value_name = "NAME")]
     as_user: Option<String>,
@@ -68,7 +77,10 @@ struct ConfigFile {
 /// The address of a node and the credentials to use.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
+    /// The URL, or the path of the socket.
     pub(crate) node: String,
+    /// The control socket of a node on this machine. It needs no credentials.
+    pub(crate) socket: Option<PathBuf>,
     pub(crate) user: String,
     pub(crate) password: String,
     pub(crate) token: Option<String>,
@@ -102,9 +114,23 @@ impl VhostAccess {
 }
 
 impl Access {
-    /// Returns whether the option `--node` is given.
-    pub(crate) fn has_node_option(&self) -> bool {
-        self.node_url.is_some()
+    /// Returns the configuration of the node on this machine.
+    pub(super) fn node_config(&self) -> Result<Config, CliError> {
+        let mut config = settings::for_file(self.config_file.as_deref()).map_err(CliError::usage)?;
+        if let Some(data_dir) = &self.data_dir {
+            config.node.data_dir.clone_from(data_dir);
+        }
+        Ok(config)
+    }
+
+    /// Returns the path of the control socket if the options select it.
+    fn socket(&self) -> Result<Option<PathBuf>, CliError> {
+        match (&self.node_url, &self.data_dir, &self.config_file) {
+            (_, None, None) => Ok(None),
+            (Some(_), ..) => Err(CliError::usage("--node cannot be combined with --data-dir or --config")),
+            (None, Some(data_dir), _) => Ok(Some(control_socket_path(data_dir))),
+            (None, None, Some(_)) => Ok(Some(control_socket_path(&self.node_config()?.node.data_dir))),
+        }
     }
 
     /// Returns the node and the credentials. Options come first, then the environment, then the user's file.
@@ -117,8 +143,13 @@ impl Access {
         let node = if node.contains("://") { node } else { format!("http://{node}") };
         let default = || DEFAULT_USER.to_owned();
         let ca_cert = pick(&self.ca_cert_file, "WARREN_CA_CERT", file.ca_cert);
+        let socket = self.socket()?;
         Ok(Target {
-            node: node.trim_end_matches('/').trim_end_matches("/api").to_owned(),
+            node: match &socket {
+                Some(path) => path.display().to_string(),
+                None => node.trim_end_matches('/').trim_end_matches("/api").to_owned(),
+            },
+            socket,
             user: pick(&self.as_user, "WARREN_USER", file.user).unwrap_or_else(default),
             password: pick(&self.as_password, "WARREN_PASSWORD", file.password).unwrap_or_else(default),
             token: pick(&self.as_token, "WARREN_TOKEN", file.token),

@@ -1,18 +1,14 @@
 //! `warren cluster`: shows and manages a cluster.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
-use warren::config::Config;
-use warren::node::{
-    ClusterReply, ClusterRequest, ClusterStatus, RequestTarget, join_cluster, send_cluster_request,
-};
+use serde_json::{Value, json};
+use warren::node::{ClusterStatus, join_cluster};
 
 use super::cluster_table::status_text;
 use super::{Access, ApiClient, CliError, Output, confirm, print_line, print_result, terminal_width};
-use crate::settings;
 
 /// Interval for checking whether a leaving node has left.
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,24 +16,15 @@ const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `warren cluster`.
-#[derive(Args)]
+#[derive(Args, Debug)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     command: ClusterCommand,
-    /// Configuration file of a node on this machine
-    #[arg(long, global = true, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Data directory of a node on this machine
-    #[arg(long, global = true, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// Cluster port of a node; uses the secret or certificates of --config
-    #[arg(long, global = true, value_name = "HOST:PORT")]
-    peer: Option<String>,
     #[command(flatten)]
     access: Access,
 }
 
-#[derive(Subcommand)]
+#[derive(Debug, Subcommand)]
 enum ClusterCommand {
     /// Shows nodes and Raft groups
     Status {
@@ -102,124 +89,62 @@ enum ClusterCommand {
     },
 }
 
-/// The connection to a node of the cluster.
-enum Connection {
-    Direct(RequestTarget),
-    Http(Box<ApiClient>),
-}
-
-impl Connection {
-    async fn send(&self, request: ClusterRequest) -> Result<ClusterReply, CliError> {
-        match self {
-            Self::Direct(target) => send_cluster_request(target, request).await.map_err(CliError::usage),
-            Self::Http(client) => send_over_http(client, request),
+pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), CliError> {
+    let client = || access.target().map(ApiClient::new);
+    let send = |command, body| send(&client()?, command, &body);
+    let text = match command {
+        ClusterCommand::Status { queues, wait, nodes } => {
+            let client = client()?;
+            if let Some(seconds) = wait {
+                wait_until_in_sync(&client, Duration::from_secs(seconds), nodes)?;
+            }
+            print_status(&status(&client, queues)?, access.output);
+            return Ok(());
         }
-    }
-
-    async fn status(&self, queues: bool) -> Result<ClusterStatus, CliError> {
-        match self.send(ClusterRequest::Status { queues }).await? {
-            ClusterReply::Status(status) => Ok(*status),
-            ClusterReply::Done(_) => Err(unexpected_reply()),
+        ClusterCommand::Join { seed } => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(|error| CliError::usage(format!("cannot start: {error}")))?;
+            runtime.block_on(join_cluster(access.node_config()?, seed)).map_err(CliError::usage)?
         }
-    }
-}
-
-fn send_over_http(client: &ApiClient, request: ClusterRequest) -> Result<ClusterReply, CliError> {
-    let (command, body) = match request {
-        ClusterRequest::Status { queues } => {
-            let status = client.get(&format!("cluster/status?queues={queues}"))?;
-            let status = serde_json::from_value(status).map_err(|_| unexpected_reply())?;
-            return Ok(ClusterReply::Status(status));
+        ClusterCommand::Leave { node, force, no_wait } => {
+            let name = node.as_deref().unwrap_or("the connected node");
+            confirm(&access, &format!("remove {name} from the cluster"))?;
+            leave(&client()?, node.as_deref(), force, no_wait)?
         }
-        ClusterRequest::Leave { node, force } => ("leave", json!({"node": node, "force": force})),
-        ClusterRequest::Forget { node } => ("forget", json!({"node": node})),
-        ClusterRequest::ContinueAlone => ("continue-alone", json!({})),
-        ClusterRequest::Transfer { group, node } => ("transfer", json!({"group": group, "node": node})),
-        ClusterRequest::Rebalance => ("rebalance", json!({})),
-        ClusterRequest::FinalizeUpgrade => ("finalize-upgrade", json!({})),
-        ClusterRequest::Drain { node, on } => ("drain", json!({"node": node, "on": on})),
+        ClusterCommand::Forget { node } => {
+            confirm(&access, &format!("remove {node} from the cluster permanently"))?;
+            send("forget", json!({"node": node}))?
+        }
+        ClusterCommand::ContinueAlone => {
+            let loss = "remove all other nodes, and lose everything that the connected node did not receive";
+            confirm(&access, loss)?;
+            send("continue-alone", json!({}))?
+        }
+        ClusterCommand::Transfer { group, node } => send("transfer", json!({"group": group, "node": node}))?,
+        ClusterCommand::Rebalance => send("rebalance", json!({}))?,
+        ClusterCommand::FinalizeUpgrade => {
+            confirm(&access, "finalize the upgrade, so that no node can return to the previous release")?;
+            send("finalize-upgrade", json!({}))?
+        }
+        ClusterCommand::Drain { node, end } => send("drain", json!({"node": node, "on": !end}))?,
     };
-    let reply = client.call("POST", &format!("cluster/{command}"), Some(&body))?;
-    let message = reply.get("message").and_then(serde_json::Value::as_str);
-    Ok(ClusterReply::Done(message.ok_or_else(unexpected_reply)?.to_owned()))
+    print_result(&text, access.output);
+    Ok(())
+}
+
+/// Sends a command and returns the node's message for the operator.
+fn send(client: &ApiClient, command: &str, body: &Value) -> Result<String, CliError> {
+    let reply = client.call("POST", &format!("cluster/{command}"), Some(body))?;
+    reply["message"].as_str().map(str::to_owned).ok_or_else(unexpected_reply)
+}
+
+fn status(client: &ApiClient, queues: bool) -> Result<ClusterStatus, CliError> {
+    let status = client.get(&format!("cluster/status?queues={queues}"))?;
+    serde_json::from_value(status).map_err(|_| unexpected_reply())
 }
 
 fn unexpected_reply() -> CliError {
     CliError::usage("unexpected reply: the node runs another version of Warren")
-}
-
-/// Runs a command and prints its result. Progress messages go to `progress`.
-pub(crate) async fn run(cluster: ClusterArgs, progress: impl FnMut(&str)) -> Result<(), CliError> {
-    let output = cluster.access.output;
-    let connection = connection(&cluster)?;
-    let request = match cluster.command {
-        ClusterCommand::Join { seed } => {
-            let config = config(cluster.config.as_deref(), cluster.data_dir)?;
-            print_result(&join_cluster(config, seed).await.map_err(CliError::usage)?, output);
-            return Ok(());
-        }
-        ClusterCommand::Status { queues, wait, nodes } => {
-            if let Some(seconds) = wait {
-                wait_until_in_sync(&connection, Duration::from_secs(seconds), nodes).await?;
-            }
-            print_status(&connection.status(queues).await?, output);
-            return Ok(());
-        }
-        ClusterCommand::Leave { node, force, no_wait } => {
-            let name = node.as_deref().unwrap_or("the connected node");
-            confirm(&cluster.access, &format!("remove {name} from the cluster"))?;
-            print_result(&leave(&connection, node, force, no_wait, progress).await?, output);
-            return Ok(());
-        }
-        ClusterCommand::Forget { node } => {
-            confirm(&cluster.access, &format!("remove {node} from the cluster permanently"))?;
-            ClusterRequest::Forget { node }
-        }
-        ClusterCommand::ContinueAlone => {
-            let loss = "remove all other nodes, and lose everything that the connected node did not receive";
-            confirm(&cluster.access, loss)?;
-            ClusterRequest::ContinueAlone
-        }
-        ClusterCommand::Transfer { group, node } => ClusterRequest::Transfer { group, node },
-        ClusterCommand::Rebalance => ClusterRequest::Rebalance,
-        ClusterCommand::FinalizeUpgrade => {
-            confirm(
-                &cluster.access,
-                "finalize the upgrade, so that no node can return to the previous release",
-            )?;
-            ClusterRequest::FinalizeUpgrade
-        }
-        ClusterCommand::Drain { node, end } => ClusterRequest::Drain { node, on: !end },
-    };
-    match connection.send(request).await? {
-        ClusterReply::Done(text) => print_result(&text, output),
-        ClusterReply::Status(status) => print_status(&status, output),
-    }
-    Ok(())
-}
-
-fn config(file: Option<&std::path::Path>, data_dir: Option<PathBuf>) -> Result<Config, CliError> {
-    let mut config = settings::for_file(file).map_err(CliError::usage)?;
-    if let Some(data_dir) = data_dir {
-        config.node.data_dir = data_dir;
-    }
-    Ok(config)
-}
-
-/// Chooses the connection. Without an option it is the HTTP API of the default node, as for other commands.
-fn connection(cluster: &ClusterArgs) -> Result<Connection, CliError> {
-    let is_local = cluster.config.is_some() || cluster.data_dir.is_some();
-    if cluster.peer.is_none() && (cluster.access.has_node_option() || !is_local) {
-        return Ok(Connection::Http(Box::new(ApiClient::new(cluster.access.target()?))));
-    }
-    let config = config(cluster.config.as_deref(), cluster.data_dir.clone())?;
-    Ok(Connection::Direct(match &cluster.peer {
-        Some(address) => {
-            let security = config.cluster.map(|cluster| cluster.security);
-            RequestTarget::Address(address.clone(), security.unwrap_or_default())
-        }
-        None => RequestTarget::Directory(config.node.data_dir),
-    }))
 }
 
 fn print_status(status: &ClusterStatus, output: Output) {
@@ -229,14 +154,10 @@ fn print_status(status: &ClusterStatus, output: Output) {
     }
 }
 
-async fn wait_until_in_sync(
-    connection: &Connection,
-    timeout: Duration,
-    nodes: usize,
-) -> Result<(), CliError> {
-    let until = tokio::time::Instant::now() + timeout;
+fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Result<(), CliError> {
+    let until = Instant::now() + timeout;
     loop {
-        let problem = match connection.status(false).await {
+        let problem = match status(client, false) {
             Ok(status) if status.nodes.len() < nodes => {
                 CliError::usage(format!("the cluster has only {} of {nodes} nodes", status.nodes.len()))
             }
@@ -247,41 +168,35 @@ async fn wait_until_in_sync(
             }
             Err(problem) => problem,
         };
-        if tokio::time::Instant::now() >= until {
+        if Instant::now() >= until {
             return Err(problem);
         }
-        tokio::time::sleep(SYNC_POLL_INTERVAL).await;
+        sleep(SYNC_POLL_INTERVAL);
     }
 }
 
 /// Removes a node from the cluster and waits until it has left.
-async fn leave(
-    connection: &Connection,
-    node: Option<String>,
-    force: bool,
-    no_wait: bool,
-    mut progress: impl FnMut(&str),
-) -> Result<String, CliError> {
-    let before = connection.status(false).await?;
+fn leave(client: &ApiClient, node: Option<&str>, force: bool, no_wait: bool) -> Result<String, CliError> {
+    let before = status(client, false)?;
     let find_leaving = |status: &ClusterStatus| {
-        let is_leaving = |number: u16, name: &str| match &node {
-            Some(given) => name == given || number.to_string() == *given,
+        let is_leaving = |number: u16, name: &str| match node {
+            Some(given) => name == given || number.to_string() == given,
             None => number == before.reporting_node,
         };
         status.nodes.iter().find(|member| is_leaving(member.node, &member.name)).cloned()
     };
-    let request = ClusterRequest::Leave { node: node.clone(), force };
-    let ClusterReply::Done(text) = connection.send(request).await? else { return Err(unexpected_reply()) };
+    let text = send(client, "leave", &json!({"node": node, "force": force}))?;
     if no_wait {
         return Ok(text);
     }
+    let progress = |line: &str| crate::print_line(&mut std::io::stderr(), line);
     progress(&text);
     let is_connected_node =
         find_leaving(&before).is_some_and(|leaving| leaving.node == before.reporting_node);
     let mut reported = None;
     loop {
-        tokio::time::sleep(LEAVE_POLL_INTERVAL).await;
-        match connection.status(false).await {
+        sleep(LEAVE_POLL_INTERVAL);
+        match status(client, false) {
             Ok(status) => match find_leaving(&status) {
                 None => return Ok("the node has left the cluster".to_owned()),
                 Some(left) if reported != Some((left.replicas, left.leaders)) => {
@@ -297,51 +212,5 @@ async fn leave(
             Err(_) if is_connected_node => return Ok("the node has left the cluster and stopped".to_owned()),
             Err(problem) => return Err(problem),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::{CommandFactory, Parser};
-
-    use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        cluster: ClusterArgs,
-    }
-
-    #[test]
-    fn the_command_line_definition_is_valid() {
-        Line::command().debug_assert();
-    }
-
-    #[test]
-    fn the_node_of_a_command_differs_from_the_connected_node() {
-        for command in ["forget b", "leave b", "drain b", "transfer 3 b"] {
-            let words = ["cluster"].into_iter().chain(command.split(' '));
-            let Line { cluster } = Line::try_parse_from(words).unwrap();
-            assert!(!cluster.access.has_node_option() && cluster.peer.is_none(), "{command}");
-            let options = ["cluster", "--node", "http://c:15672", "--peer", "c:25682", "--output", "json"];
-            let words = options.into_iter().chain(command.split(' '));
-            let Line { cluster } = Line::try_parse_from(words).unwrap();
-            assert!(cluster.access.has_node_option(), "{command}");
-            assert_eq!(cluster.peer.as_deref(), Some("c:25682"), "{command}");
-            assert_eq!(cluster.access.output, Output::Json, "{command}");
-        }
-    }
-
-    #[test]
-    fn options_select_the_connection() {
-        let connection = |options: &str| {
-            let words = ["cluster", "status"].into_iter().chain(options.split_whitespace());
-            connection(&Line::try_parse_from(words).unwrap().cluster).unwrap()
-        };
-        assert!(matches!(connection(""), Connection::Http(_)));
-        assert!(matches!(connection("--node http://c:15672"), Connection::Http(_)));
-        assert!(matches!(connection("--node http://c:15672 --data-dir d"), Connection::Http(_)));
-        assert!(matches!(connection("--data-dir d"), Connection::Direct(RequestTarget::Directory(_))));
-        assert!(matches!(connection("--peer c:25682"), Connection::Direct(RequestTarget::Address(..))));
     }
 }

@@ -11,6 +11,7 @@ use ureq::tls::{RootCerts, TlsConfig};
 use ureq::{Agent, RequestExt};
 
 use super::access::Target;
+use super::control_socket::SocketConnector;
 use super::error::CliError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,12 +37,17 @@ impl ApiClient {
             let authorities = RootCerts::new_with_certs(authorities);
             config = config.tls_config(TlsConfig::builder().root_certs(authorities).build());
         }
-        Self { agent: config.build().into(), target }
+        let agent = match target.socket.clone().map(SocketConnector) {
+            Some(socket) => Agent::with_parts(config.proxy(None).build(), socket.clone(), socket),
+            None => config.build().into(),
+        };
+        Self { agent, target }
     }
 
-    /// Returns the user and its password, unless the login uses a token.
+    /// Returns the user and its password, unless requests use a token or the control socket.
     pub(crate) fn login(&self) -> Option<(&str, &str)> {
-        self.target.token.is_none().then_some((&self.target.user, &self.target.password))
+        let Target { user, password, token, socket, .. } = &self.target;
+        (token.is_none() && socket.is_none()).then_some((user, password))
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -98,15 +104,14 @@ impl ApiClient {
         headers: &[(&str, &str)],
         body: Option<&Value>,
     ) -> Result<ApiResponse, CliError> {
-        let url = format!("{}/api/{path}", self.target.node);
-        let authorization = match &self.target.token {
-            Some(token) => format!("Bearer {token}"),
-            None => {
-                let pair = format!("{}:{}", self.target.user, self.target.password);
-                format!("Basic {}", STANDARD.encode(pair))
-            }
-        };
-        let request = Request::builder().method(method).uri(&url).header("authorization", authorization);
+        let Target { node, socket, token, user, password, .. } = &self.target;
+        let url = format!("{}/api/{path}", if socket.is_some() { "http://localhost" } else { node });
+        let mut request = Request::builder().method(method).uri(&url);
+        if socket.is_none() {
+            let basic = || format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+            let authorization = token.as_ref().map_or_else(basic, |token| format!("Bearer {token}"));
+            request = request.header("authorization", authorization);
+        }
         let request = request.header("content-type", "application/json");
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let bytes = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
@@ -126,7 +131,9 @@ impl ApiClient {
     }
 
     fn unreachable(&self, reason: &str) -> CliError {
-        let remedy = if reason.contains("certificate") {
+        let remedy = if self.target.socket.is_some() {
+            "Check that a node has started with this data directory, and that you are its user or root."
+        } else if reason.contains("certificate") {
             "Name the authority of the node's certificate with --ca-cert or WARREN_CA_CERT."
         } else {
             "Check that the node runs with its HTTP API enabled, or set its address with --node or WARREN_NODE."
@@ -156,7 +163,7 @@ impl ApiClient {
                 );
                 CliError::new(CliError::REJECTED, text)
             }
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if self.target.socket.is_none() => {
                 let text =
                     format!("user '{}' is not allowed to do this: {reason} ({what})", self.target.user);
                 CliError::new(CliError::REJECTED, text)

@@ -1,14 +1,16 @@
 //! The subcommands that are clients of the HTTP API of a running node.
 //!
-//! - `access`: options that all of them share; `http`: the API client; `error`: errors and exit codes
+//! - `access`: options that all of them share; `error`: errors and exit codes
+//! - `http`: the API client; `control_socket`: its transport to a node on this machine
 //! - `output`: tables, JSON and tab-separated lines
 //! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `definitions`, `migrate`, `status`,
 //!   `log_level`: the subcommands
-//! - `cluster`, `cluster_table`: `warren cluster`, which can also reach a node without HTTP
+//! - `cluster`, `cluster_table`: `warren cluster`
 
 mod access;
-pub(crate) mod cluster;
+mod cluster;
 mod cluster_table;
+mod control_socket;
 mod declare;
 mod definitions;
 mod delete;
@@ -35,6 +37,8 @@ pub(crate) use output::{print_line, print_result, terminal_width, text_table};
 /// Commands for a running node.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
+    /// Shows and manages a cluster
+    Cluster(cluster::ClusterArgs),
     /// Shows the state of a running node
     #[command(
         after_help = "Examples:\n  warren status\n  warren status --node http://10.0.0.7:15672 -u ops --output json"
@@ -172,6 +176,7 @@ pub(crate) struct Completions {
 /// Runs a command. `program` is the complete command line interface, which completions need.
 pub(crate) fn run(command: ClientCommand, program: Command) -> Result<(), CliError> {
     match command {
+        ClientCommand::Cluster(args) => cluster::run(args),
         ClientCommand::Status(args) => status::status(&args),
         ClientCommand::Health(args) => status::health(&args),
         ClientCommand::List(args) => list::run(&args),
@@ -229,6 +234,17 @@ mod tests {
                 Line::try_parse_from(["warren"].into_iter().chain(line.split(' '))).unwrap();
             let shown = format!("{command:?}");
             assert!(shown.contains("as_user: None") && shown.contains("\"ann\""), "{line}: {shown}");
+        }
+    }
+
+    #[test]
+    fn the_node_of_a_cluster_command_differs_from_the_connected_node() {
+        for command in ["forget b", "leave b", "drain b", "transfer 3 b"] {
+            for (options, node) in [("", "node_url: None"), ("--node c", "node_url: Some(\"c\")")] {
+                let line = format!("warren cluster {options} {command}");
+                let shown = format!("{:?}", Line::try_parse_from(line.split_whitespace()).unwrap().command);
+                assert!(shown.contains(node) && shown.contains("\"b\""), "{line}: {shown}");
+            }
         }
     }
 

@@ -39,7 +39,7 @@ pub use admin::control::{
     AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
 pub use admin::control::{
-    ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
+    ClusterAdmin, ClusterRequest, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
 };
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
@@ -59,14 +59,13 @@ pub use admin::statistics;
 pub use clients::auth::{Identity, LoginAttempts, LoginError, LoginProtocol, ObjectKind};
 pub use clients::client_endpoint::LoginSource;
 pub use clients::connection_slots::ConnectionSlot;
-pub use clients::http_listeners::{HttpConnection, HttpListener, HttpListeners, HttpStream};
+pub use clients::control_socket::control_socket_path;
+pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};
 pub use clients::tls::{PeerCertificate, ReloadOutcome, Tls, TlsSession};
-pub use cluster::manager::admin_client::{
-    ClusterReply, ClusterRequest, RequestTarget, join_cluster, send_cluster_request,
-};
 pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,
 };
+pub use cluster::manager::join_command::join_cluster;
 pub use resources::machine::FileLimits;
 pub use shovels::status::{ShovelState, ShovelStatus};
 pub use start::{Node, StartError};

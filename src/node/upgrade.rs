@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::admin::control::ClusterRequest;
 use super::admin::control::Control;
 use super::admin::events::topology::INTERNAL_USER;
-use super::cluster::manager::admin_client::ClusterRequest;
 use super::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use super::shared::Shared;
 use crate::broker::topology::Command;

@@ -38,6 +38,7 @@ impl OldBroker {
             node: http.trim_end_matches('/').trim_end_matches("/api").to_owned(),
             user: user.to_owned(),
             password: password.to_owned(),
+            socket: None,
             token: None,
             authorities: node.authorities.clone(),
         });

@@ -33,9 +33,10 @@ struct Credentials {
 /// Returns the user and the credentials for later requests (`Authorization: Basic ...`).
 async fn login(
     State(api): State<Api>,
-    Extension(peer): Extension<Peer>,
+    peer: Option<Extension<Peer>>,
     Form(Credentials { username, password }): Form<Credentials>,
 ) -> ApiResult {
+    let Extension(peer) = peer.ok_or_else(|| ApiError::bad_request("the control socket needs no login"))?;
     let caller = Caller::by_password(&api, &username, &password, peer).await?;
     let value = STANDARD.encode(format!("{username}:{password}"));
     Ok(reply::json(&json!({

@@ -211,7 +211,7 @@ async fn put(
             return Err(error.into());
         }
     }
-    if is_new && control.topology().user(caller.name()).is_some() {
+    if is_new && caller.identity.token.is_none() && control.topology().user(caller.name()).is_some() {
         // As in RabbitMQ, the creator gets all permissions. Users with a token are limited by its scopes
         // instead.
         let (user, vhost) = (caller.name().to_owned(), vhost.clone());

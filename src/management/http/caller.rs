@@ -157,6 +157,10 @@ impl Caller {
     }
 
     async fn authenticate(parts: &Parts, api: &Api) -> Result<Self, ApiError> {
+        // Only the server can add extensions. It adds this one to requests through the control socket.
+        if let Some(caller) = parts.extensions.get::<Self>() {
+            return Ok(caller.clone());
+        }
         let peer = *parts.extensions.get::<Peer>().ok_or_else(ApiError::login_required)?;
         let header = parts.headers.get(AUTHORIZATION).ok_or_else(ApiError::login_required)?;
         let header = header.to_str().map_err(|_| ApiError::login_required())?;

@@ -76,7 +76,7 @@ impl Api {
     }
 }
 
-/// The client, stored as an extension of each request.
+/// The client, stored as an extension of each request from the network.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     /// The address of the connection.

@@ -1,7 +1,6 @@
 //! The HTTP server: listeners, connections and shutdown.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,8 +18,8 @@ use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
 
 use super::web_pages::has_public_host;
-use super::{Peer, handle_request};
-use crate::node::{HttpConnection, HttpListener, LoginSource};
+use super::{Caller, Peer, handle_request};
+use crate::node::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
 
 /// Timeout for the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +35,6 @@ type StopSignal = watch::Receiver<bool>;
 /// A running HTTP server.
 #[derive(Debug)]
 pub struct HttpServer {
-    addresses: Vec<SocketAddr>,
     stopping: watch::Sender<bool>,
     tasks: Vec<JoinHandle<HttpListener>>,
 }
@@ -49,19 +47,12 @@ impl HttpServer {
         threads: &Handle,
     ) -> Self {
         let (stopping, stopped) = watch::channel(false);
-        let addresses = listeners.iter().map(HttpListener::address).collect();
         let service = TowerToHyperService::new(router);
         let tasks = listeners
             .into_iter()
             .map(|listener| threads.spawn(serve(listener, service.clone(), stopped.clone())))
             .collect();
-        Self { addresses, stopping, tasks }
-    }
-
-    /// Returns the addresses of the listeners.
-    #[must_use]
-    pub fn addresses(&self) -> &[SocketAddr] {
-        &self.addresses
+        Self { stopping, tasks }
     }
 
     /// Stops accepting connections and closes the open ones. Running requests have a short time to finish. Returns
@@ -102,9 +93,16 @@ fn serve_connection(
     let slot = Arc::new(slot);
     let request_slot = Arc::downgrade(&slot);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        let may_be_foreign_page = has_public_host(request.headers());
-        let login_source = LoginSource { address: peer.ip(), may_be_foreign_page };
-        request.extensions_mut().insert(Peer { address: peer, login_source });
+        match peer {
+            HttpClient::Network(address) => {
+                let may_be_foreign_page = has_public_host(request.headers());
+                let login_source = LoginSource { address: address.ip(), may_be_foreign_page };
+                request.extensions_mut().insert(Peer { address, login_source });
+            }
+            HttpClient::ControlSocket => {
+                request.extensions_mut().insert(Caller { identity: Identity::of_control_socket() });
+            }
+        }
         request.extensions_mut().insert(Weak::clone(&request_slot));
         let (router, slot) = (router.clone(), Weak::clone(&request_slot));
         async move {

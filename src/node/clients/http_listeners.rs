@@ -1,21 +1,23 @@
-//! HTTP listeners. They are open from the start of the process to its end, so that the HTTP layer can answer
+//! HTTP listeners. The ports are open from the start of the process to its end, so that the HTTP layer can answer
 //! whether the node is ready.
 
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio_rustls::Accept;
 use tokio_rustls::server::TlsStream;
 
 use super::bound_socket::BoundSocket;
 use super::connection_slots::{ConnectionSlot, ConnectionSlots};
+use super::control_socket::{ControlSocket, control_socket_path};
 use super::tls::Tls;
 use crate::config::Config;
 use crate::node::resources::machine::FileLimits;
@@ -38,10 +40,25 @@ pub struct HttpListeners {
 /// A socket that accepts connections.
 #[derive(Debug)]
 pub struct HttpListener {
-    listener: TcpListener,
-    address: SocketAddr,
-    tls: Option<Arc<Tls>>,
+    socket: ListeningSocket,
+    /// Address or path, for the log.
+    address: String,
     slots: Arc<ConnectionSlots>,
+}
+
+#[derive(Debug)]
+enum ListeningSocket {
+    Tcp(TcpListener, Option<Arc<Tls>>),
+    Control(ControlSocket),
+}
+
+/// The origin of a connection.
+#[derive(Clone, Copy, Debug)]
+pub enum HttpClient {
+    /// A client with this address, which must log in.
+    Network(SocketAddr),
+    /// A process that may open the control socket, and therefore has all rights.
+    ControlSocket,
 }
 
 /// An accepted connection.
@@ -49,8 +66,8 @@ pub struct HttpListener {
 pub struct HttpConnection {
     /// Its bytes.
     pub stream: HttpStream,
-    /// The address of the client.
-    pub peer: SocketAddr,
+    /// Its origin.
+    pub peer: HttpClient,
     /// Must be kept while the connection is open.
     pub slot: ConnectionSlot,
 }
@@ -60,6 +77,7 @@ pub struct HttpStream(HttpTransport);
 
 enum HttpTransport {
     Plain(TcpStream),
+    Unix(UnixStream),
     /// The first read or write completes the handshake.
     Handshaking(Box<Accept<TcpStream>>),
     Tls(Box<TlsStream<TcpStream>>),
@@ -91,7 +109,10 @@ impl HttpListeners {
     /// Writes the addresses to a configuration, because the system may have chosen the ports.
     pub fn write_addresses(&self, config: &mut Config) {
         let at = |listeners: &[HttpListener], is_tls| {
-            listeners.iter().find(|listener| listener.is_tls() == is_tls).map(HttpListener::address)
+            listeners.iter().find_map(|listener| match &listener.socket {
+                ListeningSocket::Tcp(socket, tls) if tls.is_some() == is_tls => socket.local_addr().ok(),
+                _ => None,
+            })
         };
         let (management, metrics) = (&mut config.management, &mut config.metrics);
         (management.bind, management.tls_bind) = (at(&self.management, false), at(&self.management, true));
@@ -109,22 +130,24 @@ fn open_all(specs: [ListenerSpec<'_>; 2], connections_max: usize) -> Result<Vec<
         let opened = BoundSocket::bind(bind).and_then(|socket| Ok((socket.address(), socket.listen()?)));
         let (address, listener) = opened.map_err(|error| StartError::Listen(bind, setting, error))?;
         let slots = ConnectionSlots::new(connections_max);
-        listeners.push(HttpListener { listener, address, tls: tls.cloned(), slots });
+        let socket = ListeningSocket::Tcp(listener, tls.cloned());
+        listeners.push(HttpListener { socket, address: address.to_string(), slots });
     }
     Ok(listeners)
 }
 
 impl HttpListener {
-    /// Returns the bound address.
+    /// Listens on the control socket. The node must hold the lock of `data_dir` until the listener is dropped. If
+    /// the socket cannot be created, for instance because its path is too long, the node runs without it.
     #[must_use]
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Returns whether connections are encrypted.
-    #[must_use]
-    pub fn is_tls(&self) -> bool {
-        self.tls.is_some()
+    pub fn control_socket(data_dir: &Path, limits: FileLimits) -> Option<Self> {
+        let path = control_socket_path(data_dir);
+        let address = path.display().to_string();
+        let socket = ControlSocket::bind(&path).inspect_err(|error| {
+            tracing::warn!(file = address, %error, "cannot create the control socket: commands must use --node");
+        });
+        let socket = ListeningSocket::Control(socket.ok()?);
+        Some(Self { socket, address, slots: ConnectionSlots::new(limits.http_connections) })
     }
 
     /// Waits until all connections are closed.
@@ -137,11 +160,8 @@ impl HttpListener {
     /// Accepts a connection. Retries after errors.
     pub async fn accept(&self) -> HttpConnection {
         loop {
-            match self.listener.accept().await {
-                Ok((socket, peer)) => {
-                    if let Err(error) = socket.set_nodelay(true) {
-                        tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
-                    }
+            match self.socket.accept().await {
+                Ok((stream, peer)) => {
                     let Some(slot) = self.slots.take() else {
                         tracing::warn!(
                             %peer,
@@ -150,17 +170,40 @@ impl HttpListener {
                         );
                         continue;
                     };
-                    return HttpConnection {
-                        stream: HttpStream::new(socket, self.tls.as_deref()),
-                        peer,
-                        slot,
-                    };
+                    return HttpConnection { stream, peer, slot };
                 }
                 Err(error) => {
                     tracing::warn!(%error, address = %self.address, "cannot accept a connection; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
+        }
+    }
+}
+
+impl ListeningSocket {
+    async fn accept(&self) -> io::Result<(HttpStream, HttpClient)> {
+        match self {
+            Self::Tcp(listener, tls) => {
+                let (socket, peer) = listener.accept().await?;
+                if let Err(error) = socket.set_nodelay(true) {
+                    tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
+                }
+                Ok((HttpStream::new(socket, tls.as_deref()), HttpClient::Network(peer)))
+            }
+            Self::Control(control) => {
+                let (socket, _) = control.listener.accept().await?;
+                Ok((HttpStream(HttpTransport::Unix(socket)), HttpClient::ControlSocket))
+            }
+        }
+    }
+}
+
+impl fmt::Display for HttpClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Network(address) => address.fmt(f),
+            Self::ControlSocket => f.write_str("control-socket"),
         }
     }
 }
@@ -192,6 +235,7 @@ impl HttpStream {
         }
         Poll::Ready(match &mut self.0 {
             HttpTransport::Plain(socket) => Ok(Pin::new(socket)),
+            HttpTransport::Unix(socket) => Ok(Pin::new(socket)),
             HttpTransport::Tls(stream) => Ok(Pin::new(&mut **stream)),
             HttpTransport::Handshaking(_) | HttpTransport::Failed => Err(io::ErrorKind::NotConnected.into()),
         })

@@ -6,7 +6,7 @@
 //! - `tls`: TLS; `certificates`: reloads changed certificates
 //! - `replies`: direct reply-to
 //! - `client_endpoint`, `connection_registry`, `connection_slots`: addresses, open connections and their maximum number
-//! - `bound_socket`, `http_listeners`: sockets for AMQP and HTTP
+//! - `bound_socket`, `http_listeners`: sockets for AMQP and HTTP; `control_socket`: HTTP without a login
 
 pub(crate) mod auth;
 pub(crate) mod bound_socket;
@@ -15,6 +15,7 @@ pub(crate) mod client_endpoint;
 pub(crate) mod connection;
 pub(crate) mod connection_registry;
 pub(crate) mod connection_slots;
+pub(crate) mod control_socket;
 pub(crate) mod http_listeners;
 pub(crate) mod listener;
 mod proxy;

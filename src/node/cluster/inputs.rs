@@ -89,8 +89,10 @@ pub(crate) enum ManagerInput {
     PeerRequest(NodeId, u64, Bytes),
     /// The response to the request with this number.
     PeerResponse(u64, Bytes),
-    /// A request from outside the cluster: from a joining node or an operator.
+    /// A request from a node without a link, such as a joining node.
     ExternalRequest(Bytes, oneshot::Sender<Bytes>),
+    /// A request of this node for an operator.
+    LocalRequest(Bytes, oneshot::Sender<Bytes>),
     /// Sends a request to all other members. Replies with their responses after a short timeout.
     RequestAll(AdminRequest, oneshot::Sender<Vec<(NodeId, Option<AdminResponse>)>>),
     Link(NodeId, LinkState),

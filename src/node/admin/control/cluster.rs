@@ -6,12 +6,45 @@ use tokio::sync::oneshot;
 
 use super::ControlError;
 
+use crate::broker::ids::GroupId;
 use crate::node::cluster::inputs::ManagerInput;
-use crate::node::cluster::manager::admin_client::ClusterRequest;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use crate::node::shared::Shared;
 use crate::node::upgrade;
+
+/// An operator's command for the cluster. Nodes are given by name or ID.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterRequest {
+    /// Moves all replicas away from a node, then removes it.
+    Leave {
+        /// Defaults to the node that receives the request.
+        node: Option<String>,
+        /// Remove the node even if this deletes queues that exist only there.
+        force: bool,
+    },
+    /// Removes a node that is permanently lost.
+    Forget { node: String },
+    /// Lets the receiving node continue alone after the others were lost for good.
+    ContinueAlone,
+    /// Transfers the leadership of a group.
+    Transfer {
+        group: GroupId,
+        /// The new leader.
+        node: String,
+    },
+    /// Balances the leaders at once.
+    Rebalance,
+    /// Raises the cluster version if all nodes support a newer one.
+    FinalizeUpgrade,
+    /// Starts or ends draining a node: a drained node leads no group.
+    Drain {
+        /// Defaults to the node that receives the request.
+        node: Option<String>,
+        /// `true` starts draining, `false` ends it.
+        on: bool,
+    },
+}
 
 /// Handle for the cluster's status and commands.
 pub struct ClusterAdmin {
@@ -68,7 +101,6 @@ impl ClusterAdmin {
         }
         let own = || self.shared.config.node.name.clone();
         let request = match command {
-            ClusterRequest::Status { queues } => AdminRequest::Status { queues },
             ClusterRequest::Leave { node, force } => {
                 AdminRequest::Leave { node: node.unwrap_or_else(own), force }
             }
@@ -93,7 +125,7 @@ pub(super) async fn ask_manager(
 ) -> Result<AdminResponse, ControlError> {
     let Some(cluster) = &shared.cluster else { return Err(ControlError::Stopping) };
     let (reply, answer) = oneshot::channel();
-    cluster.manager.push(ManagerInput::ExternalRequest(encode(request).into(), reply));
+    cluster.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
     let stopped = shared.stopped();
     let answer = tokio::select! {
         answer = answer => answer.ok(),

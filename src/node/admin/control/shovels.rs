@@ -20,12 +20,15 @@ impl Control {
         definition: &Value,
     ) -> Result<bool, ControlError> {
         let settings = ShovelSettings::parse(definition).map_err(ControlError::Invalid)?;
-        settings
-            .owner_vhosts()
-            .try_for_each(|vhost| self.check_shovel_owner(vhost))
-            .map_err(ControlError::Invalid)?;
-        let spec =
-            ShovelSpec { definition: definition.to_string(), owner: Some(self.identity.name.to_string()) };
+        // A shovel without an owner has all permissions.
+        let owner = (!self.identity.is_unrestricted()).then(|| self.identity.name.to_string());
+        if owner.is_some() {
+            settings
+                .owner_vhosts()
+                .try_for_each(|vhost| self.check_shovel_owner(vhost))
+                .map_err(ControlError::Invalid)?;
+        }
+        let spec = ShovelSpec { definition: definition.to_string(), owner };
         self.put_shovel(vhost, name, Some(spec), None).await
     }
 

@@ -22,6 +22,8 @@ pub(crate) struct Token {
     pub(crate) scopes: Scopes,
     /// Expiry time, Unix milliseconds.
     pub(crate) expires_ms: u64,
+    /// Made by the node with all permissions, not sent by a client.
+    pub(crate) is_unrestricted: bool,
 }
 
 impl Identity {
@@ -37,8 +39,21 @@ impl Identity {
     /// Creates an identity that has all permissions in all vhosts, and may publish with any `user_id`.
     pub(crate) fn unrestricted(name: &str) -> Self {
         let all = ["configure:*/*", "write:*/*/*", "read:*/*/*", "tag:impersonator"];
-        let token = Token { scopes: Scopes::new(all.into_iter(), ""), expires_ms: u64::MAX };
+        let scopes = Scopes::new(all.into_iter(), "");
+        let token = Token { scopes, expires_ms: u64::MAX, is_unrestricted: true };
         Self { name: name.into(), tags: token.scopes.tags.clone(), token: Some(Arc::new(token)) }
+    }
+
+    /// Creates the identity of requests through the control socket: an administrator with all permissions. It is
+    /// unrelated to a user of the same name.
+    pub(crate) fn of_control_socket() -> Self {
+        let mut identity = Self::unrestricted("control-socket");
+        identity.tags.push("administrator".to_owned());
+        identity
+    }
+
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.is_unrestricted)
     }
 
     /// Returns when the login expires, in Unix milliseconds. Only logins with a token expire.

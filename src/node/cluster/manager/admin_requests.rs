@@ -171,6 +171,16 @@ pub(crate) struct RequestRejection {
     pub(crate) is_temporary: bool,
 }
 
+impl AdminRequest {
+    /// Returns whether other nodes may send the request only over the link between two members.
+    pub(crate) fn needs_link(&self) -> bool {
+        !matches!(
+            self,
+            Self::Identify | Self::Join(_) | Self::AddressesChanged { .. } | Self::CheckMembership { .. }
+        )
+    }
+}
+
 impl AdminResponse {
     /// Rejects a request permanently.
     pub(crate) fn reject(reason: impl Into<String>) -> Self {

@@ -2,9 +2,9 @@
 //! replicas and leaders balanced.
 //!
 //! - `connectivity`: prefers leaders with better connectivity
-//! - `control_socket`: requests from processes on this machine
 //! - `draining`: transfers leadership before a stop
 //! - `environment`: interface to the node; `node_environment`: its implementation
+//! - `join_command`: joins a cluster before the first start
 //! - `local_node`: this node and its view of the other members
 //! - `membership`: join, leave, forget
 //! - `membership_check`: detects that this node was removed from the cluster
@@ -14,13 +14,12 @@
 //! - `service`: the manager's task
 //! - `sole_survivor`: continues with one node after the others were lost
 
-pub(crate) mod admin_client;
 pub(crate) mod admin_requests;
 pub(crate) mod cluster_status;
 mod connectivity;
-mod control_socket;
 mod draining;
 mod environment;
+pub(crate) mod join_command;
 mod local_node;
 mod membership;
 mod membership_check;
@@ -39,7 +38,6 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-pub(crate) use control_socket::file as socket_file;
 pub(crate) use environment::{Environment, KnownNode, KnownNodes};
 pub(crate) use node_environment::{FailNode, NodeEnvironment, NodeEnvironmentParams};
 pub(crate) use service::run;

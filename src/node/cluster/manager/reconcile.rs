@@ -86,7 +86,7 @@ impl<E: Environment> Manager<E> {
             peer_address: peer_address.clone(),
             client_address: client_address.clone(),
         };
-        if Box::pin(self.answer(RequestSource::External, request.clone())).await.into_result().is_ok() {
+        if Box::pin(self.answer(RequestSource::Local, request.clone())).await.into_result().is_ok() {
             return;
         }
         for (_, other) in members.iter().filter(|(node, _)| **node != self.local.own.node) {

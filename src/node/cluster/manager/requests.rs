@@ -14,8 +14,10 @@ use crate::node::upgrade;
 pub(crate) enum RequestSource {
     /// Another node, which has already determined the responsible node. The request is not forwarded again.
     Node,
-    /// An operator or a node that wants to join.
+    /// A node without a link, such as one that wants to join.
     External,
+    /// This node, usually for an operator.
+    Local,
 }
 
 impl<E: Environment> Manager<E> {
@@ -25,6 +27,9 @@ impl<E: Environment> Manager<E> {
         source: RequestSource,
         request: AdminRequest,
     ) -> AdminResponse {
+        if source == RequestSource::External && request.needs_link() {
+            return AdminResponse::reject("only members of the cluster may send this request");
+        }
         match request {
             AdminRequest::Identify => AdminResponse::Identity(NodeIdentity {
                 cluster: self.local.own.cluster.clone(),
@@ -92,7 +97,7 @@ impl<E: Environment> Manager<E> {
     ) -> AdminResponse {
         match self.local.metadata_leader().await {
             Some(leader) if leader == self.local.own.node => self.answer_as_leader(request).await,
-            Some(leader) if source == RequestSource::External => self.forward(leader, &request).await,
+            Some(leader) if source != RequestSource::Node => self.forward(leader, &request).await,
             Some(_) => AdminResponse::retry_later("the cluster is electing a new leader; try again"),
             None => {
                 AdminResponse::retry_later("the cluster has no leader: a majority of its nodes must be up")
@@ -176,7 +181,7 @@ impl<E: Environment> Manager<E> {
         let Some(name_or_id) = name_or_id else { return self.drain_self(on).await };
         match self.local.find_node(&name_or_id) {
             Ok((node, _)) if node == self.local.own.node => self.drain_self(on).await,
-            Ok((node, _)) if source == RequestSource::External => {
+            Ok((node, _)) if source == RequestSource::Local => {
                 self.forward(node, &AdminRequest::Drain { node: None, on }).await
             }
             Ok(_) => AdminResponse::reject("the request is for another node"),

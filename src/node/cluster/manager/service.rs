@@ -1,5 +1,4 @@
-//! The manager's task. Runs the reconciliation loop and answers requests of other nodes, operators and the
-//! control socket.
+//! The manager's task. Runs the reconciliation loop and answers requests of other nodes and of operators.
 
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use tokio::sync::Semaphore;
 
 use super::node_environment::NodeEnvironment;
 use super::requests::RequestSource;
-use super::{Manager, ManagerOptions, control_socket};
+use super::{Manager, ManagerOptions};
 use crate::broker::ids::NodeId;
 use crate::node::admin::message_jobs;
 use crate::node::admin::message_jobs::job_request::JobRequest;
@@ -24,14 +23,12 @@ const REQUESTS_MAX: usize = 64;
 /// Runs until the node stops.
 pub(crate) async fn run(environment: NodeEnvironment, own: Membership, options: ManagerOptions) {
     let mailbox = Arc::clone(&environment.cluster.manager);
-    let socket = control_socket::run(environment.data_dir.clone(), Arc::clone(&mailbox));
     let shared = Arc::clone(&environment.shared);
     let manager = Arc::new(Manager::new(environment, own, options));
     tokio::select! {
         () = Arc::clone(&manager).run() => {}
         () = manager.local.monitor_membership(&manager.options) => {}
         () = serve(&manager, &mailbox) => {}
-        () = socket => {}
         () = shared.stopped() => {}
     }
 }
@@ -49,6 +46,8 @@ async fn serve(manager: &Arc<Manager<NodeEnvironment>>, mailbox: &Mailbox<Manage
 }
 
 fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, input: ManagerInput) {
+    // The caller may have disappeared.
+    let send_to = |reply: tokio::sync::oneshot::Sender<Bytes>| move |answer| drop(reply.send(answer));
     match input {
         ManagerInput::PeerRequest(from, number, request) => {
             let peers = Arc::clone(&manager.local.environment.cluster.peers);
@@ -59,11 +58,10 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
             manager.local.environment.complete_request(number, answer);
         }
         ManagerInput::ExternalRequest(request, reply) => {
-            let reply = move |answer| {
-                // The caller may have disappeared.
-                let _ = reply.send(answer);
-            };
-            spawn_answer(manager, permits, RequestSource::External, request, reply);
+            spawn_answer(manager, permits, RequestSource::External, request, send_to(reply));
+        }
+        ManagerInput::LocalRequest(request, reply) => {
+            spawn_answer(manager, permits, RequestSource::Local, request, send_to(reply));
         }
         ManagerInput::RequestAll(request, reply) => spawn_ask_all(manager, request, reply),
         ManagerInput::Link(node, state) => link_changed(manager, node, state),
@@ -95,7 +93,7 @@ fn spawn_answer(
     let manager = Arc::clone(manager);
     tokio::spawn(async move {
         let answer = match decode(&request) {
-            Some(AdminRequest::MessageJob { to, request }) => {
+            Some(AdminRequest::MessageJob { to, request }) if source != RequestSource::External => {
                 run_message_job(&manager, source, to, *request).await
             }
             Some(request) => manager.answer(source, request).await,
@@ -117,7 +115,7 @@ async fn run_message_job(
         AdminResponse::MessageJob(
             message_jobs::handle_request(&manager.local.environment.shared, request).await,
         )
-    } else if source == RequestSource::External {
+    } else if source == RequestSource::Local {
         manager.forward(to, &AdminRequest::MessageJob { to, request: Box::new(request) }).await
     } else {
         AdminResponse::reject("the request is for another node")

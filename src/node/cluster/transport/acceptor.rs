@@ -1,4 +1,4 @@
-//! Accepts connections from other nodes and from `warren cluster`.
+//! Accepts connections from other nodes.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,5 +1,4 @@
-//! Single requests without a link, also from processes that are not members: joining nodes and `warren
-//! cluster`.
+//! Single requests without a link, also from joining nodes, which are not members yet.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -55,10 +55,11 @@ impl Oauth {
         let expires_ms = expires_ms(&claims).ok_or_else(|| token_error("has no expiry time"))?;
         let name = self.config.user_claims.iter().find_map(|claim| claims.get(claim)?.as_str());
         let scopes = Scopes::new(self.scopes(&claims).iter().map(String::as_str), &self.config.scope_prefix);
+        let expires_ms = expires_ms + self.config.leeway_s * 1000;
         Ok(Identity {
             name: name.unwrap_or(UNKNOWN_USER).into(),
             tags: scopes.tags.clone(),
-            token: Some(Arc::new(Token { scopes, expires_ms: expires_ms + self.config.leeway_s * 1000 })),
+            token: Some(Arc::new(Token { scopes, expires_ms, is_unrestricted: false })),
         })
     }
 

@@ -133,7 +133,8 @@ impl TestCluster {
     }
 
     async fn ask(&self, node: NodeId, request: AdminRequest) -> AdminResponse {
-        self.managers[usize::from(node) - 1].answer(RequestSource::External, request).await
+        let source = if request.needs_link() { RequestSource::Local } else { RequestSource::External };
+        self.managers[usize::from(node) - 1].answer(source, request).await
     }
 
     async fn join(&self, name: &str, token: u64) -> Result<JoinedCluster, String> {
@@ -331,6 +332,16 @@ async fn only_nodes_that_are_down_can_be_forgotten() {
     cluster.settle().await;
     assert_eq!(cluster.replicas(4), 0);
     assert!((1..=3).all(|node| cluster.replicas(node) == 9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_of_operators_are_rejected_on_the_cluster_port() {
+    let cluster = TestCluster::with_nodes(4).await;
+    let leave = AdminRequest::Leave { node: "node4".to_owned(), force: true };
+    for request in [AdminRequest::Status { queues: false }, AdminRequest::Rebalance, leave] {
+        let answer = cluster.managers[0].answer(RequestSource::External, request).await;
+        assert_eq!(answer, AdminResponse::reject("only members of the cluster may send this request"));
+    }
 }
 
 #[tokio::test(start_paused = true)]
