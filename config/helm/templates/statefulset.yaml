@@ -11,8 +11,6 @@ spec:
   replicas: {{ .Values.replicas }}
   # A majority of the seeds must run before the cluster is created.
   podManagementPolicy: Parallel
-  # Time for the replicas of a restarted node to catch up, before an update stops the next node.
-  minReadySeconds: 30
   selector:
     matchLabels: {{ include "warren.labels" . }}
   template:
@@ -24,8 +22,8 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "15692"
     spec:
-      # A node transfers its leaders to other nodes before it stops.
-      terminationGracePeriodSeconds: 60
+      # The time of preStop, and a minute for the node to transfer its leaders and stop.
+      terminationGracePeriodSeconds: 120
       automountServiceAccountToken: false
       # The variables for a service named warren could be mistaken for settings.
       enableServiceLinks: false
@@ -72,6 +70,11 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 6
+          # An update stops the next pod as soon as the previous one is ready. That node may not be connected or in sync
+          # yet, because DNS caches keep its old address for 30 s. Kubernetes 1.33 ignores minReadySeconds here.
+          lifecycle:
+            preStop:
+              exec: {command: [warren, cluster, status, --data-dir, data, --wait, "60"]}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/warren}
