@@ -32,6 +32,7 @@ pub(crate) async fn load(node: &Node, config: &Config, file: Option<Value>) -> R
         reason = "the import waits for other nodes while this node already serves clients"
     )]
     tokio::spawn(async move {
+        control.cluster().wait_for_majority().await;
         if let Err(error) = import_into(&control, &file, is_new).await {
             tracing::error!(error, "importing the definitions failed");
         }

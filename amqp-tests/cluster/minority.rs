@@ -8,10 +8,10 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use super::alone;
 use super::declarations::{declare, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
+use super::{alone, program};
 
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,4 +71,23 @@ fn a_minority_blocks_publishers_until_it_has_a_majority() {
         assert!(!connection.status().blocked());
         assert_eq!(declare(&channel, "kept").await, 1, "the message is stored once");
     });
+}
+
+#[test]
+fn definitions_are_imported_when_the_majority_starts_late() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    nodes.await_healthy();
+    (0..3).for_each(|index| nodes.kill(index));
+    let file = nodes.dir().join("definitions.json");
+    std::fs::write(&file, r#"{"vhosts": [{"name": "late"}]}"#).expect("a writable file");
+    let variable = ("WARREN_MANAGEMENT__LOAD_DEFINITIONS", file.to_str().expect("a path in UTF-8"));
+    nodes.start_program(0, &program(), &[variable]);
+    nodes.await_log(0, "no majority of the cluster found");
+    // A declaration fails after 10 s without a majority.
+    std::thread::sleep(Duration::from_secs(12));
+    nodes.start_node(1);
+    nodes.await_log(0, "definitions imported");
+    let log = nodes.log_of(0);
+    assert!(log.contains("imported: 1,"), "{log}");
 }

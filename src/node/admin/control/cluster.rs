@@ -1,6 +1,7 @@
 //! Cluster status and administration.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
@@ -12,6 +13,8 @@ use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse,
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use crate::node::shared::Shared;
 use crate::node::upgrade;
+
+const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Handle for the cluster's status and commands.
 pub struct ClusterAdmin {
@@ -34,6 +37,13 @@ impl ClusterAdmin {
         match ask_manager(&self.shared, &AdminRequest::Status { queues }).await? {
             AdminResponse::Status(status) => Ok(status),
             _ => Err(ControlError::Stopping),
+        }
+    }
+
+    /// Waits until this node has contact with a majority and knows all declarations, or is stopping.
+    pub async fn wait_for_majority(&self) {
+        while !self.shared.is_up_to_date(self.shared.clock.now_ms()) && !self.shared.is_stopping() {
+            tokio::time::sleep(MAJORITY_POLL_INTERVAL).await;
         }
     }
 
