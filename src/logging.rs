@@ -67,7 +67,7 @@ fn parse(text: &str) -> Result<EnvFilter, String> {
     if let Some(directive) = directives.iter().find(is_unknown) {
         return Err(format!(
             "log filter '{text}': '{directive}' is not a level; use {}, or a list such as \
-             info,warren::storage=debug",
+             info,warren::node=debug",
             LEVELS.join(", ")
         ));
     }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn an_unknown_level_is_named_in_the_error() {
-        for good in ["info", "OFF", "warn, warren::storage=debug", "info,warren::node", "[span]=trace"] {
+        for good in ["info", "OFF", "warn, warren::node=debug", "info,warren::node", "[span]=trace"] {
             assert!(parse(good).is_ok(), "{good}");
         }
         for bad in ["", "verbose", "warning", "info,", "info,warren=loud"] {

@@ -11,7 +11,7 @@ use super::output::{cell_text, field, print_object};
 /// Shows or changes the log filter of a running node.
 #[derive(Args, Debug)]
 pub(crate) struct LogLevel {
-    /// New filter: off, error, warn, info, debug, trace, or a list such as info,warren::storage=debug
+    /// New filter: off, error, warn, info, debug, trace, or a list such as info,warren::node=debug
     filter: Option<String>,
     /// New filter for log lines published to the exchange amq.rabbitmq.log
     #[arg(long, value_name = "FILTER")]
