@@ -38,6 +38,7 @@ pub struct Group {
     pub(super) reported_role: Role,
     pub(super) lease: Lease,
     pub(super) vote_promise: VotePromise,
+    /// A snapshot is being installed and is still incomplete.
     pub(super) restoring: bool,
     pub(super) snapshots: SnapshotTransfers,
     pub(super) target_members: Option<TargetMembers>,

@@ -25,13 +25,11 @@ mod log;
 mod memory;
 mod message_ids;
 mod pending_transfers;
-
 pub(crate) mod record;
 mod reports;
 mod statistics;
 #[cfg(test)]
 mod tests;
-
 mod transfer_routing;
 
 use std::collections::{BTreeSet, VecDeque};

@@ -17,8 +17,10 @@ use crate::broker::trace::Event;
 /// fraction of a millisecond.
 pub(super) const MESSAGES_PER_STEP: u64 = if crate::HAS_SMALL_LIMITS { 80 } else { 4096 };
 
+/// An input for [`Queue::apply`].
 #[derive(Debug)]
 pub enum QueueCommand {
+    /// Enqueue messages that a client has published.
     Enqueue(Batch),
     /// Enqueue dead letters. They are not checked for duplicates.
     EnqueueDeadLetters(Batch),
@@ -102,12 +104,12 @@ impl Queue {
         let is_tick = matches!(command, QueueCommand::Tick);
         let command =
             if self.has_features() { self.before_command(command, now_ms, effects) } else { command };
-        let may_repeat = matches!(command, QueueCommand::EnqueueMoved(_));
+        let is_moved = matches!(command, QueueCommand::EnqueueMoved(_));
         if let QueueCommand::Enqueue(batch) | QueueCommand::EnqueueMoved(batch) = command {
             arrived = batch.count.into();
             self.counters.messages.publish += arrived;
             self.expire(now_ms, effects);
-            if may_repeat {
+            if is_moved {
                 self.enqueue_within_limits(&batch, 0, now_ms, effects);
             } else {
                 self.enqueue_published(batch, now_ms, effects);
