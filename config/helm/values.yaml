@@ -7,6 +7,7 @@ image:
   pullSecrets: []
 
 # Number of nodes: 1, 3 or 5. Before you lower it, remove the last nodes with `warren cluster leave`.
+# Their pods then fail to start. Delete their volume claims before you raise it again.
 replicas: 3
 
 # Publishers are blocked at 60 % of the memory limit.
