@@ -251,7 +251,8 @@ impl RecordTemplate {
         if self.body_length != body.len() {
             self.set_body_length(body.len());
         }
-        if let Some(field) = self.prefix.get_mut(8..16) {
+        // Only if it differs: a copy of bytes that were just written makes the processor wait.
+        if let Some(field) = self.prefix.get_mut(8..16).filter(|field| **field != enqueued_ms.to_le_bytes()) {
             field.copy_from_slice(&enqueued_ms.to_le_bytes());
         }
         out.reserve(self.prefix.len() + body.len());

@@ -1,6 +1,7 @@
 //! Cache of delivery data for records that differ only in body and arrival time.
 
 use super::batch::{BODY_SIZE_END, BODY_SIZE_OFFSET, FIXED_LENGTH, Message};
+use crate::protocol::wire::strip_prefix;
 
 /// Publishers tend to cycle through a few routing keys.
 const TEMPLATES_MAX: usize = 16;
@@ -119,9 +120,9 @@ impl<'a> DeliveryTemplate<'a> {
         if head[4..8] != self.fixed[4..8] || head[16..] != self.fixed[16..] {
             return None;
         }
-        let rest = rest.get(..length.checked_sub(FIXED_LENGTH)?)?.strip_prefix(self.names)?;
+        let rest = strip_prefix(rest.get(..length.checked_sub(FIXED_LENGTH)?)?, self.names)?;
         let (_, rest) = rest.split_first_chunk::<{ BODY_SIZE_END - BODY_SIZE_OFFSET }>()?;
-        Some((rest.strip_prefix(self.properties)?, length))
+        Some((strip_prefix(rest, self.properties)?, length))
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use super::fast_path::Frames;
 use super::frame::{BODY, END, HEAD_LENGTH, HEADER, Head, METHOD, OVERHEAD};
 use super::properties::SIZE_OFFSET;
+use super::wire::strip_prefix;
 
 const SIZE_LENGTH: usize = 8;
 
@@ -130,9 +131,9 @@ impl FrameTemplate {
     #[inline]
     fn match_body<'a>(&self, bytes: &'a [u8]) -> Option<(usize, &'a [u8])> {
         let (front, back) = self.bytes.split_at_checked(self.body_size_offset)?;
-        let rest = bytes.strip_prefix(front)?;
+        let rest = strip_prefix(bytes, front)?;
         let (size, rest) = rest.split_first_chunk::<SIZE_LENGTH>()?;
-        let rest = rest.strip_prefix(back)?;
+        let rest = strip_prefix(rest, back)?;
         let (length, rest) = rest.split_first_chunk::<4>()?;
         let length = u32::from_be_bytes(*length);
         if u64::from_be_bytes(*size) != u64::from(length) || length as usize > self.body_max {

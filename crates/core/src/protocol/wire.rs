@@ -128,9 +128,44 @@ pub(super) fn short(value: &[u8]) -> (&[u8], u8) {
     }
 }
 
+/// Like [`slice::strip_prefix`], but without a call of `memcmp` for a short prefix. Templates compare four prefixes
+/// for each message, and these calls took 8 % of the time.
+#[inline]
+#[must_use]
+pub fn strip_prefix<'a>(bytes: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+    #[inline]
+    fn have_equal_ends<const N: usize>(one: &[u8], other: &[u8]) -> bool {
+        one.first_chunk::<N>() == other.first_chunk() && one.last_chunk::<N>() == other.last_chunk()
+    }
+    let (front, rest) = bytes.split_at_checked(prefix.len())?;
+    let is_equal = match prefix.len() {
+        2..4 => have_equal_ends::<2>(front, prefix),
+        4..8 => have_equal_ends::<4>(front, prefix),
+        8..16 => have_equal_ends::<8>(front, prefix),
+        16..32 => have_equal_ends::<16>(front, prefix),
+        32..=64 => have_equal_ends::<32>(front, prefix),
+        _ => front == prefix,
+    };
+    is_equal.then_some(rest)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_of_any_length_must_match_in_every_byte() {
+        let bytes: Vec<u8> = (0..80).collect();
+        for length in 0..bytes.len() {
+            assert_eq!(strip_prefix(&bytes, &bytes[..length]), Some(&bytes[length..]));
+            assert_eq!(strip_prefix(&bytes[..length], &bytes[..=length]), None);
+            for changed in 0..length {
+                let mut prefix = bytes[..length].to_vec();
+                prefix[changed] ^= 1;
+                assert_eq!(strip_prefix(&bytes, &prefix), None, "byte {changed} of {length}");
+            }
+        }
+    }
 
     #[test]
     fn written_values_are_read_back() {

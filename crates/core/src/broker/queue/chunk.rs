@@ -171,9 +171,13 @@ impl Segment {
             return;
         }
         let mut transient = BitSet::default();
-        for seq in self.alive() {
-            if self.message(seq).is_some_and(|message| !message.persistent) {
-                transient.set_range(self.position(seq), self.position(seq) + 1);
+        if self.persistent == 0 {
+            transient.set_range(0, self.span);
+        } else {
+            for seq in self.alive() {
+                if self.message(seq).is_some_and(|message| !message.persistent) {
+                    transient.set_range(self.position(seq), self.position(seq) + 1);
+                }
             }
         }
         self.transient = transient;
