@@ -1,5 +1,6 @@
 //! Message filters for searches and jobs.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use amq_protocol::types::AMQPValue;
@@ -143,9 +144,9 @@ impl MessageFilter {
 }
 
 /// Returns a property as text. The outer `None` means that AMQP has no such property.
-fn property(properties: &Properties<'_>, name: &str) -> Option<Option<Vec<u8>>> {
-    let bytes = |value: Option<&[u8]>| value.map(<[u8]>::to_vec);
-    let number = |value: Option<u64>| value.map(|value| value.to_string().into_bytes());
+fn property<'a>(properties: &Properties<'a>, name: &str) -> Option<Option<Cow<'a, [u8]>>> {
+    let bytes = |value: Option<&'a [u8]>| value.map(Cow::Borrowed);
+    let number = |value: Option<u64>| value.map(|value| Cow::Owned(value.to_string().into_bytes()));
     Some(match name {
         "content_type" => bytes(properties.content_type),
         "content_encoding" => bytes(properties.content_encoding),

@@ -141,7 +141,7 @@ impl JobRun<'_> {
             if message.state != state || !is_before_ends(message.seq, pages.end_seqs()) {
                 continue;
             }
-            yielding.yield_if_due().await;
+            yielding.yield_if_due(message.record.len()).await;
             let content = read_message(self.shared, &message.record);
             if content.is_some_and(|content| self.job.spec.filter.matches(message.seq, &content)) {
                 self.job.progress().matched += 1;

@@ -39,6 +39,8 @@ const PAGE_MESSAGES: usize = 512;
 const PAGE_BYTES: usize = 1024 * 1024;
 /// Time after which long work lets other tasks run.
 const YIELD_INTERVAL_US: u64 = 1000;
+/// Reading the clock for each small message would take a quarter of the time of a search.
+const BYTES_PER_CLOCK_READ: usize = 4096;
 
 /// Handles a request if this node leads the queue.
 pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) -> JobResponse {
@@ -96,18 +98,27 @@ fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Re
 struct Yielding<'a> {
     clock: &'a Clock,
     yielded_at_us: u64,
+    /// Last reading of the clock, and the size of the messages since then.
+    now_us: u64,
+    bytes: usize,
 }
 
 impl<'a> Yielding<'a> {
     fn new(clock: &'a Clock) -> Self {
-        Self { clock, yielded_at_us: clock.now_us() }
+        let now_us = clock.now_us();
+        Self { clock, yielded_at_us: now_us, now_us, bytes: 0 }
     }
 
-    async fn yield_if_due(&mut self) {
-        if self.clock.now_us() >= self.yielded_at_us + YIELD_INTERVAL_US {
-            tokio::task::yield_now().await;
-            self.yielded_at_us = self.clock.now_us();
+    /// `bytes` is the size of the next message.
+    async fn yield_if_due(&mut self, bytes: usize) {
+        if self.bytes >= BYTES_PER_CLOCK_READ {
+            (self.now_us, self.bytes) = (self.clock.now_us(), 0);
+            if self.now_us >= self.yielded_at_us + YIELD_INTERVAL_US {
+                tokio::task::yield_now().await;
+                self.yielded_at_us = self.clock.now_us();
+            }
         }
+        self.bytes += bytes;
     }
 }
 
@@ -136,9 +147,9 @@ async fn search_messages(
             if result.messages.len() >= search.limit || bytes >= search.result_bytes_max {
                 return Ok(result);
             }
-            yielding.yield_if_due().await;
+            yielding.yield_if_due(found.record.len()).await;
             // At least one message is checked, so that repeated searches reach the end.
-            if result.scanned > 0 && shared.clock.now_ms() >= until_ms {
+            if result.scanned > 0 && yielding.now_us / 1000 >= until_ms {
                 result.timed_out = true;
                 return Ok(result);
             }
