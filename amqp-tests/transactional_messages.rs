@@ -259,6 +259,8 @@ fn a_delay_starts_with_the_commit_and_keeps_its_id() {
     assert_eq!(ch.pull_soon("q").text(), "new");
     assert!(committed.elapsed() >= Duration::from_millis(200));
     assert_eq!(api.get("/exchanges/%2F/later").1["messages_delayed"], 0);
+    transactional(delay(ch, "", HOUR_MS, ""), "prepare", "invalid")
+        .expect_close(406, "...invalid header 'x-delay-id'");
 }
 
 #[test]

@@ -56,8 +56,12 @@ impl Waiting {
         };
         let mut role =
             if has_action { named::transaction_role(headers).map_err(invalid)? } else { Role::Message };
-        if role == Role::Message && routed.own_delay_queue.is_some() {
-            role = named::delay_role(headers).map_err(invalid)?;
+        if !role.is_request() && routed.own_delay_queue.is_some() {
+            // A half message gets this role with its commit, when it is too late to refuse it.
+            let delay_role = named::delay_role(headers).map_err(invalid)?;
+            if role == Role::Message {
+                role = delay_role;
+            }
         }
         if role == Role::Message {
             return Ok(Self::Delayed(role));
