@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 
 /// Tests use a fixed seed, so that a simulation depends only on its own seed.
 #[cfg(any(test, feature = "simulation"))]
-type HashState = foldhash::fast::FixedState;
+pub(super) type HashState = foldhash::fast::FixedState;
 #[cfg(not(any(test, feature = "simulation")))]
-type HashState = foldhash::fast::RandomState;
+pub(super) type HashState = foldhash::fast::RandomState;
 
 pub type Map<K, V> = HashMap<K, V, HashState>;
 pub type Set<T> = HashSet<T, HashState>;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
 use super::due_index::DueIndex;
+use super::named::SegmentNames;
 use super::requeues::Requeues;
 use super::segment::{Extras, LARGE_SEGMENT_BYTES, Segment, SegmentData, StoreState, to_u32, to_usize};
 use crate::broker::{batch, codec};
@@ -195,7 +196,7 @@ impl Segment {
         let mut out = codec::encode(VERSION, &descriptor);
         if let Some(extras) = &self.extras {
             codec::put(&mut out, &extras.extent);
-            out.extend_from_slice(extras.names.as_flattened());
+            extras.names.encode(&mut out);
         }
         out
     }
@@ -298,7 +299,7 @@ fn read_extras(mut bytes: &[u8]) -> Option<Box<Extras>> {
     let extent: Option<_> = codec::take(&mut bytes).ok()?;
     let (names, rest) = bytes.as_chunks();
     let is_valid = rest.is_empty() && (extent.is_some() || !names.is_empty());
-    is_valid.then(|| Box::new(Extras { extent, names: names.to_vec() }))
+    is_valid.then(|| Box::new(Extras { extent, names: SegmentNames::decode(names) }))
 }
 
 fn is_in_parts(count: [u8; 4]) -> bool {

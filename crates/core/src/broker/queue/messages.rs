@@ -123,11 +123,11 @@ impl Messages {
     }
 
     /// Adds a segment from the cold store. Segments must be added in order.
-    pub(super) fn restore(&mut self, segment: Segment) {
+    pub(super) fn restore(&mut self, mut segment: Segment) {
         let at = self.lanes.lane_or_new(segment.first);
         self.count_alive(at, segment.alive);
         if segment.has_names() {
-            self.names.get_or_insert_default().restore(&segment);
+            self.names.get_or_insert_default().restore(&mut segment);
         }
         let lane = self.lanes.get_mut(at);
         lane.next_seq = lane.next_seq.max(segment.end());
@@ -257,10 +257,10 @@ impl Messages {
         let (mut empty_start, mut empty_end) = (start, start);
         while let Some(segment) = state.segments.get_mut(index).filter(|segment| segment.first < to) {
             let before = segment.hot_bytes();
+            let newly_settled = settle_in_segment(segment, &mut self.settled, from, to);
             if let Some(names) = &mut self.names {
                 names.remove(segment, from, to);
             }
-            let newly_settled = settle_in_segment(segment, &mut self.settled, from, to);
             count += newly_settled;
             // Segments that were empty before stay, because a continuing replay needs them.
             let is_empty = newly_settled > 0 && segment.alive == 0;

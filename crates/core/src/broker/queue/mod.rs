@@ -28,7 +28,7 @@
 //!
 //! Optional features:
 //!
-//! - `tables`: their durable state
+//! - `tables`: their durable state; `recent`: its entries that are forgotten after some time
 //! - `stream`: consumers that do not remove messages
 //! - `keyed`: message groups and tenants
 //! - `producers`: producer sequences
@@ -63,6 +63,7 @@ mod prefetch;
 mod priorities;
 mod producers;
 mod publishing;
+mod recent;
 mod recovery;
 mod requeues;
 mod reservation;

@@ -8,7 +8,7 @@ use super::DeliveryEntry;
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
 use super::due_index::{DueIndex, DuePosition};
-use super::named::NameEntry;
+use super::named::SegmentNames;
 use super::requeues::Requeues;
 use crate::broker::batch;
 
@@ -53,8 +53,8 @@ pub(super) enum StoreState {
 pub(super) struct Extras {
     /// In a stream: length of the records, and arrival time of the last one. Determined when the segment is written.
     pub(super) extent: Option<(u64, u64)>,
-    /// In the queue of an exchange: an entry for each position up to the last message with an ID.
-    pub(super) names: Vec<NameEntry>,
+    /// In the queue of an exchange: the hashes of the IDs.
+    pub(super) names: SegmentNames,
 }
 
 /// Messages `first..first + span`.
@@ -187,7 +187,7 @@ impl Segment {
             let mut bytes = std::mem::take(bytes);
             bytes.shrink_to_fit();
             self.data = SegmentData::Sealed(bytes.into());
-            self.extras.iter_mut().for_each(|extras| extras.names.shrink_to_fit());
+            self.compact_names();
             if self.is_sparse() {
                 self.compact();
             }

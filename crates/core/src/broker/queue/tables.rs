@@ -5,26 +5,24 @@
 //! queue's row. Changes are numbered, because the row may be newer than the start of the replay.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::Hash;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::named::NameEntry;
 use super::producers::Producers;
+use super::recent::Recent;
 use super::states::MessageStates;
 use super::{Effect, Options, SeqRange};
+use crate::broker::batch::Role;
 use crate::broker::codec;
-use crate::broker::maps::Set;
 
 /// First bytes of a change and of saved tables. Entries of the ID cache, which may follow, begin with lower ones.
 const CHANGE: u8 = 16;
 const SAVED: u8 = 17;
 
-/// Time for which outcomes and committed messages are remembered.
-const REMEMBERED_S: u32 = 24 * 3600;
-const OUTCOMES_MAX: usize = 1_000_000;
+pub(super) const OUTCOMES_MAX: usize = 1_000_000;
 /// Twice the number of messages that an exchange has in flight.
 const COMMITTED_MAX: usize = 32 * 1024;
 
@@ -72,8 +70,8 @@ struct Tables {
     producers: Option<Producers>,
     lane_tenants: Option<BTreeMap<u8, Vec<u8>>>,
     released: BTreeSet<u64>,
-    outcomes: Recent<NameEntry>,
-    committed: Recent<u64>,
+    outcomes: Recent<[u8; 11], u8>,
+    committed: Recent<u64, ()>,
     /// Released messages that were still here at the last restart or leader change.
     #[serde(skip)]
     resent: BTreeSet<u64>,
@@ -114,8 +112,8 @@ impl QueueTables {
         self.0.as_ref()?.lane_tenants.as_ref()
     }
 
-    pub(super) fn has_outcome(&self, outcome: &NameEntry) -> bool {
-        self.0.as_ref().is_some_and(|tables| tables.outcomes.keys.contains(outcome))
+    pub(super) fn outcome(&self, hash: &[u8; 11]) -> Option<Role> {
+        self.0.as_ref()?.outcomes.get(hash).copied().map(Role::from_number)
     }
 
     /// Needs no log record, because a replay forgets them with the next outcome.
@@ -124,7 +122,7 @@ impl QueueTables {
     }
 
     pub(super) fn has_committed(&self, key: u64) -> bool {
-        self.0.as_ref().is_some_and(|tables| tables.committed.keys.contains(&key))
+        self.0.as_ref().is_some_and(|tables| tables.committed.get(&key).is_some())
     }
 
     /// Returns the released messages after a recovery. Some of them may be settled.
@@ -179,8 +177,10 @@ impl QueueTables {
                 }
                 tables.released.insert(seq);
             }
-            Change::Outcome(outcome, at_ms) => tables.outcomes.insert(outcome, at_ms, OUTCOMES_MAX),
-            Change::Committed(key, at_ms) => tables.committed.insert(key, at_ms, COMMITTED_MAX),
+            Change::Outcome([hash @ .., role], at_ms) => {
+                tables.outcomes.insert(hash, role, at_ms, OUTCOMES_MAX);
+            }
+            Change::Committed(key, at_ms) => tables.committed.insert(key, (), at_ms, COMMITTED_MAX),
         }
     }
 
@@ -231,46 +231,6 @@ impl QueueTables {
         let is_resent = self.0.as_ref()?.resent.contains(&seq);
         (is_resent || options.settings().transactions.is_some()).then_some(is_resent)
     }
-}
-
-/// The most recent keys.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(from = "VecDeque<(K, u32)>")]
-struct Recent<K: Copy + Eq + Hash> {
-    /// With their times in Unix seconds, oldest first.
-    order: VecDeque<(K, u32)>,
-    #[serde(skip)]
-    keys: Set<K>,
-}
-
-impl<K: Copy + Eq + Hash> From<VecDeque<(K, u32)>> for Recent<K> {
-    fn from(order: VecDeque<(K, u32)>) -> Self {
-        Self { keys: order.iter().map(|(key, _)| *key).collect(), order }
-    }
-}
-
-impl<K: Copy + Eq + Hash> Recent<K> {
-    /// Keeps fewer than `count_max` keys.
-    fn forget_old(&mut self, now_ms: u64, count_max: usize) {
-        let now_s = to_seconds(now_ms);
-        while let Some((oldest, at_s)) = self.order.front()
-            && (self.order.len() >= count_max || now_s.saturating_sub(*at_s) > REMEMBERED_S)
-        {
-            self.keys.remove(oldest);
-            self.order.pop_front();
-        }
-    }
-
-    fn insert(&mut self, key: K, now_ms: u64, count_max: usize) {
-        self.forget_old(now_ms, count_max);
-        if self.keys.insert(key) {
-            self.order.push_back((key, to_seconds(now_ms)));
-        }
-    }
-}
-
-fn to_seconds(ms: u64) -> u32 {
-    u32::try_from(ms / 1000).unwrap_or(u32::MAX)
 }
 
 #[test]

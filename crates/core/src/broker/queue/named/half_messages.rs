@@ -40,7 +40,7 @@ pub fn commit_key(source: QueueId, half: &Message<'_>) -> u64 {
 
 impl NamedMessages<'_> {
     fn outcome(&self, hash: NameHash) -> Option<Role> {
-        [Role::Commit, Role::Rollback].into_iter().find(|role| self.tables.has_outcome(&hash.entry(*role)))
+        self.tables.outcome(&hash.0)
     }
 
     /// `new` collects the IDs of messages that are not in the index yet.

@@ -3,18 +3,19 @@
 //! Requests arrive as records among the messages, so they keep their order and are confirmed and repeated like
 //! publishes. Each takes effect at once, without reading the disk.
 //!
-//! - `index`: from IDs to message numbers
+//! - `index`: from IDs to message numbers; `sorted_keys`: its compact set
 //! - `half_messages`: commits, rollbacks and checks
 
 mod half_messages;
 mod index;
+mod sorted_keys;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(super) use half_messages::FailedResolutions;
 pub use half_messages::commit_key;
-pub(super) use index::{NameEntry, NameIndex};
+pub(super) use index::{NameEntry, NameIndex, SegmentNames};
 
 use super::dead_letters::DeadLetters;
 use super::segment::Segment;

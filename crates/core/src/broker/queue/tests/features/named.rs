@@ -114,3 +114,49 @@ fn checks_are_counted_across_crashes() {
     let count = |effect: &Effect| if let Effect::Check(_, count) = effect { Some(*count) } else { None };
     assert_eq!(stored.other_effects.iter().filter_map(count).collect::<Vec<_>>(), [1, 2, 3]);
 }
+
+/// Checks after each step that a million such messages would need at most 24 MiB for their IDs.
+fn check_memory_for_ids(mut stored: StoredQueue, role: Role, removal: Role) {
+    const COUNT: u64 = 40_000;
+    let small = |role, id| Numbered { padding: 0, ..message(role, id, id, 3_600_000) };
+    let check = |stored: &StoredQueue, named: u64| {
+        let bytes = stored.queue.states.messages.name_bytes() as u64;
+        // The last segment may still grow.
+        assert!(bytes <= named * (24 << 20) / 1_000_000 + (50 << 10), "{bytes} bytes for {named} IDs");
+    };
+    for first in (0..COUNT).step_by(500) {
+        let unnamed = Numbered { delay_ms: Some(3_600_000), ..Numbered::default() };
+        let between = (role == Role::Named).then_some(unnamed);
+        stored.publish(
+            (first..first + 500).flat_map(|id| between.clone().into_iter().chain([small(role, id)])),
+        );
+        check(&stored, first + 500);
+    }
+    stored.undergo(Incident::Spill);
+    // Each segment keeps some of its messages.
+    for round in 1..=16 {
+        assert!(stored.publish((round..COUNT).step_by(20).map(|id| small(removal, id))).is_empty());
+        check(&stored, COUNT - round * COUNT / 20);
+    }
+    [Incident::Checkpoint, Incident::Checkpoint, Incident::Crash]
+        .into_iter()
+        .for_each(|incident| stored.undergo(incident));
+    check(&stored, COUNT / 5);
+    for id in (0..COUNT).step_by(37) {
+        assert_eq!(
+            stored.queue.named().waiting_under(&id.to_string()).is_empty(),
+            (1..=16).contains(&(id % 20)),
+            "{id}"
+        );
+    }
+}
+
+#[test]
+fn ids_need_little_memory_while_delayed_messages_arrive_and_leave() {
+    check_memory_for_ids(exchange(None), Role::Named, Role::Cancel);
+}
+
+#[test]
+fn ids_need_little_memory_while_half_messages_arrive_and_leave() {
+    check_memory_for_ids(transactional_exchange(), Role::Half, Role::Rollback);
+}
