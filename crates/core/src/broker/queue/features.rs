@@ -257,7 +257,12 @@ impl Queue {
             Operation::ForgetProducer(name) => {
                 self.sequences().forget_producer(name.into()).then_some(Result::Done(1))
             }
-            Operation::Release(seqs) => Some(Result::Done(self.named().release_now(&seqs, now_ms, effects))),
+            Operation::Release(seqs) if self.options.is_delay_queue => {
+                Some(Result::Done(self.named().release_now(&seqs, effects)))
+            }
+            Operation::Release(seqs) => {
+                Some(Result::Done(self.settling().release_retries(&seqs, now_ms, effects)))
+            }
             Operation::Cancel(id) => {
                 Some(self.named().request_by_operator(Role::Cancel, &id, now_ms, effects))
             }

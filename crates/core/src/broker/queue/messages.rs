@@ -293,7 +293,7 @@ impl Messages {
         }
     }
 
-    /// Extends the retry delay of an unsettled message to `due_at_ms`.
+    /// Sets the end of the retry delay of an unsettled message.
     pub(super) fn record_retry(&mut self, seq: u64, due_at_ms: u64) {
         if let Some(at) = self.position(seq) {
             self.change(at, |segment| segment.record_retry(seq, due_at_ms));

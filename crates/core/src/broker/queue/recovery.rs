@@ -142,7 +142,7 @@ impl Queue {
         }
     }
 
-    /// Replays the ends of retry delays. The latest one applies.
+    /// Replays the ends of retry delays. The last record applies, because an operator may have shortened a delay.
     pub fn replay_retries(&mut self, runs: &[RetryRun]) {
         for (first, length, due_at_ms) in runs {
             let lanes = self.states.lanes();

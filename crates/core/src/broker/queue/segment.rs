@@ -239,10 +239,10 @@ impl Segment {
         }
     }
 
-    /// Extends the retry delay of an unsettled message to `due_at_ms`.
+    /// Sets the end of the retry delay of an unsettled message.
     pub(super) fn record_retry(&mut self, seq: u64, due_at_ms: u64) {
         if !self.is_settled(seq) {
-            self.is_dirty |= self.requeues.raise_due_time(self.position(seq), due_at_ms);
+            self.is_dirty |= self.requeues.set_due_time(self.position(seq), due_at_ms);
         }
     }
 

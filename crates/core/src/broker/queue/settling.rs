@@ -75,6 +75,23 @@ impl Settler<'_> {
         }
     }
 
+    /// Ends retry delays now. Returns how many of the messages had one.
+    pub(super) fn release_retries(&mut self, seqs: &[u64], now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
+        let (mut count, mut retries) = (0, Vec::new());
+        for seq in seqs.iter().copied() {
+            if self.states.shorten_retry(seq, now_ms) {
+                count += 1;
+                if self.is_logged(seq) {
+                    extend_runs(&mut retries, seq, now_ms);
+                }
+            }
+        }
+        if !retries.is_empty() {
+            effects.push(Effect::LogRetries(retries));
+        }
+        count
+    }
+
     /// Counts a requeue and adds it to `runs` if it must be logged. Returns false if the limit is exceeded
     /// (RabbitMQ: Quorum Queues, Poison Message Handling).
     fn count_requeue(&mut self, seq: u64, limit: u64, runs: &mut Vec<RequeueRun>) -> bool {

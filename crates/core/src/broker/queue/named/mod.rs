@@ -247,13 +247,11 @@ impl NamedMessages<'_> {
         Some(self.copy_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record)))
     }
 
-    /// Ends delays and retry delays. Returns how many of the messages had one.
-    pub(super) fn release_now(&mut self, seqs: &[u64], now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
+    /// Ends delays. Returns how many of the messages were still waiting.
+    pub(super) fn release_now(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) -> u64 {
         let mut count = 0;
         for seq in seqs.iter().copied() {
-            if self.states.shorten_retry(seq, now_ms) {
-                count += 1;
-            } else if self.options.is_delay_queue && self.states.is_ready(seq) {
+            if self.states.is_ready(seq) {
                 self.release(seq, effects);
                 count += 1;
             }

@@ -124,6 +124,7 @@ impl MessageStates {
     pub(in crate::broker::queue) fn shorten_retry(&mut self, seq: u64, now_ms: u64) -> bool {
         let is_delayed = self.retries.remove(seq);
         if is_delayed {
+            self.messages.record_retry(seq, now_ms);
             self.retries.insert(seq, now_ms);
         }
         is_delayed

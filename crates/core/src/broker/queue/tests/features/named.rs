@@ -1,4 +1,4 @@
-//! Delayed messages with an ID, and half messages.
+//! Delayed messages with an ID, half messages, and the release of retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use proptest::prelude::*;
 
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
-use crate::broker::arguments::{Features, TransactionSettings};
+use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSettings};
 use crate::broker::batch::Role;
 use crate::broker::named::Failure;
-use crate::broker::queue::{Effect, Options};
+use crate::broker::queue::{Effect, Operation, OperationResult, Options, QueueCommand};
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
     let options = options(Features { transactions, ..Features::default() });
@@ -159,4 +159,24 @@ fn ids_need_little_memory_while_delayed_messages_arrive_and_leave() {
 #[test]
 fn ids_need_little_memory_while_half_messages_arrive_and_leave() {
     check_memory_for_ids(transactional_exchange(), Role::Half, Role::Rollback);
+}
+
+#[test]
+fn a_released_retry_stays_released_after_a_crash() {
+    for checkpoints in 0..3 {
+        let settings =
+            RetrySettings { kind: Some(RetryType::All), min_ms: Some(60_000), ..RetrySettings::default() };
+        let mut stored =
+            StoredQueue::new(Options { durable: true, retry: settings.schedule(), ..Options::default() });
+        stored.publish([Numbered::new(1), Numbered::new(2)]);
+        stored.consume(7, 2, None);
+        let seq = stored.received[0].seq;
+        stored.apply(QueueCommand::Fail(7, vec![(seq, 2)]));
+        stored.undergo(Incident::Checkpoint);
+        assert_eq!(stored.inspect(Operation::Release(vec![seq])), OperationResult::Done(1));
+        (0..checkpoints).for_each(|_| stored.undergo(Incident::Checkpoint));
+        stored.undergo(Incident::Crash);
+        let counts = stored.queue.counts();
+        assert_eq!((counts.ready, counts.delayed), (1, 1), "{checkpoints} checkpoints");
+    }
 }

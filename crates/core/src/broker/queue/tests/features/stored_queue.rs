@@ -145,7 +145,10 @@ impl StoredQueue {
     }
 
     pub(super) fn inspect(&mut self, operation: Operation) -> OperationResult {
-        self.queue.operate((operation, Vec::new()), self.now_ms, &|at_ms| at_ms, &mut Vec::new())
+        let mut effects = Vec::new();
+        let result = self.queue.operate((operation, Vec::new()), self.now_ms, &|at_ms| at_ms, &mut effects);
+        effects.into_iter().for_each(|effect| self.carry_out(effect));
+        result
     }
 
     pub(super) fn stats(&self) -> FeatureStats {
