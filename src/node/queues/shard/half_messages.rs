@@ -10,25 +10,26 @@ use crate::node::admin::events::emit::text;
 use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::Shared;
 
-/// Confirms that wait until committed messages have left their exchange.
+/// Confirms that wait until committed messages have left their exchange, with the log indexes of their outcomes.
 #[derive(Default)]
-pub(super) struct CommitConfirms(Vec<(QueueId, Vec<u64>, ReplyTo)>);
+pub(super) struct CommitConfirms(Vec<(QueueId, Vec<u64>, u64, ReplyTo)>);
 
 impl CommitConfirms {
-    pub(super) fn hold(&mut self, id: QueueId, committed: Vec<u64>, reply_to: ReplyTo) {
+    pub(super) fn hold(&mut self, id: QueueId, committed: Vec<u64>, log_index: u64, reply_to: ReplyTo) {
         if !matches!(reply_to, ReplyTo::None) {
-            self.0.push((id, committed, reply_to));
+            self.0.push((id, committed, log_index, reply_to));
         }
     }
 
-    /// Confirms the commits whose messages have been transferred.
+    /// Confirms the commits whose messages have been transferred. Their removal need not be synced, because the
+    /// targets recognise a message that is sent again.
     pub(super) fn release(&mut self, slots: &Map<QueueId, Slot>, log: &mut ShardLog) {
-        let transferred = self.0.extract_if(.., |(id, seqs, _)| {
+        let transferred = self.0.extract_if(.., |(id, seqs, ..)| {
             let queue = slots.get(id).map(|slot| &slot.queue);
             while seqs.pop_if(|seq| queue.is_none_or(|queue| !queue.contains(*seq))).is_some() {}
             seqs.is_empty()
         });
-        transferred.for_each(|(.., reply_to)| log.confirm_at(log.last_index(), reply_to));
+        transferred.for_each(|(.., log_index, reply_to)| log.confirm_at(log_index, reply_to));
     }
 }
 

@@ -37,7 +37,30 @@ pub(super) enum Reconfiguration {
     Notify(oneshot::Sender<()>),
 }
 
+/// Returns the queue and the number of a message if the input reports that it has left.
+fn finished_transfer(input: &ShardInput) -> Option<(QueueId, u64)> {
+    let ShardInput::Transferred(Origin::Queue(id, seq, _), outcome) = input else { return None };
+    (*outcome != TransferOutcome::TargetGone).then_some((*id, *seq))
+}
+
 impl Shard {
+    /// Handles inputs in order. Consecutive transfers of a queue end together, with one log record.
+    pub(super) fn handle_all(&mut self, inputs: impl Iterator<Item = ShardInput>, now_ms: u64) {
+        let mut inputs = inputs.peekable();
+        while let Some(input) = inputs.next() {
+            let Some((id, first)) = finished_transfer(&input) else {
+                self.handle(input, now_ms);
+                continue;
+            };
+            let mut seqs = vec![first];
+            while let Some((_, seq)) = inputs.peek().and_then(finished_transfer).filter(|next| next.0 == id) {
+                seqs.push(seq);
+                inputs.next();
+            }
+            self.settle_transferred(id, seqs, now_ms);
+        }
+    }
+
     /// Handles one input.
     pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
         match input {
@@ -181,7 +204,7 @@ impl Shard {
         if committed.is_empty() {
             self.log.confirm_at(log_index, reply_to);
         } else {
-            self.commit_confirms.hold(id, committed, reply_to);
+            self.commit_confirms.hold(id, committed, log_index, reply_to);
         }
     }
 
@@ -263,10 +286,7 @@ impl Shard {
             Origin::Queue(id, seq, reason) if outcome == TransferOutcome::TargetGone => {
                 self.apply(id, QueueCommand::ResendDeadLetter(seq, reason), now_ms);
             }
-            Origin::Queue(id, seq, _) => {
-                self.shared.statistics.count_confirmed_dead_letters(1);
-                self.apply(id, QueueCommand::DeadLettered(seq), now_ms);
-            }
+            Origin::Queue(id, seq, _) => self.settle_transferred(id, vec![seq], now_ms),
             Origin::Deduplication(number) => {
                 let (record_id, publishers) = self.exchange_dedup.finish(number);
                 if outcome != TransferOutcome::Stored {
@@ -279,6 +299,11 @@ impl Shard {
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
             Origin::Task(_) => {}
         }
+    }
+
+    fn settle_transferred(&mut self, id: QueueId, seqs: Vec<u64>, now_ms: u64) {
+        self.shared.statistics.count_confirmed_dead_letters(seqs.len() as u64);
+        self.apply(id, QueueCommand::DeadLettered(seqs), now_ms);
     }
 
     fn operate(

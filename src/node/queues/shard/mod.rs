@@ -207,9 +207,7 @@ impl Shard {
     /// First part of a round: handles inputs and due timers.
     pub(crate) fn process_inputs(&mut self, inputs: impl Iterator<Item = ShardInput>, now_ms: u64) {
         self.now_ms = now_ms;
-        for input in inputs {
-            self.handle(input, now_ms);
-        }
+        self.handle_all(inputs, now_ms);
         self.reconfigure(now_ms);
         self.retry_blocked_transfers(now_ms);
         self.tick(now_ms);

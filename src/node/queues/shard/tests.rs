@@ -14,6 +14,7 @@ use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
 use crate::node::queues::requests::QueueRequest;
+use crate::node::queues::transfer::{Origin, Ticket};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
 use crate::storage::{ColdStore, Log, LogOptions};
@@ -215,23 +216,49 @@ impl TestShard {
 
     /// Returns the log index for which the confirm waits.
     fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> u64 {
-        let mut headers = Vec::new();
-        for name in [&b"x-transaction-id"[..], b"x-delay-id"] {
-            table::put_field(&mut headers, name, &AMQPValue::LongString("id".into()));
-        }
-        let header = &encode_header(
-            body.len() as u64,
-            &Properties { headers: Some(&headers), ..Properties::default() },
-        );
-        let message = Message {
-            header,
-            body,
-            role,
-            persistent: true,
-            due_at_ms: Some(now_ms + 1),
-            ..Message::default()
-        };
-        self.shard.apply(id, QueueCommand::Enqueue(Batch::of([message])), now_ms).unwrap().log_index
+        self.shard
+            .apply(id, QueueCommand::Enqueue(request(role, "id", body, now_ms)), now_ms)
+            .unwrap()
+            .log_index
+    }
+}
+
+fn request(role: Role, id: &str, body: &[u8], now_ms: u64) -> Batch {
+    let mut headers = Vec::new();
+    for name in [&b"x-transaction-id"[..], b"x-delay-id"] {
+        table::put_field(&mut headers, name, &AMQPValue::LongString(id.into()));
+    }
+    let header =
+        &encode_header(body.len() as u64, &Properties { headers: Some(&headers), ..Properties::default() });
+    Batch::of([Message {
+        header,
+        body,
+        role,
+        persistent: true,
+        due_at_ms: Some(now_ms + 1),
+        ..Message::default()
+    }])
+}
+
+#[test]
+fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
+    let (mut test, _) = TestShard::new();
+    let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
+    for name in ["a", "b", "c"] {
+        test.shard.apply(id, QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS)), NOW_MS);
+        let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
+        test.shard
+            .handle(ShardInput::publish(id, request(Role::Commit, name, b"", NOW_MS), reply_to), NOW_MS);
+    }
+    let outcomes_index = test.shard.log.last_index();
+    (0..3).for_each(|_| test.round(NOW_MS));
+    assert_eq!((test.counts(id), test.shard.log.last_index()), ((0, 0), outcomes_index + 1));
+    for (index, count) in [(outcomes_index - 1, 2), (outcomes_index, 1)] {
+        test.shard.log.synced(index);
+        test.round(NOW_MS);
+        let mut confirmed = Vec::new();
+        confirms.take(&mut confirmed);
+        assert_eq!(confirmed.len(), count);
     }
 }
 

@@ -81,8 +81,8 @@ pub enum QueueCommand {
     Tick,
     /// The log has synced the records before the oldest [`Effect::AwaitSync`].
     Synced,
-    /// All target queues have stored a dead letter.
-    DeadLettered(u64),
+    /// All target queues have stored these dead letters.
+    DeadLettered(Vec<u64>),
     /// Settle messages from [`Queue::claim`].
     SettleClaimed(Vec<u64>),
     /// Make messages from [`Queue::claim`] ready again.
@@ -207,7 +207,9 @@ impl Queue {
                 self.dead_letters.resend(&self.states, seq, reason, effects);
             }
             QueueCommand::ResumeDeadLetters => self.dead_letters.resume(),
-            QueueCommand::DeadLettered(seq) => self.states.dead_lettered(seq),
+            QueueCommand::DeadLettered(seqs) => {
+                seqs.into_iter().for_each(|seq| self.states.dead_lettered(seq));
+            }
             QueueCommand::SettleClaimed(seqs) => self.states.settle_claimed(&seqs),
             QueueCommand::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
             QueueCommand::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),

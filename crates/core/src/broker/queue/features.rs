@@ -90,8 +90,10 @@ impl Queue {
             QueueCommand::Requeue(_, ref ranges) | QueueCommand::Fail(_, ref ranges) => {
                 (Event::Requeued, ranges)
             }
-            QueueCommand::DeadLettered(seq) if self.states.withheld().contains(&seq) => {
-                self.states.messages.trace(&self.options, Event::DeadLettered, seq, effects);
+            QueueCommand::DeadLettered(ref seqs) => {
+                for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
+                    self.states.messages.trace(&self.options, Event::DeadLettered, *seq, effects);
+                }
                 return command;
             }
             QueueCommand::Purge => {

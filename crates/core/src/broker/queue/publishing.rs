@@ -110,10 +110,11 @@ impl Queue {
         }
         // A key must be in the same log record as its message, and each lane has its own records.
         let has_lanes = self.options.lane_priorities().is_some() || self.options.settings().tenants.is_some();
-        let together = Batch::of(batch::messages(&batch.records).filter_map(|message| {
+        let (mut together, mut count, mut persistent) = (Vec::with_capacity(batch.records.len()), 0, 0);
+        for message in batch::messages(&batch.records) {
             let key = message.enqueued_ms;
             if self.tables.has_committed(key) {
-                return None;
+                continue;
             }
             // A transient message may be lost while its key is not.
             if message.persistent || !self.options.durable {
@@ -126,12 +127,13 @@ impl Queue {
             } else if has_lanes {
                 self.enqueue_all(&Batch::of([message]), now_ms, effects);
             } else {
-                return Some(message);
+                message.encode(&mut together);
+                count += 1;
+                persistent += u32::from(message.persistent);
             }
-            None
-        }));
-        if together.count > 0 {
-            self.enqueue_all(&together, now_ms, effects);
+        }
+        if count > 0 {
+            self.enqueue_all(&Batch::new(together, count, persistent), now_ms, effects);
         }
         effects.extend([Effect::DuplicatesDropped, Effect::SyncNow]);
     }

@@ -266,7 +266,7 @@ fn an_ack_of_the_previous_leaders_delivery_settles_expired_messages() {
     next.apply(QueueCommand::Ack(7, vec![(0, 3)]));
     assert!(matches!(next.events.last(), Some(StoreEvent::Settle(ranges)) if *ranges == [(0, 3)]));
     // Late results of the dead letters have no effect.
-    next.apply(QueueCommand::DeadLettered(0));
+    next.apply(QueueCommand::DeadLettered(vec![0]));
     next.apply(QueueCommand::ResendDeadLetter(1, DeathReason::Expired));
     assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (3, 0));
     assert_empty_after_failover(&next);

@@ -58,7 +58,7 @@ fn a_dead_letter_stays_until_its_targets_have_stored_it() {
         panic!("{:?}", queue.events)
     };
     assert_eq!(*ranges, [(0, 1)]);
-    queue.apply(QueueCommand::DeadLettered(0));
+    queue.apply(QueueCommand::DeadLettered(vec![0]));
 }
 
 #[test]

@@ -347,7 +347,7 @@ impl TestQueue {
     pub(super) fn complete_dead_letters(&mut self, count: usize) {
         for (seq, _) in self.dead_letters.drain(..count.min(self.dead_letters.len())).collect::<Vec<_>>() {
             self.model.get_mut(&seq).unwrap().state = ExpectedState::Settled;
-            self.apply(QueueCommand::DeadLettered(seq));
+            self.apply(QueueCommand::DeadLettered(vec![seq]));
         }
     }
 

@@ -165,7 +165,7 @@ impl StoredQueue {
                     None => continue,
                 },
                 Some(Effect::LoadDueMessages(request)) => load_due_messages(&self.chunks, request),
-                Some(Effect::DeadLetter { seq, .. }) => QueueCommand::DeadLettered(seq),
+                Some(Effect::DeadLetter { seq, .. }) => QueueCommand::DeadLettered(vec![seq]),
                 Some(_) => QueueCommand::Synced,
                 None if self.queue.next_due_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) => {
                     QueueCommand::Tick
