@@ -90,8 +90,10 @@ impl Queue {
             QueueCommand::Requeue(_, ref ranges) | QueueCommand::Fail(_, ref ranges) => {
                 (Event::Requeued, ranges)
             }
-            QueueCommand::DeadLettered(seq) if self.states.withheld().contains(&seq) => {
-                self.states.messages.trace(&self.options, Event::DeadLettered, seq, effects);
+            QueueCommand::DeadLettered(ref seqs) => {
+                for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
+                    self.states.messages.trace(&self.options, Event::DeadLettered, *seq, effects);
+                }
                 return command;
             }
             QueueCommand::Purge => {
@@ -257,7 +259,12 @@ impl Queue {
             Operation::ForgetProducer(name) => {
                 self.sequences().forget_producer(name.into()).then_some(Result::Done(1))
             }
-            Operation::Release(seqs) => Some(Result::Done(self.named().release_now(&seqs, now_ms, effects))),
+            Operation::Release(seqs) if self.options.is_delay_queue => {
+                Some(Result::Done(self.named().release_now(&seqs, effects)))
+            }
+            Operation::Release(seqs) => {
+                Some(Result::Done(self.settling().release_retries(&seqs, now_ms, effects)))
+            }
             Operation::Cancel(id) => {
                 Some(self.named().request_by_operator(Role::Cancel, &id, now_ms, effects))
             }

@@ -3,18 +3,19 @@
 //! Requests arrive as records among the messages, so they keep their order and are confirmed and repeated like
 //! publishes. Each takes effect at once, without reading the disk.
 //!
-//! - `index`: from IDs to message numbers
+//! - `index`: from IDs to message numbers; `sorted_keys`: its compact set
 //! - `half_messages`: commits, rollbacks and checks
 
 mod half_messages;
 mod index;
+mod sorted_keys;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(super) use half_messages::FailedResolutions;
 pub use half_messages::commit_key;
-pub(super) use index::{NameEntry, NameIndex};
+pub(super) use index::{NameEntry, NameIndex, SegmentNames};
 
 use super::dead_letters::DeadLetters;
 use super::segment::Segment;
@@ -246,13 +247,11 @@ impl NamedMessages<'_> {
         Some(self.copy_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record)))
     }
 
-    /// Ends delays and retry delays. Returns how many of the messages had one.
-    pub(super) fn release_now(&mut self, seqs: &[u64], now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
+    /// Ends delays. Returns how many of the messages were still waiting.
+    pub(super) fn release_now(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) -> u64 {
         let mut count = 0;
         for seq in seqs.iter().copied() {
-            if self.states.shorten_retry(seq, now_ms) {
-                count += 1;
-            } else if self.options.is_delay_queue && self.states.is_ready(seq) {
+            if self.states.is_ready(seq) {
                 self.release(seq, effects);
                 count += 1;
             }

@@ -1,4 +1,4 @@
-//! Delayed messages with an ID, and half messages.
+//! Delayed messages with an ID, half messages, and the release of retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use proptest::prelude::*;
 
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
-use crate::broker::arguments::{Features, TransactionSettings};
+use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSettings};
 use crate::broker::batch::Role;
 use crate::broker::named::Failure;
-use crate::broker::queue::{Effect, Options};
+use crate::broker::queue::{Effect, Operation, OperationResult, Options, QueueCommand};
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
     let options = options(Features { transactions, ..Features::default() });
@@ -113,4 +113,70 @@ fn checks_are_counted_across_crashes() {
     }
     let count = |effect: &Effect| if let Effect::Check(_, count) = effect { Some(*count) } else { None };
     assert_eq!(stored.other_effects.iter().filter_map(count).collect::<Vec<_>>(), [1, 2, 3]);
+}
+
+/// Checks after each step that a million such messages would need at most 24 MiB for their IDs.
+fn check_memory_for_ids(mut stored: StoredQueue, role: Role, removal: Role) {
+    const COUNT: u64 = 40_000;
+    let small = |role, id| Numbered { padding: 0, ..message(role, id, id, 3_600_000) };
+    let check = |stored: &StoredQueue, named: u64| {
+        let bytes = stored.queue.states.messages.name_bytes() as u64;
+        // The last segment may still grow.
+        assert!(bytes <= named * (24 << 20) / 1_000_000 + (50 << 10), "{bytes} bytes for {named} IDs");
+    };
+    for first in (0..COUNT).step_by(500) {
+        let unnamed = Numbered { delay_ms: Some(3_600_000), ..Numbered::default() };
+        let between = (role == Role::Named).then_some(unnamed);
+        stored.publish(
+            (first..first + 500).flat_map(|id| between.clone().into_iter().chain([small(role, id)])),
+        );
+        check(&stored, first + 500);
+    }
+    stored.undergo(Incident::Spill);
+    // Each segment keeps some of its messages.
+    for round in 1..=16 {
+        assert!(stored.publish((round..COUNT).step_by(20).map(|id| small(removal, id))).is_empty());
+        check(&stored, COUNT - round * COUNT / 20);
+    }
+    [Incident::Checkpoint, Incident::Checkpoint, Incident::Crash]
+        .into_iter()
+        .for_each(|incident| stored.undergo(incident));
+    check(&stored, COUNT / 5);
+    for id in (0..COUNT).step_by(37) {
+        assert_eq!(
+            stored.queue.named().waiting_under(&id.to_string()).is_empty(),
+            (1..=16).contains(&(id % 20)),
+            "{id}"
+        );
+    }
+}
+
+#[test]
+fn ids_need_little_memory_while_delayed_messages_arrive_and_leave() {
+    check_memory_for_ids(exchange(None), Role::Named, Role::Cancel);
+}
+
+#[test]
+fn ids_need_little_memory_while_half_messages_arrive_and_leave() {
+    check_memory_for_ids(transactional_exchange(), Role::Half, Role::Rollback);
+}
+
+#[test]
+fn a_released_retry_stays_released_after_a_crash() {
+    for checkpoints in 0..3 {
+        let settings =
+            RetrySettings { kind: Some(RetryType::All), min_ms: Some(60_000), ..RetrySettings::default() };
+        let mut stored =
+            StoredQueue::new(Options { durable: true, retry: settings.schedule(), ..Options::default() });
+        stored.publish([Numbered::new(1), Numbered::new(2)]);
+        stored.consume(7, 2, None);
+        let seq = stored.received[0].seq;
+        stored.apply(QueueCommand::Fail(7, vec![(seq, 2)]));
+        stored.undergo(Incident::Checkpoint);
+        assert_eq!(stored.inspect(Operation::Release(vec![seq])), OperationResult::Done(1));
+        (0..checkpoints).for_each(|_| stored.undergo(Incident::Checkpoint));
+        stored.undergo(Incident::Crash);
+        let counts = stored.queue.counts();
+        assert_eq!((counts.ready, counts.delayed), (1, 1), "{checkpoints} checkpoints");
+    }
 }

@@ -145,7 +145,10 @@ impl StoredQueue {
     }
 
     pub(super) fn inspect(&mut self, operation: Operation) -> OperationResult {
-        self.queue.operate((operation, Vec::new()), self.now_ms, &|at_ms| at_ms, &mut Vec::new())
+        let mut effects = Vec::new();
+        let result = self.queue.operate((operation, Vec::new()), self.now_ms, &|at_ms| at_ms, &mut effects);
+        effects.into_iter().for_each(|effect| self.carry_out(effect));
+        result
     }
 
     pub(super) fn stats(&self) -> FeatureStats {
@@ -162,7 +165,7 @@ impl StoredQueue {
                     None => continue,
                 },
                 Some(Effect::LoadDueMessages(request)) => load_due_messages(&self.chunks, request),
-                Some(Effect::DeadLetter { seq, .. }) => QueueCommand::DeadLettered(seq),
+                Some(Effect::DeadLetter { seq, .. }) => QueueCommand::DeadLettered(vec![seq]),
                 Some(_) => QueueCommand::Synced,
                 None if self.queue.next_due_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) => {
                     QueueCommand::Tick
