@@ -16,8 +16,9 @@ pub(super) const RANGES_MAX: usize = 10_000;
 /// Two connections share a name if both send new numbers within this time.
 const SHARING_MS: u64 = 10_000;
 
+/// The producers are boxed, because up to half of the slots in a map are empty.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(in crate::broker::queue) struct Producers(Map<Box<[u8]>, Producer>);
+pub(in crate::broker::queue) struct Producers(Map<Box<[u8]>, Box<Producer>>);
 
 /// All numbers in `lowest..end` were received, except the missing ones. Times are Unix milliseconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -169,15 +170,15 @@ impl Producers {
     }
 
     pub(super) fn get(&self, name: &[u8]) -> Option<&Producer> {
-        self.0.get(name)
+        self.0.get(name).map(Box::as_ref)
     }
 
     pub(super) fn get_mut(&mut self, name: &[u8]) -> Option<&mut Producer> {
-        self.0.get_mut(name)
+        self.0.get_mut(name).map(Box::as_mut)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &Producer)> {
-        self.0.iter().map(|(name, producer)| (&**name, producer))
+        self.0.iter().map(|(name, producer)| (&**name, &**producer))
     }
 
     /// Adds numbers. Those that were received before are ignored.
@@ -231,4 +232,22 @@ impl Producers {
             last_seen_ms: to_unix_ms(producer.last_seen_ms),
         })
     }
+}
+
+#[test]
+fn a_hundred_thousand_producers_take_at_most_16_mib() {
+    /// Returns the size of a slot in a map, and of the value if it is not in the slot.
+    fn sizes<K, V>(_: &Map<K, V>) -> (usize, usize) {
+        let is_boxed = size_of::<V>() < size_of::<Producer>();
+        (size_of::<(K, V)>() + 1, if is_boxed { size_of::<Producer>().next_multiple_of(16) } else { 0 })
+    }
+    let mut producers = Producers::default();
+    (0..100_000).for_each(|number| producers.record(format!("{number:32}").as_bytes(), &[(7, 3)], 1));
+    assert!(producers.iter().all(|(_, producer)| producer.missing.is_none()));
+    let (slot_bytes, value_bytes) = sizes(&producers.0);
+    // The previous table, of half the size, also exists while the map grows.
+    let slots = producers.0.capacity().next_power_of_two() * 3 / 2;
+    let bytes =
+        slots * slot_bytes + producers.iter().map(|(name, _)| name.len() + value_bytes).sum::<usize>();
+    assert!(bytes <= 16 << 20, "{bytes} bytes");
 }
