@@ -407,7 +407,7 @@ impl Queue {
         };
         let has_dead_letters = self.dead_letters.send_from_chunk(&self.states, at, effects);
         let Some(segment) = self.states.messages.get(at) else { return };
-        let has_requeued = self.states.requeued().range(first..segment.end()).next().is_some();
+        let has_requeued = self.states.requeued().has_any_in(first, segment.end());
         let stored = segment.store_state == StoreState::Stored;
         self.history_replays.advance(&mut self.states.messages, effects);
         self.states.record_segment_due_times(at);

@@ -109,7 +109,8 @@ impl Group {
             && let Some(head) = seqs.front().copied()
         {
             seqs.retain(|seq| *seq == head || states.messages.is_alive(*seq));
-            seqs.reserve(seqs.len() / 2);
+            // Doubling would take up to 16 bytes for each message.
+            seqs.reserve_exact(seqs.len() / 3 + 4);
         }
         let place = if seqs.back().is_none_or(|last| *last < seq) {
             Err(seqs.len())
@@ -290,6 +291,12 @@ impl Groups {
             .into_iter()
             .map(describe)
             .collect()
+    }
+
+    #[cfg(test)]
+    pub(in crate::broker::queue) fn waiting_bytes(&self) -> usize {
+        let waiting = self.groups.values().filter_map(|group| group.waiting.as_ref());
+        waiting.map(|waiting| waiting.seqs.capacity() * size_of::<u64>()).sum()
     }
 
     pub(in crate::broker::queue) fn stats(&self, states: &MessageStates, stalled: bool) -> GroupStats {

@@ -187,7 +187,7 @@ impl KeyedDelivery {
             let cursor = queue.states.lanes().get(lane).cursor;
             let (at, seq, is_ready) = match queue.states.watch.first_candidate(base..cursor) {
                 Some(seq) => {
-                    (queue.states.messages.position(seq), seq, queue.states.requeued().contains(&seq))
+                    (queue.states.messages.position(seq), seq, queue.states.requeued().contains(seq))
                 }
                 None if is_stalled(queue.states, queue.options) => return Err(NoChoice::Empty),
                 None => {
@@ -388,7 +388,7 @@ impl FeatureState {
         keyed.tenants = tenants
             .map(|settings| Tenants::configure(keyed.tenants.take(), settings, states, tables, now_ms));
         let passed = states.withheld().iter().filter(|seq| **seq < states.messages.cursor(**seq));
-        let candidates: Vec<_> = states.requeued().iter().chain(passed).copied().collect();
+        let candidates: Vec<_> = states.requeued().iter().chain(passed.copied()).collect();
         candidates.into_iter().for_each(|seq| states.watch.examine(seq));
         self.keyed = Some(keyed);
         self.set_time(now_ms);

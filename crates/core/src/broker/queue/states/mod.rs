@@ -12,6 +12,7 @@
 //! dead-lettered, are in a retry delay, or are claimed by an operator.
 //!
 //! - `order`: the next ready message, and its assignment to a consumer
+//! - `requeued`: the ready messages below the cursor
 //! - `withheld`: retry delays and claims
 //! - `limits`: length limits and the size of ready bodies
 //! - `replay`: states after a restart or leader change
@@ -20,6 +21,7 @@
 mod limits;
 mod order;
 mod replay;
+mod requeued;
 mod watch;
 mod withheld;
 
@@ -35,6 +37,7 @@ use super::segment::Segment;
 use super::{Effect, MessageState};
 use crate::broker::batch::{self, Batch};
 use limits::Limits;
+use requeued::Requeued;
 use watch::Watch;
 use withheld::Retries;
 
@@ -48,11 +51,7 @@ pub(super) struct MessageStates {
     pub(super) watch: Watch,
     ready: u64,
     unacked: u64,
-    /// Requeued messages that are ready.
-    requeued: BTreeSet<u64>,
-    /// Messages in `requeued` that were never delivered, because they arrived after the cursor had passed
-    /// them.
-    late_arrivals: BTreeSet<u64>,
+    requeued: Requeued,
     /// Messages that are neither ready nor unacknowledged: being dead-lettered, in a retry delay, or claimed.
     withheld: BTreeSet<u64>,
     retries: Retries,
@@ -78,7 +77,7 @@ impl MessageStates {
     }
 
     #[inline]
-    pub(super) fn requeued(&self) -> &BTreeSet<u64> {
+    pub(super) fn requeued(&self) -> &Requeued {
         &self.requeued
     }
 
@@ -97,21 +96,16 @@ impl MessageStates {
         &self.limits
     }
 
-    #[cfg(test)]
-    pub(super) fn late_arrivals(&self) -> &BTreeSet<u64> {
-        &self.late_arrivals
-    }
-
     /// Whether a message can be delivered now.
     pub(super) fn is_ready(&self, seq: u64) -> bool {
         let is_undelivered = seq >= self.messages.cursor(seq) && !self.withheld.contains(&seq);
-        (is_undelivered || self.requeued.contains(&seq)) && self.messages.is_alive(seq)
+        (is_undelivered || self.requeued.contains(seq)) && self.messages.is_alive(seq)
     }
 
     pub(super) fn is_unacked(&self, seq: u64) -> bool {
         let is_undelivered = seq >= self.messages.cursor(seq);
         let is_ready_or_withheld =
-            is_undelivered || self.requeued.contains(&seq) || self.withheld.contains(&seq);
+            is_undelivered || self.requeued.contains(seq) || self.withheld.contains(&seq);
         !is_ready_or_withheld && self.messages.is_alive(seq)
     }
 
@@ -120,13 +114,12 @@ impl MessageStates {
     pub(super) fn is_all_unacked(&self, from: u64, to: u64) -> bool {
         to <= self.messages.cursor(from)
             && (from >= to
-                || self.requeued.range(from..to).next().is_none()
-                    && self.withheld.range(from..to).next().is_none())
+                || !self.requeued.has_any_in(from, to) && self.withheld.range(from..to).next().is_none())
     }
 
     /// Whether a ready message was delivered before.
     pub(super) fn was_returned(&self, seq: u64) -> bool {
-        self.requeued.contains(&seq) && !self.late_arrivals.contains(&seq)
+        self.requeued.was_delivered(seq) == Some(true)
     }
 
     /// Whether a message will never be delivered again.
@@ -140,7 +133,7 @@ impl MessageStates {
             MessageState::Delayed
         } else if self.withheld.contains(&seq) {
             MessageState::DeadLettering
-        } else if seq >= self.messages.cursor(seq) || self.requeued.contains(&seq) {
+        } else if seq >= self.messages.cursor(seq) || self.requeued.contains(seq) {
             MessageState::Ready
         } else {
             MessageState::Unacked
@@ -181,16 +174,17 @@ impl MessageStates {
             self.drop_ready(seq, seq + 1);
         }
         if first < self.messages.cursor(first) {
-            let seqs = first..first + u64::from(batch.count);
-            let seqs: Vec<_> = seqs.filter(|seq| self.messages.is_alive(*seq)).collect();
-            seqs.iter().for_each(|seq| self.put_back(*seq));
-            self.late_arrivals.extend(seqs);
+            for seq in first..first + u64::from(batch.count) {
+                if self.messages.is_alive(seq) {
+                    self.put_back(seq, false);
+                }
+            }
         }
     }
 
     /// Adds a message below the cursor to the ready ones.
-    fn put_back(&mut self, seq: u64) {
-        self.requeued.insert(seq);
+    fn put_back(&mut self, seq: u64, was_delivered: bool) {
+        self.requeued.insert(seq, was_delivered);
         self.watch.examine(seq);
     }
 
@@ -200,8 +194,7 @@ impl MessageStates {
             remove_due_time(segment, seq, &mut self.due_times);
         }
         self.count_body(seq, false);
-        self.requeued.remove(&seq);
-        self.late_arrivals.remove(&seq);
+        self.requeued.remove(seq);
         self.watch.state_changed(seq);
         self.ready -= 1;
     }
@@ -226,7 +219,7 @@ impl MessageStates {
     /// Makes an unacknowledged message ready again.
     pub(super) fn requeue_delivery(&mut self, seq: u64, effects: &mut Vec<Effect>) {
         self.count_body(seq, true);
-        self.put_back(seq);
+        self.put_back(seq, true);
         self.record_due_time(seq, effects);
         self.unacked -= 1;
         self.ready += 1;
@@ -249,10 +242,9 @@ impl MessageStates {
     /// Drops ready messages and those in a retry delay. Deliveries and dead letters in flight stay.
     pub(super) fn purge(&mut self) {
         self.purge_retries();
-        for seq in std::mem::take(&mut self.requeued) {
+        for seq in std::mem::take(&mut self.requeued).iter() {
             self.ready -= self.messages.settle(seq, seq + 1);
         }
-        self.late_arrivals.clear();
         (0..self.messages.lanes.count()).for_each(|lane| self.purge_lane(lane));
         self.limits.ready_bytes = 0;
         self.due_times.clear();

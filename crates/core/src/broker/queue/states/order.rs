@@ -2,9 +2,7 @@
 //!
 //! `x-message-ttl` is the same for all messages, so the oldest ready message of each lane is also the next to expire.
 
-use std::collections::BTreeSet;
-
-use super::{MessageStates, remove_due_time};
+use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
 use crate::broker::queue::due_times::DueTimes;
 use crate::broker::queue::lanes::{Lane, SegmentPosition, priority_of};
@@ -85,8 +83,7 @@ struct RequeuedMessages<'q> {
     segment: &'q Segment,
     /// The first one may be preceded by requeued messages that cannot be delivered yet.
     next: Option<u64>,
-    requeued: &'q mut BTreeSet<u64>,
-    late_arrivals: &'q mut BTreeSet<u64>,
+    requeued: &'q mut Requeued,
     due_times: &'q mut DueTimes,
     delivered: DeliveredSpan,
 }
@@ -100,11 +97,10 @@ impl MessageSource for RequeuedMessages<'_> {
         let seq = self.next?;
         let (offset, length) = self.segment.locate(seq)?;
         remove_due_time(self.segment, seq, self.due_times);
-        self.requeued.remove(&seq);
-        self.next = self.requeued.range(seq..).next().copied();
+        let redelivered = self.requeued.remove(seq);
+        self.next = self.requeued.first_from(seq);
         self.delivered.add(offset, length);
         let requeues = self.segment.entry_requeues(seq);
-        let redelivered = !self.late_arrivals.remove(&seq);
         Some((DeliveryEntry { seq, offset, redelivered, requeues }, length))
     }
 
@@ -134,7 +130,7 @@ impl MessageStates {
     #[inline]
     fn next_ready_in(&mut self, accepts: impl Fn(&Lane) -> bool) -> Option<(SegmentPosition, u64)> {
         let lanes = &self.messages.lanes;
-        let requeued = self.requeued.iter().copied().find(|seq| accepts(lanes.get(lanes.lane_of(*seq))));
+        let requeued = self.requeued.iter().find(|seq| accepts(lanes.get(lanes.lane_of(*seq))));
         // Requeued messages precede the others of their lane, but lanes of higher priority come first.
         let lanes_before = requeued.map_or_else(|| lanes.count(), |seq| lanes.lane_of(seq));
         for lane in 0..lanes_before {
@@ -154,7 +150,7 @@ impl MessageStates {
         lane: usize,
     ) -> Option<(SegmentPosition, u64)> {
         let state = self.messages.lanes.get(lane);
-        match self.requeued.range(state.base..).next().copied().filter(|seq| *seq < state.cursor) {
+        match self.requeued.first_from(state.base).filter(|seq| *seq < state.cursor) {
             Some(seq) => self.messages.position(seq).map(|at| (at, seq)),
             None => self.next_undelivered(lane),
         }
@@ -176,7 +172,7 @@ impl MessageStates {
 
     /// Returns the next ready message of a lane.
     pub(in crate::broker::queue) fn head_of<'q>(&self, lane: &'q Lane) -> Option<(&'q Segment, u64)> {
-        let requeued = self.requeued.range(lane.base..).next().copied().filter(|seq| *seq < lane.cursor);
+        let requeued = self.requeued.first_from(lane.base).filter(|seq| *seq < lane.cursor);
         let mut from = requeued.unwrap_or(lane.cursor);
         for _ in 0..HEADS_SEARCHED_MAX {
             let (index, seq) = lane.next_alive(from)?;
@@ -229,14 +225,11 @@ impl MessageStates {
             self.messages.lanes.get_mut(at.lane).cursor = cursor;
             span
         } else {
-            let (requeued, late_arrivals, due_times) =
-                (&mut self.requeued, &mut self.late_arrivals, &mut self.due_times);
             let mut run = RequeuedMessages {
                 segment,
                 next: Some(seq),
-                requeued,
-                late_arrivals,
-                due_times,
+                requeued: &mut self.requeued,
+                due_times: &mut self.due_times,
                 delivered: DeliveredSpan::default(),
             };
             consumers.serve(&mut run, hint, served);
@@ -255,9 +248,8 @@ impl MessageStates {
         }
         self.count_body(seq, false);
         let lane = self.messages.lanes.get_mut(at.lane);
-        let was_requeued = seq < lane.cursor && self.requeued.remove(&seq);
+        let redelivered = seq < lane.cursor && self.requeued.remove(seq) || seq < lane.redelivered_below;
         lane.cursor = lane.cursor.max(seq + 1);
-        let redelivered = was_requeued && !self.late_arrivals.remove(&seq) || seq < lane.redelivered_below;
         self.ready -= 1;
         self.unacked += 1;
         if no_ack {
@@ -271,8 +263,7 @@ impl MessageStates {
         let lane = self.messages.lanes.get_mut(lane);
         lane.cursor = seq + 1;
         if is_ready {
-            self.requeued.insert(seq);
-            self.late_arrivals.extend((seq >= lane.redelivered_below).then_some(seq));
+            self.requeued.insert(seq, seq < lane.redelivered_below);
         }
     }
 
@@ -293,7 +284,7 @@ impl MessageStates {
             segment.store_state == StoreState::Stored
                 && segment.is_hot()
                 && segment.end() <= cursor
-                && self.requeued.range(segment.first..segment.end()).next().is_none()
+                && !self.requeued.has_any_in(segment.first, segment.end())
         });
         // The trace entry for an acknowledgement needs the IDs of its message.
         if can_unload && !options.settings().is_traced {

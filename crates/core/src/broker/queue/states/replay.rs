@@ -112,7 +112,7 @@ impl MessageStates {
         let (mut from, end) = (state.cursor, end.min(state.next_seq));
         while let Some((_, seq)) = state.next_alive(from).filter(|(_, seq)| *seq < end) {
             if !self.withheld.contains(&seq) {
-                self.requeued.insert(seq);
+                self.requeued.insert(seq, true);
             }
             self.watch.examine(seq);
             from = seq + 1;

@@ -101,10 +101,7 @@ impl MessageStates {
             let Some(was_delivered) = self.claims.remove(&seq) else { continue };
             self.withheld.remove(&seq);
             if seq < self.messages.cursor(seq) {
-                self.put_back(seq);
-                if !was_delivered {
-                    self.late_arrivals.insert(seq);
-                }
+                self.put_back(seq, was_delivered);
             }
             self.ready += 1;
             self.count_body(seq, true);
@@ -143,7 +140,7 @@ impl MessageStates {
         while let Some(seq) = self.retries.pop_due(now_ms) {
             self.withheld.remove(&seq);
             if seq < self.messages.cursor(seq) {
-                self.put_back(seq);
+                self.put_back(seq, true);
             }
             self.ready += 1;
             self.record_due_time(seq, effects);

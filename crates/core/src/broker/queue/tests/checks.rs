@@ -52,9 +52,8 @@ impl TestQueue {
             states
                 .requeued()
                 .iter()
-                .all(|seq| *seq < states.messages.cursor(*seq) && states.messages.is_alive(*seq))
+                .all(|seq| seq < states.messages.cursor(seq) && states.messages.is_alive(seq))
         );
-        assert!(states.late_arrivals().is_subset(states.requeued()));
         assert!(states.withheld().iter().all(|seq| states.messages.is_alive(*seq) && !states.is_ready(*seq)));
         let limited = self.was_limited;
         // A message that was dropped while it was not in memory leaves its due time in the set.

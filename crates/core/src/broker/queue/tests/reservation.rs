@@ -221,7 +221,7 @@ fn committed_messages_can_be_purged() {
     queue.get();
     assert_eq!(queue.seqs(ExpectedState::Ready), [1]);
     queue.purge();
-    assert_eq!((queue.queue.counts().ready, queue.queue.states.late_arrivals().len()), (0, 0));
+    assert_eq!((queue.queue.counts().ready, queue.queue.states.requeued().len()), (0, 0));
 }
 
 #[test]

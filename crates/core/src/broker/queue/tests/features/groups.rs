@@ -8,7 +8,7 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType};
-use crate::broker::queue::{ConsumerId, Options, QueueCommand, SeqRange};
+use crate::broker::queue::{ConsumerId, Options, Queue, QueueCommand, SeqRange};
 
 type Settle = fn(ConsumerId, Vec<SeqRange>) -> QueueCommand;
 
@@ -161,10 +161,13 @@ proptest! {
     }
 }
 
+fn queue_with_groups() -> StoredQueue {
+    StoredQueue::new(options(Features { groups: Some(by_header("group", 1)), ..Features::default() }))
+}
+
 #[test]
 fn a_queue_with_too_many_parked_messages_names_the_group_and_recovers() {
-    let mut stored =
-        StoredQueue::new(options(Features { groups: Some(by_header("group", 1)), ..Features::default() }));
+    let mut stored = queue_with_groups();
     stored.publish((0..=600).map(|number| Numbered::new(number).with_text("group", 7 + number / 600)));
     stored.consume(1, 10, None);
     stored.wait(0);
@@ -172,4 +175,20 @@ fn a_queue_with_too_many_parked_messages_names_the_group_and_recovers() {
     assert_eq!(stored.stats().groups.unwrap().stalled_by.as_deref(), Some("7"));
     assert_eq!(stored.drain().len(), 601);
     assert!(!stored.stats().groups.unwrap().stalled);
+}
+
+#[test]
+fn a_parked_message_takes_at_most_16_bytes() {
+    for distance in [1, 3, 100] {
+        let mut stored = queue_with_groups();
+        stored.consume(1, 0, None);
+        for parked in 0..500 {
+            let without_group = (1..distance).map(Numbered::new);
+            stored.publish(without_group.chain([Numbered::new(0).with_text("group", 7)]));
+            let Queue { states, features, .. } = &stored.queue;
+            assert_eq!(states.requeued().len(), parked);
+            let bytes = states.requeued().memory_bytes() + features.groups().unwrap().waiting_bytes();
+            assert!(parked < 100 || bytes <= 16 * parked, "{bytes} bytes for {parked}, {distance} apart");
+        }
+    }
 }
