@@ -10,6 +10,7 @@ use std::hash::BuildHasher;
 
 use serde::{Deserialize, Serialize};
 
+use super::tenants::is_tenant_lane;
 use crate::broker::arguments::KeySettings;
 use crate::broker::maps::{Map, Set};
 use crate::broker::queue::delivery::Dispatcher;
@@ -24,6 +25,7 @@ type GroupId = u64;
 #[derive(Debug)]
 pub(in crate::broker::queue) struct Groups {
     settings: KeySettings,
+    has_tenants: bool,
     groups: Map<GroupId, Group>,
     unacked: Map<u64, GroupId>,
     /// The first waiting message of each group.
@@ -48,7 +50,7 @@ struct Group {
 /// Messages of a group that are parked, returned, in a retry delay or claimed.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Ascending. Those after the first one may have left.
+    /// Sorted by [`rank`]. Those after the first one may have left.
     seqs: VecDeque<u64>,
     /// The key for operators.
     name: Vec<u8>,
@@ -90,6 +92,12 @@ pub struct GroupInfo {
     pub unacked_since_ms: Option<u64>,
 }
 
+/// Returns the position of a message in its group. Messages from before a policy for tenants come first, although
+/// their numbers are higher in a quorum queue.
+fn rank(seq: u64, has_tenants: bool) -> (bool, u64) {
+    (has_tenants && is_tenant_lane(seq), seq)
+}
+
 impl Group {
     fn head(&self) -> Option<u64> {
         self.waiting.as_ref()?.seqs.front().copied()
@@ -100,6 +108,7 @@ impl Group {
         &mut self,
         id: GroupId,
         seq: u64,
+        has_tenants: bool,
         states: &MessageStates,
         heads: &mut Map<u64, GroupId>,
     ) -> &mut Waiting {
@@ -112,10 +121,11 @@ impl Group {
             // Doubling would take up to 16 bytes for each message.
             seqs.reserve_exact(seqs.len() / 3 + 4);
         }
-        let place = if seqs.back().is_none_or(|last| *last < seq) {
+        let rank = |seq: &u64| rank(*seq, has_tenants);
+        let place = if seqs.back().is_none_or(|last| rank(last) < rank(&seq)) {
             Err(seqs.len())
         } else {
-            seqs.binary_search(&seq)
+            seqs.binary_search_by_key(&rank(&seq), rank)
         };
         if let Err(at) = place {
             seqs.insert(at, seq);
@@ -138,14 +148,25 @@ impl Group {
 }
 
 impl Groups {
-    /// Keeps the groups unless the key has changed.
-    pub(super) fn configure(old: Option<Self>, settings: KeySettings, states: &mut MessageStates) -> Self {
-        if let Some(old) = old.filter(|old| old.settings.key == settings.key) {
-            return Self { settings, ..old };
+    /// Keeps the groups unless the key has changed. The caller must make all waiting messages candidates.
+    pub(super) fn configure(
+        old: Option<Self>,
+        settings: KeySettings,
+        has_tenants: bool,
+        states: &mut MessageStates,
+    ) -> Self {
+        if let Some(mut old) = old.filter(|old| old.settings.key == settings.key) {
+            if old.has_tenants != has_tenants {
+                // The ranks change, so the waiting messages are sorted again when they are examined.
+                old.heads.clear();
+                old.groups.values_mut().for_each(|group| group.waiting = None);
+                old.groups.retain(|_, group| group.unacked > 0);
+            }
+            return Self { settings, has_tenants, ..old };
         }
         states.watch.reset_changed(true);
         let (groups, unacked, heads, deferred) = Default::default();
-        Self { settings, groups, unacked, heads, deferred, now_ms: 0 }
+        Self { settings, has_tenants, groups, unacked, heads, deferred, now_ms: 0 }
     }
 
     /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
@@ -170,7 +191,8 @@ impl Groups {
             }
             return None;
         }
-        let is_next = is_ready && group.head().is_none_or(|head| seq <= head);
+        let rank = |seq| rank(seq, self.has_tenants);
+        let is_next = is_ready && group.head().is_none_or(|head| rank(seq) <= rank(head));
         if is_next
             && group.unacked < self.settings.unacked_max
             && (!group.is_draining || queue.states.was_returned(seq))
@@ -182,7 +204,7 @@ impl Groups {
             }
             self.deferred.entry(group.consumer).or_default().insert(seq);
         }
-        let waiting = group.add_waiting(id, seq, queue.states, &mut self.heads);
+        let waiting = group.add_waiting(id, seq, self.has_tenants, queue.states, &mut self.heads);
         if waiting.name.is_empty() {
             waiting.name = self.settings.key.name(&message).into_owned();
         }
@@ -234,7 +256,7 @@ impl Groups {
                 group.unacked = group.unacked.saturating_sub(1);
                 group.is_draining = group.unacked > 0 && (group.is_draining || !has_left);
                 if !has_left {
-                    group.add_waiting(id, seq, states, &mut self.heads);
+                    group.add_waiting(id, seq, self.has_tenants, states, &mut self.heads);
                 }
                 self.advance(states, id);
             } else if let Some(id) = self.heads.get(&seq).copied() {

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::broker::maps::Map;
 use groups::{Admission, Groups};
-use tenants::Tenants;
+use tenants::{Tenants, is_tenant_lane};
 
 /// Messages that one command examines before other queues have their turn.
 const MESSAGES_PER_STEP: u32 = if crate::HAS_SMALL_LIMITS { 100 } else { 8192 };
@@ -40,6 +40,8 @@ const SHARED_RECORD_BYTES: u32 = 4096;
 pub(super) struct KeyedDelivery {
     groups: Option<Groups>,
     tenants: Option<Tenants>,
+    /// The lanes that may still have a message in this round, in the order in which they are served.
+    round: VecDeque<usize>,
     /// The lane that had the last turn.
     last_lane: usize,
     examined: u32,
@@ -77,9 +79,10 @@ impl KeyedDelivery {
         if queue.states.ready() == 0 || !queue.consumers.any_ready(queue.options) {
             return;
         }
-        let (mut lanes, mut deliveries) = (self.lanes_in_turn(queue), Deliveries::default());
+        self.start_round(queue);
+        let mut deliveries = Deliveries::default();
         while queue.consumers.next_ready().is_some()
-            && let Ok(choice) = self.choose(queue, &mut lanes, false, effects)
+            && let Ok(choice) = self.choose(queue, false, effects)
         {
             if let Some((consumer, no_ack)) = deliveries.add(queue, &choice, effects) {
                 self.delivered(queue, &choice, (!no_ack).then_some(consumer));
@@ -90,8 +93,8 @@ impl KeyedDelivery {
 
     fn answer_gets(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) {
         while let Some(no_ack) = queue.consumers.next_get() {
-            let mut lanes = if queue.options.paused { VecDeque::new() } else { self.lanes_in_turn(queue) };
-            match self.choose(queue, &mut lanes, true, effects) {
+            self.start_round(queue);
+            match self.choose(queue, true, effects) {
                 Ok(choice) => {
                     queue.answer_get(choice.at, choice.seq, no_ack, effects);
                     self.delivered(queue, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
@@ -106,8 +109,11 @@ impl KeyedDelivery {
         }
     }
 
-    /// Returns the lanes with messages in the order in which they are served.
-    fn lanes_in_turn(&self, queue: &Dispatcher<'_>) -> VecDeque<usize> {
+    fn start_round(&mut self, queue: &Dispatcher<'_>) {
+        self.round.clear();
+        if queue.options.paused {
+            return;
+        }
         let lanes = queue.states.lanes();
         // The first lane has the messages of the predecessor, which are older than all others.
         let is_migrating = match queue.options.migration {
@@ -118,12 +124,21 @@ impl KeyedDelivery {
             }
         };
         if is_migrating {
-            return VecDeque::from([0]);
+            return self.round.push_back(0);
         }
-        let start = if self.tenants.is_some() { (self.last_lane + 1).min(lanes.count()) } else { 0 };
-        let shared = self.lanes_of_first_turn(queue);
-        let has_turn = |lane: &usize| *lane == 0 || *lane >= shared && lanes.get(*lane).alive > 0;
-        (start..lanes.count()).chain(0..start).filter(has_turn).collect()
+        let (start, shared) = ((self.last_lane + 1).min(lanes.count()), self.lanes_of_first_turn(queue));
+        let mut round = std::mem::take(&mut self.round);
+        let is_used = |lane: &usize| *lane == 0 || *lane >= shared && lanes.get(*lane).alive > 0;
+        let takes_turns = |lane: &usize| self.takes_turns(lanes.get(*lane).base);
+        round.extend((0..lanes.count()).filter(|lane| !takes_turns(lane)).filter(is_used));
+        round.extend((start..lanes.count()).chain(0..start).filter(is_used).filter(takes_turns));
+        self.round = round;
+    }
+
+    /// Whether the lane with this base takes turns. Other lanes come first, one after the other. With groups, these
+    /// include the messages from before a policy for tenants, because any new message may belong to the group of one.
+    fn takes_turns(&self, base: u64) -> bool {
+        self.tenants.is_some() && (self.groups.is_none() || is_tenant_lane(base))
     }
 
     /// Message numbers jump at a restart, so a policy for tenants may find the older messages in several lanes.
@@ -131,20 +146,19 @@ impl KeyedDelivery {
     fn lanes_of_first_turn(&self, queue: &Dispatcher<'_>) -> usize {
         let lanes = queue.states.lanes().iter();
         lanes
-            .take_while(|lane| self.tenants.is_some() && priority_of(lane.base) > *tenants::LANES.end())
+            .take_while(|lane| self.takes_turns(lane.base) && priority_of(lane.base) > *tenants::LANES.end())
             .count()
     }
 
-    /// Returns the next message, and removes lanes that have none.
+    /// Returns the next message, and removes lanes that have none from the round.
     fn choose(
         &mut self,
         queue: &mut Dispatcher<'_>,
-        lanes: &mut VecDeque<usize>,
         is_get: bool,
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
         let mut reason = NoChoice::Empty;
-        while let Some(lane) = lanes.pop_front() {
+        while let Some(lane) = self.round.pop_front() {
             let mut result = self.choose_in(queue, lane, is_get, effects);
             let mut last = lane;
             while matches!(result, Err(NoChoice::Empty))
@@ -154,17 +168,18 @@ impl KeyedDelivery {
                 last += 1;
                 result = self.choose_in(queue, last, is_get, effects);
             }
+            let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base);
             match result {
                 Ok(choice) => {
-                    if self.tenants.is_some() {
-                        lanes.push_back(lane);
+                    if takes_turns {
+                        self.round.push_back(lane);
                     } else {
-                        lanes.push_front(lane);
+                        self.round.push_front(lane);
                     }
                     return Ok(choice);
                 }
                 // Other tenants need not wait for the disk.
-                Err(NoChoice::NotYet) if self.tenants.is_some() => reason = NoChoice::NotYet,
+                Err(NoChoice::NotYet) if takes_turns => reason = NoChoice::NotYet,
                 Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
                 Err(NoChoice::Empty) => {}
             }
@@ -180,7 +195,9 @@ impl KeyedDelivery {
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
         let base = queue.states.lanes().get(lane).base;
-        if self.tenants.as_ref().is_some_and(|tenants| tenants.is_at_limit(priority_of(base))) {
+        if self.tenants.as_ref().is_some_and(|tenants| tenants.is_at_limit(priority_of(base)))
+            && self.takes_turns(base)
+        {
             return Err(NoChoice::Empty);
         }
         while self.examined < MESSAGES_PER_STEP {
@@ -276,6 +293,10 @@ impl Deliveries {
         let segment = queue.states.messages.get(at)?;
         let record = segment.record(seq)?;
         let (consumer, no_ack) = queue.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
+        // A channel receives its messages in order, also if it has several consumers (AMQP 0-9-1, section 4.7).
+        if queue.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
+            self.finish(effects);
+        }
         let (data, entries) = self.0.entry(consumer).or_default();
         let shared =
             (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
@@ -384,7 +405,8 @@ impl FeatureState {
         if groups.is_none() {
             states.watch.reset_changed(false);
         }
-        keyed.groups = groups.map(|settings| Groups::configure(keyed.groups.take(), settings, states));
+        keyed.groups = groups
+            .map(|settings| Groups::configure(keyed.groups.take(), settings, tenants.is_some(), states));
         keyed.tenants = tenants
             .map(|settings| Tenants::configure(keyed.tenants.take(), settings, states, tables, now_ms));
         let passed = states.withheld().iter().filter(|seq| **seq < states.messages.cursor(**seq));

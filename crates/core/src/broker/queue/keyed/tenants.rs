@@ -27,6 +27,11 @@ pub(in crate::broker::queue) const OVERFLOW_LANE: u8 = 7;
 const CLEANUP_TENANTS_MIN: usize = 1024;
 const RATE_WINDOW_MS: u64 = 5000;
 
+/// Whether a message number belongs to a lane for tenants. Other lanes have messages from before a policy.
+pub(super) fn is_tenant_lane(seq: u64) -> bool {
+    (OVERFLOW_LANE..=*LANES.end()).contains(&priority_of(seq))
+}
+
 #[derive(Debug)]
 pub(in crate::broker::queue) struct Tenants {
     settings: KeySettings,

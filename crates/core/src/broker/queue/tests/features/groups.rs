@@ -8,7 +8,7 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType};
-use crate::broker::queue::{ConsumerId, Options, Queue, QueueCommand, SeqRange};
+use crate::broker::queue::{ConsumerId, Options, Priorities, Queue, QueueCommand, SeqRange};
 
 type Settle = fn(ConsumerId, Vec<SeqRange>) -> QueueCommand;
 
@@ -23,6 +23,8 @@ enum Step {
     Ack(Index),
     Reject(Index),
     Requeue(Index),
+    /// A policy adds tenants, with this limit for unacknowledged messages.
+    AddTenants(u32),
     Incident(Incident),
 }
 
@@ -35,8 +37,15 @@ fn step() -> impl Strategy<Value = Step> {
         6 => any::<Index>().prop_map(Step::Ack),
         1 => any::<Index>().prop_map(Step::Reject),
         3 => any::<Index>().prop_map(Step::Requeue),
+        1 => (0..3u32).prop_map(Step::AddTenants),
         5 => incident().prop_map(Step::Incident),
     ]
+}
+
+fn add_tenants(stored: &mut StoredQueue, unacked_max: u32) {
+    let mut options = stored.queue.options.clone();
+    options.features.as_mut().unwrap().tenants = Some(by_header("tenant", unacked_max));
+    stored.apply(QueueCommand::SetOptions(Box::new(options)));
 }
 
 #[derive(Default)]
@@ -87,6 +96,7 @@ impl Model {
             }
             Step::Reject(which) => drop(self.settle(which, QueueCommand::Reject)),
             Step::Requeue(which) => drop(self.settle(which, QueueCommand::Requeue)),
+            Step::AddTenants(unacked_max) => add_tenants(&mut self.stored, unacked_max),
             Step::Incident(incident) => {
                 if incident == Incident::Crash {
                     // A dead letter that its target has not stored returns to the queue.
@@ -138,6 +148,8 @@ proptest! {
     fn groups_keep_their_order_and_never_get_stuck(
         unacked_max in prop::sample::select(vec![1, 1, 3]),
         tenant_unacked_max in prop::option::of(0..3u32),
+        priorities in prop::option::of(Just(Priorities::QUORUM)),
+        single_active_consumer in prop::bool::weighted(0.2),
         retry_ms in prop::option::of(1..200u64),
         delivery_limit in prop::option::of(0..3u64),
         max_length in prop::option::weighted(0.2, 3..30u64),
@@ -149,6 +161,8 @@ proptest! {
         let retry = RetrySettings { kind: Some(RetryType::All), min_ms: retry_ms, ..Default::default() };
         let options = Options {
             retry: retry.schedule(),
+            priorities,
+            single_active_consumer,
             delivery_limit,
             max_length,
             dead_letters: true,
@@ -161,13 +175,65 @@ proptest! {
     }
 }
 
-fn queue_with_groups() -> StoredQueue {
-    StoredQueue::new(options(Features { groups: Some(by_header("group", 1)), ..Features::default() }))
+fn with_groups() -> Options {
+    options(Features { groups: Some(by_header("group", 1)), ..Features::default() })
+}
+
+/// The tens are the group and the tenant.
+fn message(number: u64) -> Numbered {
+    Numbered::new(number).with_text("group", number / 10).with_text("tenant", number / 10)
+}
+
+fn received(stored: &StoredQueue) -> Vec<u64> {
+    stored.received.iter().map(|received| received.number).collect()
+}
+
+#[test]
+fn after_a_policy_for_tenants_new_messages_wait_for_the_backlog_of_their_group() {
+    for priorities in [None, Some(Priorities::QUORUM)] {
+        let mut stored = StoredQueue::new(Options { priorities, ..with_groups() });
+        stored.publish([10, 11, 12, 20].map(message));
+        add_tenants(&mut stored, 1);
+        stored.publish([13, 21, 30].map(message));
+        stored.consume(1, 0, None);
+        assert_eq!(received(&stored), [10, 20, 30]);
+        assert_eq!(stored.drain(), [10, 20, 30, 11, 21, 12, 13]);
+    }
+}
+
+#[test]
+fn a_claimed_message_blocks_its_group_until_it_is_released_or_settled() {
+    let mut stored = StoredQueue::new(with_groups());
+    stored.publish([10, 11, 20, 21, 30].map(message));
+    assert_eq!(stored.queue.claim(&[0, 2]), [0, 2]);
+    stored.consume(1, 0, None);
+    assert_eq!(stored.drain(), [30]);
+    stored.apply(QueueCommand::ReleaseClaims(vec![0]));
+    assert_eq!(stored.drain(), [10, 11]);
+    stored.apply(QueueCommand::SettleClaimed(vec![2]));
+    assert_eq!(stored.drain(), [21]);
+}
+
+#[test]
+fn parked_messages_return_to_the_disk() {
+    let mut stored = StoredQueue::new(with_groups());
+    for number in 0..400 {
+        stored.publish([Numbered { padding: 20_000, ..Numbered::new(number) }.with_text("group", 7)]);
+    }
+    stored.publish([message(400)]);
+    stored.undergo(Incident::Spill);
+    stored.consume(1, 0, None);
+    stored.wait(0);
+    assert_eq!(received(&stored), [0, 400]);
+    stored.undergo(Incident::Spill);
+    assert!(stored.queue.states.messages.hot_bytes() < 20_000);
+    let others = stored.drain().into_iter().filter(|number| *number != 400);
+    assert!(others.eq(0..400));
 }
 
 #[test]
 fn a_queue_with_too_many_parked_messages_names_the_group_and_recovers() {
-    let mut stored = queue_with_groups();
+    let mut stored = StoredQueue::new(with_groups());
     stored.publish((0..=600).map(|number| Numbered::new(number).with_text("group", 7 + number / 600)));
     stored.consume(1, 10, None);
     stored.wait(0);
@@ -180,7 +246,7 @@ fn a_queue_with_too_many_parked_messages_names_the_group_and_recovers() {
 #[test]
 fn a_parked_message_takes_at_most_16_bytes() {
     for distance in [1, 3, 100] {
-        let mut stored = queue_with_groups();
+        let mut stored = StoredQueue::new(with_groups());
         stored.consume(1, 0, None);
         for parked in 0..500 {
             let without_group = (1..distance).map(Numbered::new);

@@ -33,6 +33,22 @@ pub(super) fn incident() -> impl Strategy<Value = Incident> {
     ]
 }
 
+/// Returns a consumer on a channel of its own.
+pub(super) fn consumer(id: ConsumerId, prefetch: u16) -> ConsumerSpec {
+    ConsumerSpec {
+        id,
+        no_ack: false,
+        exclusive: false,
+        prefetch,
+        priority: 0,
+        window_bytes: 1 << 40,
+        shared: Arc::default(),
+        is_recovered: false,
+        was_active: false,
+        stream: None,
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Received {
     pub(super) consumer: ConsumerId,
@@ -115,16 +131,8 @@ impl StoredQueue {
 
     pub(super) fn consume(&mut self, id: ConsumerId, prefetch: u16, stream: Option<StreamConsumer>) {
         self.apply(QueueCommand::Consume(ConsumerSpec {
-            id,
-            no_ack: false,
-            exclusive: false,
-            prefetch,
-            priority: 0,
-            window_bytes: 1 << 40,
-            shared: Arc::default(),
-            is_recovered: false,
-            was_active: false,
             stream: stream.map(Box::new),
+            ..consumer(id, prefetch)
         }));
     }
 

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
-use super::stored_queue::{Incident, Received, StoredQueue, incident};
+use super::stored_queue::{Incident, Received, StoredQueue, consumer, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::Features;
+use crate::broker::queue::{ConsumerSpec, QueueCommand};
 
 fn fair_queue() -> StoredQueue {
     StoredQueue::new(options(Features { tenants: Some(by_header("tenant", 0)), ..Features::default() }))
@@ -47,6 +48,17 @@ fn quiet_tenants_wait_only_for_the_prefetched_messages() {
         assert!(waits_ms.len() > 3850, "{} of 4000 were served", waits_ms.len());
         assert!(waits_ms.last() <= Some(&longest_ms), "{:?} ms with prefetch {prefetch}", waits_ms.last());
     }
+}
+
+#[test]
+fn consumers_on_one_channel_share_its_prefetch_and_receive_a_tenant_in_order() {
+    let (mut stored, first) = (fair_queue(), consumer(1, 0));
+    first.shared.set_limit(6);
+    stored.apply(QueueCommand::Consume(ConsumerSpec { shared: first.shared.clone(), ..consumer(2, 0) }));
+    stored.apply(QueueCommand::Consume(first));
+    stored.publish((0..9).map(|number| Numbered::new(number).with_text("tenant", 7)));
+    let numbers: Vec<_> = stored.received.iter().map(|received| received.number).collect();
+    assert_eq!(numbers, [0, 1, 2, 3, 4, 5]);
 }
 
 proptest! {
