@@ -211,3 +211,17 @@ fn a_policy_applies_to_new_messages() {
         assert_eq!(words.join(" "), "a1 a2 a3 a4 a5 a6 b1 b2 b3 b4");
     }
 }
+
+#[test]
+fn a_policy_keeps_the_order_of_groups() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().arg("x-queue-type", "quorum").arg("x-message-group-header", "key").ok();
+    ch.offer_words("q", "a1 a2 b1");
+    api.apply_policy(json!({"tenant-header": "key"}));
+    ch.offer_words("q", "a3 b2 c1");
+    expect_rounds(ch, &["a1 b1", "c1"]);
+    ch.ack(3).multiple().send();
+    expect_rounds(ch, &["a2", "b2"]);
+}
