@@ -7,6 +7,7 @@ use fancy_regex::{Regex, RegexBuilder};
 use tokio::time::Instant;
 
 use super::error::ApiError;
+use crate::broker::policy::Pattern;
 
 /// A name counts as no match when the regular expression needs more steps than this for it.
 const BACKTRACKS_MAX: usize = 2000;
@@ -21,9 +22,9 @@ impl NamePattern {
     /// Compiles the expression.
     ///
     /// # Errors
-    /// 400 if the expression is invalid.
+    /// 400 if the expression is invalid or too large.
     pub fn new(text: &str) -> Result<Self, ApiError> {
-        Self::build(RegexBuilder::new(text))
+        Self::build(text, false)
     }
 
     /// Like [`new`](Self::new), but ignores case.
@@ -31,13 +32,13 @@ impl NamePattern {
     /// # Errors
     /// As [`new`](Self::new).
     pub fn case_insensitive(text: &str) -> Result<Self, ApiError> {
-        let mut builder = RegexBuilder::new(text);
-        builder.case_insensitive(true);
-        Self::build(builder)
+        Self::build(text, true)
     }
 
-    fn build(mut builder: RegexBuilder) -> Result<Self, ApiError> {
-        let regex = builder.backtrack_limit(BACKTRACKS_MAX).build();
+    fn build(text: &str, ignores_case: bool) -> Result<Self, ApiError> {
+        Pattern::check_size(text).map_err(ApiError::bad_request)?;
+        let regex =
+            RegexBuilder::new(text).case_insensitive(ignores_case).backtrack_limit(BACKTRACKS_MAX).build();
         regex.map(Self).map_err(|error| ApiError::bad_request(error.to_string()))
     }
 
@@ -79,6 +80,12 @@ mod tests {
         assert_eq!(keep("^ORD.*s$", names()).unwrap(), ["Orders"]);
         assert_eq!(keep("", names()).unwrap(), names());
         assert!(keep("(", names()).is_err());
+    }
+
+    #[test]
+    fn a_pattern_that_needs_much_memory_is_refused() {
+        let error = keep(r"(?=\w{50})(?=\w{51})(?=\w{52})", Vec::new()).unwrap_err();
+        assert!(error.reason.to_string().contains("too much memory"));
     }
 
     #[test]

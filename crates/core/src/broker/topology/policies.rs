@@ -11,9 +11,16 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::precondition_failed;
+use super::large_arguments::table_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row};
+
+/// Maximum memory for the name and definition of a policy. Each queue that it applies to copies the values.
+const DEFINITION_BYTES_MAX: usize = 8 << 10;
+/// Maximum memory for the policies of one vhost and scope. Not a setting, because all nodes of a cluster must
+/// accept the same policies.
+const POLICIES_BYTES_MAX: usize = 64 << 20;
 
 /// The user policies and operator policies of a vhost.
 #[derive(Debug, Default)]
@@ -104,6 +111,7 @@ impl Vhost {
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
         let policy = Policy::new(name, scope, spec).map_err(precondition_failed)?;
+        check_size(&policy, self.policies.in_scope(scope), &self.name)?;
         let mut changes = vec![Change::Put(row(&self.name, scope, &policy))];
         let new_queues =
             self.exchanges.create_half_queues(&self.name, &policy, requesting_node, queues, &mut changes);
@@ -181,6 +189,23 @@ impl QueueEntry {
             self.settings.with_policy(&known_arguments(&self.arguments, self.cluster_version), policy);
         Self { settings, effective_policy, ..self.clone() }
     }
+}
+
+/// Checks that a policy fits beside the others. It replaces the one with its name.
+fn check_size(policy: &Policy, existing: &RankedPolicies, vhost: &str) -> Result<(), AmqpError> {
+    if policy.name.len() + table_bytes(&policy.definition) > DEFINITION_BYTES_MAX {
+        let text = format!("name and definition of a policy must not exceed {DEFINITION_BYTES_MAX} bytes");
+        return Err(precondition_failed(text));
+    }
+    let bytes = |policy: &Policy| policy.pattern.compiled_bytes() + DEFINITION_BYTES_MAX;
+    let others = existing.iter().filter(|other| other.name != policy.name);
+    if others.map(|other| bytes(other)).sum::<usize>() + bytes(policy) > POLICIES_BYTES_MAX {
+        return Err(precondition_failed(format!(
+            "the policies in vhost '{vhost}' need more than {POLICIES_BYTES_MAX} bytes: use fewer policies or \
+             simpler patterns"
+        )));
+    }
+    Ok(())
 }
 
 fn no_policy(name: &str, vhost: &str) -> AmqpError {

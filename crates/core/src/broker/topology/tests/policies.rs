@@ -275,6 +275,27 @@ fn names_are_matched_without_changing_the_topology() {
 }
 
 #[test]
+fn the_memory_for_policies_is_limited() {
+    let mut fixture = TestTopology::new();
+    let key = |bytes: usize| [("dead-letter-routing-key", string(&"k".repeat(bytes)))];
+    for command in [set("p", "", 0, &key(10_000)), set(&"p".repeat(10_000), "", 0, &key(1))] {
+        let error = fixture.error_of(command);
+        assert!(error.contains("name and definition of a policy must not exceed"), "{error}");
+    }
+    // Each counts as 7.3 MiB.
+    let large = |name: &str| set(name, "[a-z]{3000}", 0, &key(255));
+    for number in 0..8 {
+        fixture.apply(large(&format!("p{number}")));
+    }
+    let error = fixture.error_of(large("p8"));
+    assert!(error.contains("the policies in vhost '/' need more than"), "{error}");
+    fixture.apply(large("p0"));
+    fixture.apply(operator(set("p8", "[a-z]{3000}", 0, &[("max-length", int(1))])));
+    fixture.apply(clear("p0"));
+    fixture.apply(large("p8"));
+}
+
+#[test]
 fn policies_for_100_000_queues_are_fast() {
     let mut fixture = TestTopology::new();
     for n in 0..100_000 {
