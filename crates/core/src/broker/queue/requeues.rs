@@ -110,42 +110,42 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-            #[test]
-            fn behaves_like_a_map(
-                steps in prop::collection::vec((0u8..3, 0u32..60, 0u32..20), 0..60),
-                with_due_times in any::<bool>(),
-            ) {
-                let (mut requeues, mut model) = (Requeues::default(), BTreeMap::<u32, (u32, u64)>::new());
-                for (step, position, number) in steps {
-                    let info = model.get(&position).copied().unwrap_or_default();
-                    match step {
-                        0 => {
-                            prop_assert_eq!(requeues.raise_count(position, number), number > info.0);
-                            if number > info.0 {
-                                model.insert(position, (number, info.1));
-                            }
-                        }
-                        1 if with_due_times => {
-                            let due_at_ms = u64::from(number + 1) << 40;
-                            prop_assert_eq!(requeues.set_due_time(position, due_at_ms), due_at_ms != info.1);
-    model.insert(position, (info.0, due_at_ms));
-                        }
-                        _ => {
-                            requeues.remove_range(position, position + number);
-                            model.retain(|at, _| !(position..position + number).contains(at));
+        #[test]
+        fn behaves_like_a_map(
+            steps in prop::collection::vec((0u8..3, 0u32..60, 0u32..20), 0..60),
+            with_due_times in any::<bool>(),
+        ) {
+            let (mut requeues, mut model) = (Requeues::default(), BTreeMap::<u32, (u32, u64)>::new());
+            for (step, position, number) in steps {
+                let info = model.get(&position).copied().unwrap_or_default();
+                match step {
+                    0 => {
+                        prop_assert_eq!(requeues.raise_count(position, number), number > info.0);
+                        if number > info.0 {
+                            model.insert(position, (number, info.1));
                         }
                     }
-                    for at in 0..80 {
-                        prop_assert_eq!(requeues.count(at), model.get(&at).map_or(0, |info| info.0));
+                    1 if with_due_times => {
+                        let due_at_ms = u64::from(number + 1) << 40;
+                        prop_assert_eq!(requeues.set_due_time(position, due_at_ms), due_at_ms != info.1);
+                        model.insert(position, (info.0, due_at_ms));
                     }
-                    let delayed = model.iter().filter(|(_, info)| info.1 > 0).map(|(at, info)| (*at, info.1));
-                    prop_assert_eq!(requeues.retries().collect::<Vec<_>>(), delayed.collect::<Vec<_>>());
-                    prop_assert_eq!(requeues.is_empty(), model.is_empty());
-                    prop_assert_eq!(requeues.bytes() == 0, model.is_empty());
+                    _ => {
+                        requeues.remove_range(position, position + number);
+                        model.retain(|at, _| !(position..position + number).contains(at));
+                    }
                 }
-                if let Some((last, _)) = model.last_key_value() {
-                    prop_assert!(requeues.fits(last + 1) && !requeues.fits(*last));
+                for at in 0..80 {
+                    prop_assert_eq!(requeues.count(at), model.get(&at).map_or(0, |info| info.0));
                 }
+                let delayed = model.iter().filter(|(_, info)| info.1 > 0).map(|(at, info)| (*at, info.1));
+                prop_assert_eq!(requeues.retries().collect::<Vec<_>>(), delayed.collect::<Vec<_>>());
+                prop_assert_eq!(requeues.is_empty(), model.is_empty());
+                prop_assert_eq!(requeues.bytes() == 0, model.is_empty());
+            }
+            if let Some((last, _)) = model.last_key_value() {
+                prop_assert!(requeues.fits(last + 1) && !requeues.fits(*last));
             }
         }
+    }
 }
