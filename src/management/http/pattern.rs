@@ -1,6 +1,7 @@
 //! Regular expressions in requests that filter objects by name.
 
 use std::borrow::Cow;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fancy_regex::{Regex, RegexBuilder};
@@ -11,8 +12,11 @@ use crate::broker::policy::Pattern;
 
 /// A name counts as no match when the regular expression needs more steps than this for it.
 const BACKTRACKS_MAX: usize = 2000;
-/// Limit for all names together, because the filter blocks other work of the node.
+/// Limit for all names together, because other filters wait.
 const FILTER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Filters run one at a time, so that they use at most one core.
+static FILTER_TURN: Mutex<()> = Mutex::new(());
 
 /// A regular expression that can match anywhere in a name.
 #[derive(Debug)]
@@ -42,7 +46,8 @@ impl NamePattern {
         regex.map(Self).map_err(|error| ApiError::bad_request(error.to_string()))
     }
 
-    /// Keeps the items whose names match.
+    /// Keeps the items whose names match. Other requests continue on another thread meanwhile. The caller must
+    /// not hold a lock of the node.
     ///
     /// # Errors
     /// 400 if the filter takes too long.
@@ -51,14 +56,19 @@ impl NamePattern {
         items: &mut Vec<T>,
         name: impl Fn(&T) -> Option<Cow<'_, str>>,
     ) -> Result<(), ApiError> {
-        let started = Instant::now();
-        let is_timed_out = || started.elapsed() > FILTER_TIMEOUT;
-        let matches = |name: Cow<'_, str>| self.0.is_match(&*name).unwrap_or(false);
-        items.retain(|item| !is_timed_out() && name(item).is_some_and(matches));
-        if is_timed_out() {
-            return Err(ApiError::bad_request("the regular expression takes too long, use a simpler one"));
-        }
-        Ok(())
+        tokio::task::block_in_place(|| {
+            let _turn = FILTER_TURN.lock().unwrap_or_else(PoisonError::into_inner);
+            let started = Instant::now();
+            let is_timed_out = || started.elapsed() > FILTER_TIMEOUT;
+            let matches = |name: Cow<'_, str>| self.0.is_match(&*name).unwrap_or(false);
+            items.retain(|item| !is_timed_out() && name(item).is_some_and(matches));
+            if is_timed_out() {
+                return Err(ApiError::bad_request(
+                    "the regular expression takes too long, use a simpler one",
+                ));
+            }
+            Ok(())
+        })
     }
 }
 
@@ -86,6 +96,21 @@ mod tests {
     fn a_pattern_that_needs_much_memory_is_refused() {
         let error = keep(r"(?=\w{50})(?=\w{51})(?=\w{52})", Vec::new()).unwrap_err();
         assert!(error.reason.to_string().contains("too much memory"));
+    }
+
+    #[test]
+    fn other_requests_continue_while_names_are_matched() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let threads = runtime.handle().clone();
+        let filter = runtime.spawn(async move {
+            let _ = NamePattern::new("").unwrap().retain(&mut vec![()], |()| {
+                let (sender, receiver) = std::sync::mpsc::channel();
+                threads.spawn(async move { sender.send(()) });
+                receiver.recv_timeout(Duration::from_secs(10)).expect("the other task runs");
+                None
+            });
+        });
+        runtime.block_on(filter).unwrap();
     }
 
     #[test]
