@@ -98,7 +98,7 @@ impl Vhost {
         if self.bindings.contains(&binding) {
             return Ok(outcome);
         }
-        self.large_arguments.check(binding_bytes(&binding.arguments), &self.name)?;
+        self.large_arguments.check(binding_bytes(&binding.key, &binding.arguments), &self.name)?;
         if queues.persists(self.is_durable(&binding)) {
             outcome.changes.push(Change::Put(self.binding_row(&binding, queues)));
         }
@@ -175,7 +175,7 @@ impl Vhost {
         let source = self.exchanges.get_mut(binding.source);
         source.matcher.add(binding.bound(), destination);
         source.bindings_from += 1;
-        self.large_arguments.add(binding_bytes(&binding.arguments));
+        self.large_arguments.add(binding_bytes(&binding.key, &binding.arguments));
         self.bindings.insert(binding);
     }
 
@@ -249,7 +249,7 @@ impl Vhost {
     /// Removes a binding without recording it and without regard to auto-delete.
     fn remove_binding(&mut self, binding: &Binding) {
         self.bindings.remove(binding);
-        self.large_arguments.remove(binding_bytes(&binding.arguments));
+        self.large_arguments.remove(binding_bytes(&binding.key, &binding.arguments));
         let source = self.exchanges.get_mut(binding.source);
         source.matcher.remove(binding.bound());
         source.bindings_from -= 1;

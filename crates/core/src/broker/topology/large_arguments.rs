@@ -15,6 +15,8 @@ const VHOST_BYTES_MAX: usize = 64 << 20;
 const FIELD_BYTES: usize = 64;
 /// Memory that a binding needs for each byte of its arguments.
 const BINDING_FACTOR: usize = 4;
+/// Memory that a topic exchange needs for each word of a binding key.
+const WORD_BYTES: usize = 72;
 
 /// Memory in use by large arguments.
 #[derive(Debug, Default)]
@@ -27,7 +29,7 @@ impl LargeArguments {
         if counted > 0 && self.0 + counted > VHOST_BYTES_MAX {
             return Err(precondition_failed(format!(
                 "the arguments of all queues, exchanges and bindings in vhost '{vhost}' need more than \
-                 {VHOST_BYTES_MAX} bytes: use smaller arguments"
+                 {VHOST_BYTES_MAX} bytes: use smaller arguments, and binding keys with fewer words"
             )));
         }
         Ok(())
@@ -46,9 +48,9 @@ fn counted_bytes(bytes: usize) -> usize {
     if bytes > SMALL_BYTES { bytes } else { 0 }
 }
 
-/// Returns the memory that a binding needs for its arguments.
-pub(super) fn binding_bytes(arguments: &[u8]) -> usize {
-    arguments.len() * BINDING_FACTOR
+/// Returns the memory that a binding needs for its arguments and the words of its key.
+pub(super) fn binding_bytes(key: &str, arguments: &[u8]) -> usize {
+    arguments.len() * BINDING_FACTOR + key.matches('.').count() * WORD_BYTES
 }
 
 /// Returns the memory that a decoded table needs.

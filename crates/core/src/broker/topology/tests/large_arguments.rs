@@ -29,3 +29,18 @@ fn large_arguments_are_limited_in_each_vhost() {
     fixture.apply(delete_exchange("e", false));
     fixture.apply(queue_with("q7", large(8)));
 }
+
+#[test]
+fn binding_keys_with_many_words_count_as_large_arguments() {
+    let mut fixture = TestTopology::new();
+    fixture.apply(queue_with("q", table(&[("x-note", string(&"v".repeat(63 << 20)))])));
+    let key = |number: usize| format!("{number}{}", ".a".repeat(120));
+    for number in 0..121 {
+        fixture.apply(bind("amq.topic", to_queue("q"), &key(number)));
+    }
+    let error = fixture.error_of(bind("amq.topic", to_queue("q"), &key(121)));
+    assert!(error.contains("binding keys with fewer words"), "{error}");
+    fixture.apply(bind("amq.topic", to_queue("q"), "a.b.c.d"));
+    fixture.apply(unbind("amq.topic", to_queue("q"), &key(0)));
+    fixture.apply(bind("amq.topic", to_queue("q"), &key(121)));
+}
