@@ -109,8 +109,10 @@ impl Consumers {
             if is_large {
                 context.output.frames.queue_large_body(number, delivery.data.slice_ref(message.body));
                 templates = DeliveryTemplates::default();
-            } else if let (true, Some(written), Some(template)) =
-                (is_first && !is_redelivered, written, DeliveryTemplate::new(record, &message))
+            } else if is_first
+                && !is_redelivered
+                && delivery.entries.len() > 1
+                && let Some((written, template)) = written.zip(DeliveryTemplate::new(record, &message))
             {
                 templates.insert(template, (written, after_offset.unwrap_or(0)));
             }

@@ -144,7 +144,7 @@ impl Leader {
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
         self.take_session_inputs(metadata_index, now_ms, &mut inputs);
-        self.shard.process_inputs(inputs.drain(..), now_ms);
+        self.shard.process_inputs(&mut inputs.drain(..), usize::MAX, now_ms);
         self.inputs = inputs;
         // Rejected publishes are part of the replicated session state, so report them before the session rows
         // are logged.

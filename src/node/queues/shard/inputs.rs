@@ -1,6 +1,8 @@
 //! Requests to a shard.
 
+use std::hint::black_box;
 use std::sync::Arc;
+use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
@@ -29,6 +31,11 @@ use crate::protocol::reply_code::ReplyCode;
 
 /// Queues reconfigured per round.
 const QUEUES_PER_ROUND: usize = 512;
+/// Each input counts as this many messages in addition to its own, so that a publish to thousands of queues does not
+/// delay other connections.
+const INPUT_COST_MESSAGES: usize = 16;
+/// Number of inputs whose queues are loaded into the processor's cache together.
+const PREFETCHED_INPUTS: usize = 32;
 
 /// An entry of the work list for changed settings.
 pub(super) enum Reconfiguration {
@@ -44,20 +51,46 @@ fn finished_transfer(input: &ShardInput) -> Option<(QueueId, u64)> {
 }
 
 impl Shard {
-    /// Handles inputs in order. Consecutive transfers of a queue end together, with one log record.
-    pub(super) fn handle_all(&mut self, inputs: impl Iterator<Item = ShardInput>, now_ms: u64) {
-        let mut inputs = inputs.peekable();
-        while let Some(input) = inputs.next() {
+    /// Handles inputs in order, until they had `messages_left` messages. Consecutive transfers of a queue end together,
+    /// with one log record.
+    pub(super) fn handle_all(
+        &mut self,
+        inputs: &mut Drain<'_, ShardInput>,
+        mut messages_left: usize,
+        now_ms: u64,
+    ) {
+        while messages_left > 0 && inputs.len() > 0 {
+            if inputs.len().is_multiple_of(PREFETCHED_INPUTS) {
+                self.prefetch(inputs.as_slice());
+            }
+            let Some(input) = inputs.next() else { return };
+            messages_left = messages_left.saturating_sub(INPUT_COST_MESSAGES + input.message_count());
             let Some((id, first)) = finished_transfer(&input) else {
                 self.handle(input, now_ms);
                 continue;
             };
-            let mut seqs = vec![first];
-            while let Some((_, seq)) = inputs.peek().and_then(finished_transfer).filter(|next| next.0 == id) {
-                seqs.push(seq);
-                inputs.next();
-            }
+            let others = inputs.as_slice().iter().take(messages_left / INPUT_COST_MESSAGES);
+            let others = others.map_while(finished_transfer).take_while(|(other, _)| *other == id);
+            let seqs: Vec<_> = std::iter::once(first).chain(others.map(|(_, seq)| seq)).collect();
+            inputs.by_ref().take(seqs.len() - 1).for_each(drop);
+            messages_left -= (seqs.len() - 1) * INPUT_COST_MESSAGES;
             self.settle_transferred(id, seqs, now_ms);
+        }
+    }
+
+    /// Loads what the next inputs need into the processor's cache. With thousands of queues, a shard otherwise waits for
+    /// one read from memory after the other. Each loop is short, so that the reads for different queues overlap.
+    fn prefetch(&self, inputs: &[ShardInput]) {
+        let mut queues = [None; PREFETCHED_INPUTS];
+        for (queue, input) in queues.iter_mut().zip(inputs) {
+            if let ShardInput::Request(id, ..) = input {
+                *queue = self.slots.get(id).map(|slot| &slot.queue);
+            }
+        }
+        queues.iter().flatten().for_each(|queue| queue.prefetch());
+        let consumers = queues.map(|queue| queue.and_then(Queue::next_consumer));
+        for consumer in consumers.iter().flatten() {
+            black_box(self.consumers.contains_key(consumer));
         }
     }
 

@@ -36,6 +36,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
+use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
@@ -60,10 +61,8 @@ use log::ShardLog;
 use memory::MemoryAccount;
 use message_ids::MessageIdAccount;
 
-/// Messages handled before other tasks get their turn. Each input counts as some messages in addition to
-/// those it contains, so that a publish to thousands of queues does not delay other connections.
+/// Messages handled before other tasks get their turn.
 const ROUND_MESSAGES_MAX: usize = 32 * 1024;
-const INPUT_COST_MESSAGES: usize = 16;
 
 /// A queue and the shard's data about it.
 struct Slot {
@@ -190,22 +189,21 @@ impl Shard {
     }
 
     /// Handles as many inputs as one round may contain, and all due work.
-    fn round(&mut self, inputs: &mut impl Iterator<Item = ShardInput>) {
+    fn round(&mut self, inputs: &mut Drain<'_, ShardInput>) {
         let now_ms = self.shared.clock.now_ms();
-        let mut messages_left = ROUND_MESSAGES_MAX;
-        let batch = std::iter::from_fn(|| {
-            let input = if messages_left > 0 { inputs.next()? } else { return None };
-            messages_left = messages_left.saturating_sub(INPUT_COST_MESSAGES + input.message_count());
-            Some(input)
-        });
-        self.process_inputs(batch, now_ms);
+        self.process_inputs(inputs, ROUND_MESSAGES_MAX, now_ms);
         self.finish_round(now_ms);
     }
 
-    /// First part of a round: handles inputs and due timers.
-    pub(crate) fn process_inputs(&mut self, inputs: impl Iterator<Item = ShardInput>, now_ms: u64) {
+    /// First part of a round: handles inputs with about `messages_max` messages at most, and due timers.
+    pub(crate) fn process_inputs(
+        &mut self,
+        inputs: &mut Drain<'_, ShardInput>,
+        messages_max: usize,
+        now_ms: u64,
+    ) {
         self.now_ms = now_ms;
-        self.handle_all(inputs, now_ms);
+        self.handle_all(inputs, messages_max, now_ms);
         self.reconfigure(now_ms);
         self.retry_blocked_transfers(now_ms);
         self.tick(now_ms);
@@ -259,7 +257,7 @@ impl Shard {
         let slot = self.slots.get_mut(&id)?;
         let mut effects = std::mem::take(&mut self.effects);
         slot.queue.apply(command, now_ms, &mut effects);
-        if slot.entry.settings.features().is_traced && !effects.is_empty() {
+        if slot.queue.has_features() && slot.entry.settings.features().is_traced && !effects.is_empty() {
             slot.trace(&self.shared, &mut self.transfers, &effects, now_ms);
         }
         let applied = self.execute_effects(id, &mut effects, now_ms);

@@ -91,7 +91,7 @@ impl TestShard {
         while self.cold.read().unwrap() {}
         let mut inputs = Vec::new();
         self.shard.mailbox.take(&mut inputs);
-        self.shard.process_inputs(inputs.into_iter(), now_ms);
+        self.shard.process_inputs(&mut inputs.drain(..), usize::MAX, now_ms);
         self.shard.finish_round(now_ms);
     }
 

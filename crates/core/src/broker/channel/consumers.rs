@@ -79,6 +79,7 @@ impl ChannelConsumers {
         only.or_else(|| self.several.as_ref()?.by_id.get(&id))
     }
 
+    #[inline]
     #[must_use]
     pub fn get_mut(&mut self, id: ConsumerId) -> Option<&mut ChannelConsumer> {
         let only = self.only.as_mut().filter(|only| only.id == id);

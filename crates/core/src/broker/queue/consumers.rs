@@ -406,6 +406,11 @@ impl QueueConsumers {
         }
     }
 
+    /// Returns the consumer whose turn it is, whether it has capacity or not.
+    pub(super) fn first_in_turn(&self) -> Option<ConsumerId> {
+        Some(self.slots.get(self.turns.first()?)?.as_ref()?.spec.id)
+    }
+
     /// Assigns messages until there are none left or no consumer has capacity. A consumer without others of
     /// the same priority receives as many as possible at once. Adds the slots that received messages to
     /// `served`.

@@ -422,6 +422,7 @@ impl Unacked {
     }
 
     /// Whether [`Self::take_settled`] would return settlements.
+    #[inline]
     #[must_use]
     pub fn has_settled(&self) -> bool {
         !self.settled.is_empty()
