@@ -235,7 +235,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     let [
         ShardInput::Request(
             QUEUE,
-            QueueRequest::Settle { consumer: 8, kind: Settlement::Fail, ranges },
+            QueueRequest::Settle { consumer: 8, kind: Settlement::Recall, ranges },
             ReplyTo::None,
         ),
         ShardInput::Request(QUEUE, QueueRequest::Cancel(8), _),
@@ -257,7 +257,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     server.queue_server.round(8);
     let inputs = server.shard();
     assert!(
-        matches!(inputs.as_slice(), [ShardInput::Request(QueueId(5), QueueRequest::Settle { consumer: 0, kind: Settlement::Fail, ranges }, ReplyTo::None)] if ranges == &[(20, 1)])
+        matches!(inputs.as_slice(), [ShardInput::Request(QueueId(5), QueueRequest::Settle { consumer: 0, kind: Settlement::Recall, ranges }, ReplyTo::None)] if ranges == &[(20, 1)])
     );
     // A session that does not know that it has ended must be notified.
     server.forward(4, 0, vec![QueueRequest::Counts]);

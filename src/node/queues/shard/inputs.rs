@@ -307,7 +307,7 @@ impl Shard {
         self.slots.get(&id).filter(|slot| slot.entry.durable && !slot.entry.settings.is_stream()).is_some_and(
             |slot| match settlement {
                 Settlement::Ack => true,
-                Settlement::Requeue | Settlement::Fail => false,
+                Settlement::Requeue | Settlement::Fail | Settlement::Recall => false,
                 Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
             },
         )

@@ -42,6 +42,8 @@ pub enum QueueCommand {
     Requeue(ConsumerId, Vec<SeqRange>),
     /// Requeue deliveries because their consumer failed.
     Fail(ConsumerId, Vec<SeqRange>),
+    /// Requeue deliveries because the consumer's node is not reachable. They do not count as failed.
+    Recall(ConsumerId, Vec<SeqRange>),
     /// Dead-letter or drop deliveries.
     Reject(ConsumerId, Vec<SeqRange>),
     /// Add a consumer. The caller has checked [`Queue::may_consume`].
@@ -170,6 +172,7 @@ impl Queue {
             QueueCommand::Fail(consumer, ranges) => {
                 self.settling().requeue(consumer, &ranges, (RequeueCause::Failed, now_ms), effects);
             }
+            QueueCommand::Recall(consumer, ranges) => self.settling().recall(consumer, &ranges, effects),
             QueueCommand::Reject(consumer, ranges) => self.settling().reject(consumer, &ranges, effects),
             QueueCommand::Consume(spec) => self.consumers.add(spec),
             QueueCommand::Suspend(consumer) => self.consumers.suspend(consumer),

@@ -87,9 +87,9 @@ impl Queue {
             }
             QueueCommand::Ack(_, ref ranges) => (Event::Acknowledged, ranges),
             QueueCommand::Reject(_, ref ranges) => (Event::Rejected, ranges),
-            QueueCommand::Requeue(_, ref ranges) | QueueCommand::Fail(_, ref ranges) => {
-                (Event::Requeued, ranges)
-            }
+            QueueCommand::Requeue(_, ref ranges)
+            | QueueCommand::Fail(_, ref ranges)
+            | QueueCommand::Recall(_, ref ranges) => (Event::Requeued, ranges),
             QueueCommand::DeadLettered(ref seqs) => {
                 for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
                     self.states.messages.trace(&self.options, Event::DeadLettered, *seq, effects);

@@ -75,6 +75,19 @@ impl Settler<'_> {
         }
     }
 
+    /// Requeues deliveries without a count or a retry delay. Otherwise an unstable link between two nodes could use up
+    /// the delivery limit of a message that no consumer has failed on.
+    pub(super) fn recall(&mut self, consumer: ConsumerId, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
+        let mut count = 0;
+        for seq in self.states.messages.delivered_seqs(ranges) {
+            if self.states.is_unacked(seq) {
+                count += 1;
+                self.states.requeue_delivery(seq, effects);
+            }
+        }
+        self.release_consumer(consumer, ranges, count);
+    }
+
     /// Ends retry delays now. Returns how many of the messages had one.
     pub(super) fn release_retries(&mut self, seqs: &[u64], now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
         let (mut count, mut retries) = (0, Vec::new());

@@ -50,7 +50,7 @@ fn counted_bytes(bytes: usize) -> usize {
 
 /// Returns the memory that a binding needs for its arguments and the words of its key.
 pub(super) fn binding_bytes(key: &str, arguments: &[u8]) -> usize {
-    arguments.len() * BINDING_FACTOR + key.matches('.').count() * WORD_BYTES
+    arguments.len() * BINDING_FACTOR + key.bytes().filter(|byte| *byte == b'.').count() * WORD_BYTES
 }
 
 /// Returns the memory that a decoded table needs.

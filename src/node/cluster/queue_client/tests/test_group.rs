@@ -458,7 +458,11 @@ impl TestLeader {
             ) => {
                 entry.settled.extend(ranges.iter().map(|(seq, _)| *seq));
             }
-            ShardInput::Request(_, QueueRequest::Settle { kind: Settlement::Fail, .. }, ReplyTo::None) => {}
+            ShardInput::Request(
+                _,
+                QueueRequest::Settle { kind: Settlement::Fail | Settlement::Recall, .. },
+                ReplyTo::None,
+            ) => {}
             ShardInput::Request(_, QueueRequest::Consume(spec), ReplyTo::Consumer(link, reply)) => {
                 assert!(
                     self.consumers.iter().all(|(id, _)| *id != spec.id),

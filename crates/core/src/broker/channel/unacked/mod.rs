@@ -52,6 +52,8 @@ pub enum Settlement {
     Fail,
     /// Dead-lettered or dropped.
     Reject,
+    /// Returned to the queue because its node lost contact with the consumer's node. Never sent to another node.
+    Recall,
 }
 
 /// Deliveries that were settled in the same way.
@@ -73,6 +75,7 @@ impl Settlement {
             Self::Requeue => QueueCommand::Requeue(consumer, ranges),
             Self::Fail => QueueCommand::Fail(consumer, ranges),
             Self::Reject => QueueCommand::Reject(consumer, ranges),
+            Self::Recall => QueueCommand::Recall(consumer, ranges),
         }
     }
 }

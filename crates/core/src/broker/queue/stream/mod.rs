@@ -101,7 +101,9 @@ impl Stream {
             QueueCommand::Ack(id, ranges) | QueueCommand::Reject(id, ranges) => {
                 self.settle(queue, id, &ranges, false, now_ms);
             }
-            QueueCommand::Requeue(id, ranges) | QueueCommand::Fail(id, ranges) => {
+            QueueCommand::Requeue(id, ranges)
+            | QueueCommand::Fail(id, ranges)
+            | QueueCommand::Recall(id, ranges) => {
                 self.settle(queue, id, &ranges, true, now_ms);
             }
             QueueCommand::RecoverDeliveries(id, ranges) => {

@@ -2,7 +2,7 @@
 
 use super::test_queue::{ExpectedState, Settlement, StoreEvent, TestQueue, message};
 use super::{Options, default_queue, test_queue};
-use crate::broker::batch::Message;
+use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, DeathReason, DeliveryEntry, Effect, GetReply, Queue, QueueCommand, QueueCounts,
 };
@@ -35,6 +35,23 @@ fn the_delivery_limit_is_the_number_of_requeues() {
     let requeues = |count| StoreEvent::Requeues(vec![(0, 1, count)]);
     let expected = [requeues(1), requeues(2), StoreEvent::Settle(vec![(0, 1)])];
     assert_eq!(format!("{:?}", &queue.events[1..]), format!("{expected:?}"));
+}
+
+#[test]
+fn recalled_deliveries_do_not_count_towards_the_delivery_limit() {
+    let (mut queue, mut effects) = (Queue::new(limited(0), 0), Vec::new());
+    queue.apply(QueueCommand::Enqueue(Batch::of([Message::default()])), 0, &mut effects);
+    for round in 0..3 {
+        effects.clear();
+        queue.apply(QueueCommand::Get { no_ack: false }, 0, &mut effects);
+        let [Effect::ReplyToGet(GetReply::Message { seq, redelivered, requeues: 0, .. })] = effects[..]
+        else {
+            panic!("{effects:?}")
+        };
+        assert_eq!(redelivered, round > 0);
+        queue.apply(QueueCommand::Recall(BASIC_GET_CONSUMER, vec![(seq, 1)]), 0, &mut effects);
+        assert_eq!((queue.counts().ready, queue.counts().unacked), (1, 0));
+    }
 }
 
 #[test]

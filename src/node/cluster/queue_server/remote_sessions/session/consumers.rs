@@ -112,7 +112,7 @@ impl SessionConsumers {
             self.orphaned_gets.extract_if(.., |request| request.is_answered())
         {
             if let Some(QueueResponse::Get(Some(GetReply::Message { seq, .. }))) = response.get() {
-                send(settlement(queue, BASIC_GET_CONSUMER, Settlement::Fail, vec![(seq, 1)]));
+                send(settlement(queue, BASIC_GET_CONSUMER, Settlement::Recall, vec![(seq, 1)]));
             }
         }
     }
@@ -143,7 +143,7 @@ impl SessionConsumers {
     /// Completes the cleanup. All deliveries from before the suspension must have been recorded.
     pub(super) fn finish_shutdown(&mut self, send: ToShard<'_>) {
         for ((queue, consumer), ranges) in self.unacked.take() {
-            send(settlement(queue, consumer, Settlement::Fail, ranges));
+            send(settlement(queue, consumer, Settlement::Recall, ranges));
         }
         for (consumer, (queue, _)) in std::mem::take(&mut self.by_id) {
             send(ShardInput::Request(queue, QueueRequest::Cancel(consumer), ReplyTo::None));
