@@ -53,8 +53,6 @@ use crate::storage::{Append, LogHandle};
 
 /// Limits the delay of all declarations if the store cannot be read.
 const HISTORY_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Rows are written to the cold store at most this often, because a write costs more than its rows. The log has them.
-const STORE_INTERVAL_MS: u64 = 10;
 
 /// Metadata task of a node that is not clustered.
 pub(crate) struct MetadataTask {
@@ -70,26 +68,14 @@ pub(crate) struct MetadataTask {
 impl MetadataTask {
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
-        let (mut inputs, mut store_at_ms) = (Vec::new(), 0);
+        let mut inputs = Vec::new();
         loop {
-            let has_rows = self.is_synced() && !self.cold.batch().is_empty();
-            tokio::select! {
-                biased;
-                () = self.shared.metadata.wait_until_filled() => {}
-                () = tokio::time::sleep_until(self.shared.clock.instant_of(store_at_ms)), if has_rows => {}
-                () = self.shared.stopped(), if has_rows => {}
-            }
+            self.shared.metadata.wait_until_filled().await;
             self.shared.metadata.take(&mut inputs);
             for input in inputs.drain(..) {
                 self.handle(input).await;
             }
-            let now_ms = self.shared.clock.now_ms();
-            let is_due = now_ms >= store_at_ms || self.checkpoint.is_some() || self.shared.is_stopping();
-            // The store must never be ahead of the log.
-            if is_due && self.is_synced() {
-                store_at_ms = now_ms + STORE_INTERVAL_MS;
-                self.store_rows();
-            }
+            self.store_synced_rows();
             tokio::task::consume_budget().await;
         }
     }
@@ -143,12 +129,11 @@ impl MetadataTask {
         Ok(AppliedCommand { outcome, log_index })
     }
 
-    fn is_synced(&self) -> bool {
-        self.shared.metadata_sync.index() >= self.index
-    }
-
-    /// Writes the collected rows to the cold store, and answers a waiting checkpoint.
-    fn store_rows(&mut self) {
+    /// Writes rows to the cold store after the log is synced. The store must never be ahead of the log.
+    fn store_synced_rows(&mut self) {
+        if self.shared.metadata_sync.index() < self.index {
+            return;
+        }
         self.cold.send();
         if let Some(reply) = self.checkpoint.take() {
             let _ = reply.send(self.index);
