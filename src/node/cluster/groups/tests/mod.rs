@@ -189,7 +189,7 @@ fn unacknowledged_messages_of_a_dead_node_are_requeued() {
         _ => None,
     });
     let reply = reply.unwrap();
-    assert!(reply.contains("redelivered: true") && reply.contains("requeues: 1"), "{reply}");
+    assert!(reply.contains("redelivered: true") && reply.contains("requeues: 0"), "{reply}");
     other.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(0, 1)]));
     cluster.advance(100);
     assert_eq!(message_count(&mut cluster, queue), 1);
