@@ -51,8 +51,8 @@ fn finished_transfer(input: &ShardInput) -> Option<(QueueId, u64)> {
 }
 
 impl Shard {
-    /// Handles inputs in order, until they had `messages_left` messages. Consecutive transfers of a queue end together,
-    /// with one log record.
+    /// Handles inputs in order, and stops after about `messages_left` messages. Consecutive finished transfers of a
+    /// queue are settled with one log record.
     pub(super) fn handle_all(
         &mut self,
         inputs: &mut Drain<'_, ShardInput>,

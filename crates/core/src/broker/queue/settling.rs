@@ -75,8 +75,8 @@ impl Settler<'_> {
         }
     }
 
-    /// Requeues deliveries without a count or a retry delay. Otherwise an unstable link between two nodes could use up
-    /// the delivery limit of a message that no consumer has failed on.
+    /// Requeues deliveries at once and does not count them as failed. Otherwise an unstable link between two nodes
+    /// could use up the delivery limit of a message.
     pub(super) fn recall(&mut self, consumer: ConsumerId, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
         let mut count = 0;
         for seq in self.states.messages.delivered_seqs(ranges) {
