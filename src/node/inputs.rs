@@ -75,7 +75,8 @@ pub(crate) struct QueueStatsRequest {
 #[derive(Debug)]
 pub(crate) enum QueueStatsReplyTo {
     PerQueue(oneshot::Sender<Vec<QueueStats>>),
-    Totals(oneshot::Sender<TotalsByType>),
+    /// With the statistics of the queues that have had messages.
+    Totals(oneshot::Sender<(TotalsByType, Vec<QueueStats>)>),
 }
 
 /// Inputs of a shard. A reply of `None` means that the queue no longer exists.

@@ -24,6 +24,8 @@ use crate::node::shovels::status::ShovelStatus;
 
 /// Queues per request, so that a shard or group can do other work in between.
 const QUEUES_PER_REQUEST: usize = 512;
+/// Maximum number of queues whose statistics are in memory while totals are collected.
+const QUEUES_IN_MEMORY_MAX: usize = 4096;
 /// Timeout for local shards and groups. They always answer, but may be slow on a busy machine.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -157,18 +159,22 @@ enum QueueOwner {
     Group(u16),
 }
 
-fn group_by_owner(shared: &Shared, queues: &[Arc<QueueEntry>]) -> BTreeMap<QueueOwner, Vec<QueueId>> {
-    let node = shared.own_node();
-    let mut owners: BTreeMap<QueueOwner, Vec<QueueId>> = BTreeMap::new();
-    for queue in queues {
-        let owner = match queue.home {
-            Home::Node(home) if home == node => QueueOwner::Shard(queue.shard),
-            Home::Node(_) => continue,
-            Home::Group(group) => QueueOwner::Group(group),
-        };
-        owners.entry(owner).or_default().push(queue.id);
+/// Returns `None` for a queue of another node.
+fn owner_of(shared: &Shared, queue: &QueueEntry) -> Option<QueueOwner> {
+    match queue.home {
+        Home::Node(home) => (home == shared.own_node()).then_some(QueueOwner::Shard(queue.shard)),
+        Home::Group(group) => Some(QueueOwner::Group(group)),
     }
-    owners
+}
+
+/// Returns ID and owner of the queues that this node may lead, sorted by ID. Shards find them faster in this order.
+fn with_owners<'q>(
+    shared: &Shared,
+    queues: impl Iterator<Item = &'q Arc<QueueEntry>>,
+) -> Vec<(QueueId, QueueOwner)> {
+    let mut all: Vec<_> = queues.filter_map(|queue| Some((queue.id, owner_of(shared, queue)?))).collect();
+    all.sort_unstable();
+    all
 }
 
 fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
@@ -190,11 +196,12 @@ fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
 /// longer hold the queues are omitted.
 async fn query_owners<T>(
     shared: &Shared,
-    queues: &[Arc<QueueEntry>],
+    queues: &[(QueueId, QueueOwner)],
     with_consumers: bool,
     reply_to: impl Fn(oneshot::Sender<T>) -> QueueStatsReplyTo,
 ) -> Vec<T> {
-    let owners = group_by_owner(shared, queues);
+    let mut owners: BTreeMap<QueueOwner, Vec<QueueId>> = BTreeMap::new();
+    queues.iter().for_each(|(id, owner)| owners.entry(*owner).or_default().push(*id));
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let mut remaining: Vec<_> =
         owners.iter().map(|(owner, ids)| (*owner, ids.chunks(QUEUES_PER_REQUEST))).collect();
@@ -226,7 +233,13 @@ pub(crate) async fn own_queue_stats(
     queues: &[Arc<QueueEntry>],
     with_consumers: bool,
 ) -> Vec<QueueStats> {
-    let answers = query_owners(shared, queues, with_consumers, QueueStatsReplyTo::PerQueue).await;
+    let answers = query_owners(
+        shared,
+        &with_owners(shared, queues.iter()),
+        with_consumers,
+        QueueStatsReplyTo::PerQueue,
+    )
+    .await;
     let mut stats: Vec<QueueStats> = answers.into_iter().flatten().collect();
     shared.statistics.with_histories(|histories| {
         for queue in &mut stats {
@@ -236,13 +249,16 @@ pub(crate) async fn own_queue_stats(
     stats
 }
 
-/// Returns totals of all queues that this node leads.
-pub(crate) async fn own_queue_totals(shared: &Shared) -> TotalsByType {
-    let queues = declared_queues(shared, None, None);
-    let answers = query_owners(shared, &queues, false, QueueStatsReplyTo::Totals).await;
+/// Returns totals of all queues that this node leads. Passes the statistics of those that have had messages to `visit`,
+/// in batches.
+pub(crate) async fn own_queue_totals(shared: &Shared, mut visit: impl FnMut(&[QueueStats])) -> TotalsByType {
+    let queues = with_owners(shared, shared.topology().named_queues());
     let mut totals = TotalsByType::default();
-    for sums in answers {
-        totals.iter_mut().zip(&sums).for_each(|(total, sum)| total.merge(sum));
+    for batch in queues.chunks(QUEUES_IN_MEMORY_MAX) {
+        for (sums, used) in query_owners(shared, batch, false, QueueStatsReplyTo::Totals).await {
+            totals.iter_mut().zip(&sums).for_each(|(total, sum)| total.merge(sum));
+            visit(&used);
+        }
     }
     for (total, deleted) in totals.iter_mut().zip(shared.statistics.deleted_queue_counts()) {
         total.counts.add(&deleted);
@@ -299,7 +315,7 @@ fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {
 
 /// Returns the statistics of this node.
 pub(crate) async fn node_stats(shared: &Shared) -> NodeStats {
-    node_stats_with(shared, own_queue_totals(shared).await).await
+    node_stats_with(shared, own_queue_totals(shared, |_| {}).await).await
 }
 
 /// Returns the statistics of this node, with queue totals that the caller has just collected.

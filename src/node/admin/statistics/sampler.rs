@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::ids::QueueId;
 use crate::broker::maps::{Map, Set};
-use crate::node::admin::statistics::collector::{declared_queues, node_stats_with, own_queue_stats};
-use crate::node::admin::statistics::{ClientSlots, Histories, TotalsByType, type_index};
+use crate::node::admin::statistics::collector::{node_stats_with, own_queue_totals};
+use crate::node::admin::statistics::{ClientSlots, Histories, QueueStats, TotalsByType};
 use crate::node::resources::machine;
 use crate::node::shared::Shared;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of queues whose statistics are in memory at a time.
-const QUEUES_PER_REQUEST: usize = 4096;
 
 /// Takes samples until the node stops.
 pub(crate) async fn run(shared: Arc<Shared>) {
@@ -56,31 +55,23 @@ async fn measure_files(shared: &Shared) {
 type LengthsByVhost = Map<Arc<str>, [u64; 2]>;
 
 async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
-    let queues = declared_queues(shared, None, None);
-    let (mut totals, mut lengths) = (TotalsByType::default(), LengthsByVhost::default());
-    let mut active = Set::default();
-    for batch in queues.chunks(QUEUES_PER_REQUEST) {
-        let entries: Map<_, _> = batch.iter().map(|queue| (queue.id.0, queue)).collect();
-        let stats = own_queue_stats(shared, batch, false).await;
+    let (mut lengths, mut active) = (LengthsByVhost::default(), Set::default());
+    let sample = |queues: &[QueueStats]| {
+        let topology = shared.topology();
+        for queue in queues {
+            let Some(entry) = topology.queue_by_id(QueueId(queue.id)) else { continue };
+            let [ready, unacked] = lengths.entry(Arc::clone(&entry.vhost)).or_default();
+            (*ready, *unacked) = (*ready + queue.ready, *unacked + queue.unacked);
+        }
+        drop(topology);
+        active.extend(queues.iter().map(|queue| queue.id));
         let now_ms = shared.clock.now_ms();
         shared.statistics.with_histories(|histories| {
-            for queue in &stats {
-                if let Some(entry) = entries.get(&queue.id) {
-                    totals[type_index(entry.settings.queue_type)].add(queue);
-                    let [ready, unacked] = lengths.entry(Arc::clone(&entry.vhost)).or_default();
-                    (*ready, *unacked) = (*ready + queue.ready, *unacked + queue.unacked);
-                }
-                if !queue.counts.is_zero() {
-                    active.insert(queue.id);
-                }
-                histories.record_queue(queue, now_ms);
-            }
+            queues.iter().for_each(|queue| histories.record_queue(queue, now_ms));
         });
-    }
+    };
+    let totals = own_queue_totals(shared, sample).await;
     shared.statistics.with_histories(|histories| histories.retain_queues(|id| active.contains(&id)));
-    for (total, deleted) in totals.iter_mut().zip(shared.statistics.deleted_queue_counts()) {
-        total.counts.add(&deleted);
-    }
     (totals, lengths)
 }
 

@@ -11,23 +11,28 @@ use crate::node::shared::Shared;
 
 /// Sends statistics of the requested queues. Queues of other shards are omitted.
 pub(super) fn reply(slots: &Map<QueueId, Slot>, clock: &Clock, request: QueueStatsRequest) {
+    let now_ms = clock.now_ms();
     let slots = request.queues.iter().filter_map(|id| slots.get(id));
     match request.reply {
         QueueStatsReplyTo::PerQueue(reply) => {
-            send_reply(reply, slots.map(|slot| slot.stats(clock, request.with_consumers)).collect());
+            send_reply(reply, slots.map(|slot| slot.stats(clock, now_ms, request.with_consumers)).collect());
         }
         QueueStatsReplyTo::Totals(reply) => {
-            let mut totals = TotalsByType::default();
+            let (mut totals, mut used) = (TotalsByType::default(), Vec::new());
             for slot in slots {
-                totals[type_index(slot.entry.settings.queue_type)].add(&slot.stats(clock, false));
+                let stats = slot.stats(clock, now_ms, false);
+                totals[type_index(slot.entry.settings.queue_type)].add(&stats);
+                if stats.ready + stats.unacked > 0 || !stats.counts.is_zero() {
+                    used.push(stats);
+                }
             }
-            send_reply(reply, totals);
+            send_reply(reply, (totals, used));
         }
     }
 }
 
 impl Slot {
-    fn stats(&self, clock: &Clock, with_consumers: bool) -> QueueStats {
+    fn stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
         let Self { entry, queue, hot_bytes, .. } = self;
         let (counts, sizes) = (queue.counts(), queue.sizes());
         QueueStats {
@@ -46,14 +51,14 @@ impl Slot {
                 count: counts.consumers,
                 ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
                 active: queue.active_consumer(),
-                capacity: queue.consumer_capacity(clock.now_ms()),
+                capacity: queue.consumer_capacity(now_ms),
             },
             oldest_ms: sizes.oldest_ms,
             head_timestamp_s: sizes.head_timestamp_s,
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
             rates: None,
-            features: queue.feature_stats(clock.now_ms(), &|at_ms| clock.to_unix_ms(at_ms)),
+            features: queue.feature_stats(now_ms, &|at_ms| clock.to_unix_ms(at_ms)),
         }
     }
 

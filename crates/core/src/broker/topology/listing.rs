@@ -175,6 +175,11 @@ impl Topology {
         queues
     }
 
+    /// Returns the queues of all vhosts except internal ones, in any order.
+    pub fn named_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
+        self.vhosts.values().flat_map(|vhost| vhost.queues.values())
+    }
+
     /// Returns the queues of a vhost, sorted by name. Empty if the vhost does not exist.
     #[must_use]
     pub fn queues(&self, vhost: &str) -> Vec<Arc<QueueEntry>> {
