@@ -54,6 +54,10 @@ use crate::storage::{Append, LogHandle};
 /// Limits the delay of all declarations if the store cannot be read.
 const HISTORY_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Rows are written to the cold store in sorted batches, which is cheaper than one by one. Until then they are in the log.
+const ROW_BATCH_BYTES: usize = 256 * 1024;
+const ROW_BATCH_IDLE: Duration = Duration::from_millis(100);
+
 /// Metadata task of a node that is not clustered.
 pub(crate) struct MetadataTask {
     pub(crate) shared: Arc<Shared>,
@@ -70,12 +74,21 @@ impl MetadataTask {
     pub(crate) async fn run(mut self) {
         let mut inputs = Vec::new();
         loop {
-            self.shared.metadata.wait_until_filled().await;
+            let input = self.shared.metadata.wait_until_filled();
+            let mut is_idle = false;
+            if self.cold.batch().is_empty() {
+                input.await;
+            } else {
+                is_idle = tokio::time::timeout(ROW_BATCH_IDLE, input).await.is_err();
+            }
+
             self.shared.metadata.take(&mut inputs);
             for input in inputs.drain(..) {
                 self.handle(input).await;
             }
-            self.store_synced_rows();
+            if is_idle || self.checkpoint.is_some() || self.cold.batch().bytes() >= ROW_BATCH_BYTES {
+                self.store_synced_rows();
+            }
             tokio::task::consume_budget().await;
         }
     }
@@ -134,6 +147,7 @@ impl MetadataTask {
         if self.shared.metadata_sync.index() < self.index {
             return;
         }
+        self.cold.batch().sort();
         self.cold.send();
         if let Some(reply) = self.checkpoint.take() {
             let _ = reply.send(self.index);

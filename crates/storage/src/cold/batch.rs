@@ -181,6 +181,15 @@ impl ColdBatch {
         self.push(ChangeKind::Delete, Family::Default, &keys::group(group, name), &[]);
     }
 
+    /// Sorts the changes by key, so that the store inserts them faster. Changes of the same key keep their order. Does
+    /// nothing if the batch deletes a range.
+    pub fn sort(&mut self) {
+        let Self { changes, bytes, .. } = self;
+        if !changes.iter().any(|change| matches!(change.kind, ChangeKind::DeleteRange)) {
+            changes.sort_by_key(|change| &bytes[change.start..change.split]);
+        }
+    }
+
     /// Appends the changes of another batch.
     pub fn append(&mut self, later: Self) {
         let (bytes, deletions) = (self.bytes.len(), self.deleted_chunks.len());

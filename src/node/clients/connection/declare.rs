@@ -7,6 +7,7 @@ use amq_protocol::protocol::{AMQPClass, exchange, queue};
 use super::consume::queue_not_found;
 use super::context::Context;
 use super::direct_reply::is_reply_name;
+use crate::broker::queue::QueueCounts;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
 use crate::node::admin::events::topology::publish_deletions;
 use crate::node::admin::statistics::ChurnEvent;
@@ -167,8 +168,14 @@ impl Context {
             let applied = self.change_topology(command).await?;
             self.shared.statistics.count_churn(ChurnEvent::QueueDeclared, 1);
             let Some(entry) = applied.outcome.queue else { continue };
-            // As in RabbitMQ, a passive declare counts as use of the queue and restarts `x-expires`.
-            let Some(counts) = self.shared.counts(&entry).await? else { continue };
+            // A new queue is empty, and its shard gets it before any later request.
+            let counts = if applied.outcome.created && self.shared.cluster.is_none() {
+                QueueCounts::default()
+            } else {
+                // As in RabbitMQ, a passive declare counts as use of the queue and restarts `x-expires`.
+                let Some(counts) = self.shared.counts(&entry).await? else { continue };
+                counts
+            };
             self.channel(number)?.last_queue = Some(entry.name.to_string());
             let ok = queue::DeclareOk {
                 queue: entry.name.to_string().into(),

@@ -39,7 +39,10 @@ impl ColdOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(cache);
         table.set_cache_index_and_filter_blocks(true);
-        table.set_bloom_filter(10.0, false);
+        // The other families are mostly read as a whole.
+        if family == Family::Data {
+            table.set_bloom_filter(10.0, false);
+        }
         table.set_format_version(6);
         let mut options = Options::default();
         options.set_block_based_table_factory(&table);
@@ -47,6 +50,8 @@ impl ColdOptions {
         options.set_max_write_buffer_number(2);
         options.set_target_file_size_base(4 << 20);
         options.set_level_compaction_dynamic_level_bytes(true);
+        // Tables contain only keys and small values, so few large compactions are cheaper.
+        options.set_level_zero_file_num_compaction_trigger(8);
         if family == Family::Data {
             options.set_write_buffer_size(self.write_buffer_bytes);
             set_blobs(&mut options);
@@ -65,6 +70,4 @@ fn set_blobs(options: &mut Options) {
     // Automatic garbage collection would move the oldest part of a long backlog at every compaction. See
     // `compaction`.
     options.set_enable_blob_gc(false);
-    // Files of this family contain little more than keys, so few large compactions are cheaper.
-    options.set_level_zero_file_num_compaction_trigger(8);
 }
