@@ -139,11 +139,16 @@ impl Checker {
             && queue.and_then(|queue| self.dead_letter_targets.get(&queue)) == Some(&position.0)
         {
             // Dead letters may be duplicated: the sender may crash before it receives the confirm.
-            self.dead_letters.entry(message).or_default().insert(position);
+            let positions = self.dead_letters.entry(message).or_default();
+            positions.insert(position);
+            let is_first_copy = positions.first() == Some(&position);
             // A delivered message may be rejected before a crash and expire after it: these are different dead letters.
             if !redelivered && !self.positions.contains_key(&message) {
                 let is_first = self.first_dead_letters.insert(message);
                 self.require(is_first, || format!("{message:?} expired twice without the redelivered flag"));
+                self.require(is_first_copy, || {
+                    format!("{message:?} lacks the redelivered flag at {position:?}, after another copy")
+                });
             }
         } else {
             self.require(queue == Some(position.0), || {

@@ -150,6 +150,10 @@ fn an_acknowledged_dead_letter_is_not_lost() {
     assert_reported(begin.clone(), "is lost");
     assert_eq!(problems(begin.into_iter().chain([Observation::AckSent((DEAD_LETTERS, 8))])), "");
     assert_reported([sent(1), dead_letter(DEAD_LETTERS, 6), dead_letter(DEAD_LETTERS, 7)], "expired twice");
+    assert_reported(
+        [sent(1), dead_letter(DEAD_LETTERS, 8), dead_letter(DEAD_LETTERS, 9)],
+        "after another copy",
+    );
     assert_reported([sent(1), dead_letter(QueueId(3), 1)], "published to");
 }
 

@@ -17,6 +17,7 @@ use crate::broker::ids::{GroupId, MailboxLayout, NodeId};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::queue_client::request_batching::RequestBatching;
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::Leadership;
 use crate::replication::has_entries;
 
 /// Links to other nodes.
@@ -56,6 +57,8 @@ pub(crate) struct Cluster {
     /// For each remote mailbox, whether too many dead letters wait for its leader or home node. If so,
     /// further ones stay in their source queues.
     dead_letter_backlogs: Vec<AtomicBool>,
+    /// The highest known term of each group, by its number.
+    terms: Vec<AtomicU64>,
 }
 
 /// Inputs of the task that serves this node's shards to other nodes.
@@ -88,6 +91,7 @@ impl Cluster {
             up_to_date_until_ms: AtomicU64::new(0),
             members: ArcSwap::default(),
             dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
+            terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
         }
     }
 
@@ -153,6 +157,12 @@ impl Cluster {
         if let Some(full) = self.dead_letter_backlogs.get(usize::from(mailbox)) {
             full.store(is_full, Ordering::Release);
         }
+    }
+
+    /// Records that a group has reached a term. Returns its highest known term.
+    pub(crate) fn observe_term(&self, Leadership { group, term }: Leadership) -> u64 {
+        let known = self.terms.get(usize::from(group));
+        known.map_or(term, |known| known.fetch_max(term, Ordering::AcqRel).max(term))
     }
 
     /// Returns the members of the cluster, as far as this node knows.

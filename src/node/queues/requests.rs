@@ -14,7 +14,7 @@ use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
-use crate::broker::ids::QueueId;
+use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::named::Failure;
 use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts, SeqRange};
 use crate::broker::topology::ReplayTarget;
@@ -101,7 +101,7 @@ impl QueueRequest {
     }
 
     pub(crate) fn has_dead_letters(&self) -> bool {
-        matches!(self, Self::Publish { source: PublishSource::DeadLetters, .. })
+        matches!(self, Self::Publish { source, .. } if source.without_leader() == PublishSource::DeadLetters)
     }
 
     /// Whether the requester gets a [`QueueResponse`].
@@ -147,6 +147,28 @@ pub(crate) enum PublishSource {
     Transfer,
     /// Like [`Self::Publisher`], with [`Batch::publisher`]. Since cluster version 2.
     Connection(u32),
+    /// Like [`Self::DeadLetters`] or [`Self::Publisher`], from the leader of a group. Since cluster version 2.
+    Leader {
+        leadership: Leadership,
+        are_dead_letters: bool,
+    },
+}
+
+impl PublishSource {
+    pub(crate) fn without_leader(self) -> Self {
+        match self {
+            Self::Leader { are_dead_letters: true, .. } => Self::DeadLetters,
+            Self::Leader { are_dead_letters: false, .. } => Self::Publisher,
+            source => source,
+        }
+    }
+}
+
+/// A Raft term of a group. It has at most one leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Leadership {
+    pub(crate) group: GroupId,
+    pub(crate) term: u64,
 }
 
 /// `None` means that the queue no longer exists.

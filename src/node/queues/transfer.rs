@@ -5,6 +5,10 @@
 //! 2. [`TransferBatches`] collects the messages for each target.
 //! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
 //! 4. Only then the source settles the message. A crash leaves it in the source, in the targets or in both.
+//!
+//! A new leader of the source repeats unfinished transfers and marks them as duplicates. The originals may still
+//! arrive afterwards, when a partition or pause of the former leader ends. So they name their [`Leadership`], and the
+//! target marks them too if it knows a later one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -17,7 +21,7 @@ use crate::broker::maps::Map;
 use crate::broker::queue::DeathReason;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 use crate::node::shared::Shared;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
@@ -198,6 +202,12 @@ impl TransferBatch {
             Origin::Queue(queue, ..) => Some((queue, message.length())),
             _ => None,
         })
+    }
+
+    /// Names the leader that sends the batch.
+    pub(crate) fn set_leadership(&mut self, leadership: Leadership) {
+        let are_dead_letters = self.source == PublishSource::DeadLetters;
+        self.source = PublishSource::Leader { leadership, are_dead_letters };
     }
 
     pub(crate) fn send(self, shared: &Shared) {

@@ -23,6 +23,9 @@ pub const QUEUE_TABLES: ClusterVersion = 2;
 /// Exchanges with deduplication or recent history work in clusters.
 pub const REPLICATED_EXCHANGES: ClusterVersion = 2;
 
+/// Transfers from a group to other queues name the term of its leader.
+pub const NAMED_LEADERS: ClusterVersion = 2;
+
 /// The newest version that this release supports.
 pub const NEWEST: ClusterVersion = 2;
 /// The oldest version that this release supports.

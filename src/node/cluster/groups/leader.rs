@@ -19,6 +19,7 @@ use crate::node::cluster::queue_requests::{QueueHome, RequestBatch};
 use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
 use crate::node::inputs::{QueueStatsRequest, ShardInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::Leadership;
 use crate::node::queues::requests::{DeleteCondition, QueueRequest, ReplyTo};
 use crate::node::queues::shard::{RecordSink, Shard, ShardStart, record};
 use crate::node::shared::Shared;
@@ -26,6 +27,7 @@ use crate::replication::{Group, shard_of};
 
 /// State of one leadership.
 pub(super) struct Leader {
+    group: GroupId,
     pub(super) term: u64,
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
     shard: Shard,
@@ -82,6 +84,7 @@ impl Leader {
         // The next leader must not rely on what the previous one has recorded at its end.
         let delivers_from = shard.log().append(record::STARTED, Vec::new(), Bytes::new());
         Self {
+            group,
             term,
             mailbox,
             shard,
@@ -233,7 +236,7 @@ impl Leader {
     }
 
     fn serve_until(&mut self, lease_until_ms: u64) {
-        self.shard.set_lease(lease_until_ms);
+        self.shard.set_lease(Leadership { group: self.group, term: self.term }, lease_until_ms);
     }
 
     fn propose(&mut self, group: &mut Group, metadata_index: u64) {

@@ -41,7 +41,7 @@ use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{QueueRequest, ReplyTo};
+use crate::node::queues::requests::{Leadership, QueueRequest, ReplyTo};
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
 use consumers::AttachedConsumers;
@@ -212,6 +212,9 @@ impl QueueClient {
     }
 
     fn leadership_announced(&mut self, leader: Option<NodeId>, term: u64) {
+        if let QueueHome::Group(group) = self.home {
+            self.cluster.observe_term(Leadership { group, term });
+        }
         if self.discovery.is_change(leader, term) {
             self.disconnect();
             self.discovery.set_leader(leader, term);

@@ -81,10 +81,12 @@ impl QueueClient {
         let source = if is_named { PublishSource::Connection(batch.publisher) } else { source };
         // Groups store every message.
         let batch = if self.is_replicated() { batch.into_persistent() } else { batch };
-        let is_stream = source == PublishSource::DeadLetters || self.in_flight.is_stream(&reply_to);
+        let is_stream =
+            source.without_leader() == PublishSource::DeadLetters || self.in_flight.is_stream(&reply_to);
         let is_committed =
             batch::read(&batch.records).is_some_and(|(first, _)| first.role == Role::Committed);
-        let is_deduplicated = source == PublishSource::Publisher && matches!(reply_to, ReplyTo::Tickets(_));
+        let is_deduplicated =
+            source.without_leader() == PublishSource::Publisher && matches!(reply_to, ReplyTo::Tickets(_));
         let mut pending = PendingRequest::new(queue, QueueRequest::Publish { batch, source }, reply_to);
         if is_committed || is_deduplicated {
             // The current round may contain the publisher's request, which waits for this one.

@@ -15,7 +15,8 @@ use crate::broker::batch::{self, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
-use crate::node::queues::requests::{PublishSource, ReplyTo};
+use crate::broker::versions;
+use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
 use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
 use crate::node::shared::Shared;
 
@@ -43,8 +44,8 @@ pub(super) struct Transfers {
     /// Work for transfers in this round.
     round_work: usize,
     pub(super) batches: TransferBatches,
-    /// For groups: until this time no other node can lead, Unix milliseconds.
-    lease_until_ms: u64,
+    /// For groups: the term of this leader, and until when no other node can lead, Unix milliseconds.
+    lease: Option<(Leadership, u64)>,
     /// For groups: batches that must wait until the records up to this index are committed.
     uncommitted: VecDeque<(u64, TransferBatch)>,
     /// By source queue: the full target that blocks its next dead letter.
@@ -326,21 +327,24 @@ impl Shard {
     }
 
     /// For groups: sets the end of the leader lease.
-    pub(crate) fn set_lease(&mut self, until_ms: u64) {
-        self.transfers.lease_until_ms = until_ms;
+    pub(crate) fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
+        self.transfers.lease = Some((leadership, until_ms));
     }
 
     /// Sends the batches. A group waits until their causes are committed, and needs the leader lease.
     pub(super) fn send_transfers(&mut self) {
-        let Transfers { batches, uncommitted, lease_until_ms, .. } = &mut self.transfers;
+        let Transfers { batches, uncommitted, lease, .. } = &mut self.transfers;
         if batches.is_empty() && uncommitted.is_empty() {
             return;
         }
         let mut ready = batches.take();
         if self.log.is_group() {
             uncommitted.extend(ready.drain(..).map(|batch| (self.log.last_index(), batch)));
-            if self.now_ms < *lease_until_ms {
+            if let Some((leadership, _)) = lease.filter(|(_, until_ms)| self.now_ms < *until_ms) {
                 ready.extend(take_up_to(uncommitted, self.log.synced_index()));
+                if !ready.is_empty() && self.shared.topology().cluster_version() >= versions::NAMED_LEADERS {
+                    ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
+                }
             }
             if !uncommitted.is_empty() {
                 self.log.hurry();

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::{Applied, Shard, Slot, exchange_dedup, statistics};
 use crate::broker::arguments::QueueType;
 use crate::broker::arguments::describe_object;
-use crate::broker::batch::Batch;
+use crate::broker::batch::{self, Batch};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::deduplication::Id;
 use crate::broker::ids::{Home, QueueId};
@@ -213,11 +213,18 @@ impl Shard {
     fn publish(
         &mut self,
         id: QueueId,
-        batch: Batch,
+        mut batch: Batch,
         source: PublishSource,
         mut reply_to: ReplyTo,
         now_ms: u64,
     ) {
+        if let (PublishSource::Leader { leadership, .. }, Some(cluster)) = (source, &self.shared.cluster)
+            && leadership.term < cluster.observe_term(leadership)
+        {
+            // The next leader may have sent these messages already.
+            batch.records = batch::mark_as_duplicates(&batch.records);
+        }
+        let source = source.without_leader();
         let count = batch.count;
         self.memory.batch_received(batch.records.len());
         let command = match source {

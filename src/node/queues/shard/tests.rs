@@ -13,7 +13,7 @@ use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
-use crate::node::queues::requests::QueueRequest;
+use crate::node::queues::requests::{Leadership, QueueRequest};
 use crate::node::queues::transfer::{Origin, Ticket};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
@@ -21,6 +21,7 @@ use crate::storage::{ColdStore, Log, LogOptions};
 
 const NOW_MS: u64 = 1_000_000;
 const MIB: usize = 1 << 20;
+const LEADERSHIP: Leadership = Leadership { group: 1, term: 1 };
 
 struct TestShard {
     shard: Shard,
@@ -113,7 +114,7 @@ impl TestShard {
 #[test]
 fn many_small_queues_are_spilled_under_memory_pressure() {
     let (mut test, _) = TestShard::new();
-    test.shard.set_lease(u64::MAX);
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
     for number in 0..1000 {
         let id = test.add_source(&number.to_string());
         test.enqueue(id, 8 * 1024, NOW_MS + 1000);
@@ -132,7 +133,7 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     const COUNT: u64 = 128;
     let (mut test, target) = TestShard::new();
     let source = test.add_source("source");
-    test.shard.set_lease(u64::MAX);
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
     let due_at_ms = NOW_MS + 1000;
     for _ in 0..COUNT {
         test.enqueue(source, MIB / 4, due_at_ms);
@@ -157,7 +158,7 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
 fn queue_with_few_dead_letters_does_not_wait_for_one_with_many() {
     let (mut test, _) = TestShard::new();
     let (few, many) = (test.add_source("few"), test.add_source("many"));
-    test.shard.set_lease(u64::MAX);
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
     let due_at_ms = NOW_MS + 1000;
     for (id, length) in [(few, 1), (many, MIB / 4)] {
         test.enqueue(id, length, due_at_ms);
@@ -177,7 +178,7 @@ fn queue_with_few_dead_letters_does_not_wait_for_one_with_many() {
 fn queues_with_many_dead_letters_take_turns() {
     let (mut test, _) = TestShard::new();
     let (many, few) = (test.add_source("many"), test.add_source("few"));
-    test.shard.set_lease(u64::MAX);
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
     let due_at_ms = NOW_MS + 1000;
     (0..30).for_each(|_| test.enqueue(many, MIB / 10, due_at_ms));
     test.enqueue(few, 1, due_at_ms);

@@ -7,8 +7,9 @@ use super::message_count;
 use crate::broker::batch::read;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::topology::Command;
+use crate::node::cluster::queue_requests::Response;
 use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
 
 #[test]
 fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
@@ -41,14 +42,12 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     shared.shard(target).take(&mut sent);
     let mut bodies = Vec::new();
     for input in sent {
-        let ShardInput::Request(
-            _,
-            QueueRequest::Publish { batch, source: PublishSource::DeadLetters },
-            ReplyTo::Tickets(tickets),
-        ) = input
+        let ShardInput::Request(_, QueueRequest::Publish { batch, source }, ReplyTo::Tickets(tickets)) =
+            input
         else {
             panic!("{input:?}")
         };
+        assert_eq!(source.without_leader(), PublishSource::DeadLetters);
         let mut records = &batch.records[..];
         while let Some((message, length)) = read(records) {
             bodies.extend_from_slice(message.body);
@@ -58,4 +57,28 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
     }
     assert_eq!(bodies, b"abcd", "each message is sent once and in order");
     assert_eq!(message_count(&mut cluster, queue), 0);
+}
+
+#[test]
+fn dead_letters_of_a_former_leader_are_marked_as_duplicates() {
+    let mut cluster = TestCluster::new();
+    let queue = cluster.declare("q");
+    let leader = cluster.leader();
+    let mut session = Session::new(leader);
+    for (body, term) in [("a", 100), ("b", 101), ("c", 100), ("d", 101)] {
+        let QueueRequest::Publish { batch, .. } = publish(&[body]) else { panic!() };
+        let source =
+            PublishSource::Leader { leadership: Leadership { group: 1, term }, are_dead_letters: true };
+        session.request(&cluster, leader, queue, QueueRequest::Publish { batch, source });
+    }
+    session.request(&cluster, leader, queue, consume(5, false));
+    cluster.advance(500);
+    let mut marks = Vec::new();
+    for answer in &cluster.answers[&leader] {
+        let Response::Deliver(delivery) = answer else { continue };
+        let records =
+            delivery.entries.iter().filter_map(|entry| read(&delivery.data[entry.offset as usize..]));
+        marks.extend(records.map(|(message, _)| message.may_be_duplicate));
+    }
+    assert_eq!(marks, [false, false, true, false]);
 }

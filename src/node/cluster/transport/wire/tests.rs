@@ -18,6 +18,7 @@ use crate::node::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
+use crate::node::queues::requests::Leadership;
 use crate::node::queues::requests::{
     ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
 };
@@ -125,6 +126,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         PublishSource::DeadLetters,
         PublishSource::Transfer,
         PublishSource::Connection(0),
+        PublishSource::Leader { leadership: Leadership { group: 3, term: 300 }, are_dead_letters: true },
     ]);
     let publish = (vec(0..6000usize, 0..5), source)
         .prop_map(|(bodies, source)| QueueRequest::Publish { batch: batch(&bodies), source });

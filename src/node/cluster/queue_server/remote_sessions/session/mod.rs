@@ -274,7 +274,7 @@ impl RemoteSession {
         if !matches!(request.operation, QueueRequest::Noop) && self.is_pending(number) {
             return;
         }
-        if let QueueRequest::Publish { batch, source: PublishSource::DeadLetters } = &request.operation {
+        if let Some(batch) = request.operation.batch().filter(|_| request.operation.has_dead_letters()) {
             let positions = self.progress.take_rejected(number);
             if !positions.is_empty() {
                 return self.resend_dead_letters(number, request.queue, batch, &positions, send);
