@@ -140,7 +140,7 @@ pub struct Limits {
     pub transaction_bytes_max: usize,
     /// Maximum number of steps for routing one message; 0 means no limit.
     pub routing_steps_max: usize,
-    /// Maximum processor time for matching a new policy with all names in its vhost.
+    /// Maximum processor time for matching the names in a vhost for one change of a policy.
     pub policy_match_ms: u64,
     /// Maximum number of copies of one message that automatic dead-lettering may create.
     pub dead_letter_copies_max: u32,
@@ -179,6 +179,9 @@ pub struct Memory {
     pub large_messages_bytes: usize,
     /// Limit for the IDs of deduplicated messages. Above it, the oldest are forgotten.
     pub message_ids_bytes: usize,
+    /// Limit for the queues, exchanges and bindings of a vhost, and again for its consumers; 0 means a share of
+    /// the memory limit.
+    pub vhost_bytes: usize,
     /// Memory use of the process above which publishers are blocked; 0 means a share of the machine's memory.
     pub limit_bytes: u64,
 }
@@ -189,6 +192,7 @@ impl Memory {
             messages_bytes: section.number("messages_bytes", 1 << 20..=1 << 40)?,
             large_messages_bytes: section.number("large_messages_bytes", 1 << 20..=1 << 40)?,
             message_ids_bytes: section.number("message_ids_bytes", 1 << 20..=1 << 40)?,
+            vhost_bytes: section.number("vhost_bytes", 0..=1 << 40)?,
             limit_bytes: section.number("limit_bytes", 0..=1 << 40)?,
         })
     }

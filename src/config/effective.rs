@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use toml::{Table, Value};
 
 /// Settings that a reload applies without a restart. Most of them affect new connections only.
-const RELOADABLE: [&str; 14] = [
+const RELOADABLE: [&str; 15] = [
     "limits.channel_max",
     "limits.consumer_timeout_ms",
     "limits.frame_max_bytes",
@@ -19,6 +19,7 @@ const RELOADABLE: [&str; 14] = [
     "proxy_protocol.trusted",
     "disk.free_bytes_min",
     "memory.limit_bytes",
+    "memory.vhost_bytes",
     "security.loopback_users",
     "security.oauth2",
 ];

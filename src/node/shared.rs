@@ -98,7 +98,7 @@ impl Shared {
 
         Self {
             live_config: ArcSwap::from_pointee(config.clone()),
-            clients: Clients::new(&config),
+            clients: Clients::new(&config, layout.shards),
             logins: Logins::new(&config),
             resources: Resources::new(&config),
             admin: Admin::default(),
@@ -201,6 +201,11 @@ impl Shared {
         self.share_of(usize::try_from(self.config.memory.messages_bytes).unwrap_or(usize::MAX))
     }
 
+    /// Returns the current value of `memory.vhost_bytes`.
+    pub(crate) fn vhost_bytes_max(&self) -> usize {
+        self.resources.vhost_bytes_max(&self.live_config.load())
+    }
+
     /// Divides memory equally among all shards and groups.
     pub(crate) fn share_of(&self, bytes: usize) -> usize {
         let groups = self.cluster.as_ref().map_or(0, |cluster| cluster.groups.len());
@@ -251,7 +256,7 @@ impl Shared {
         user: &str,
         command: topology::Command,
     ) -> Result<AppliedCommand, AmqpError> {
-        self.topology().check_arguments_known(&command)?;
+        self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
         let events = PendingEvents::prepare(self, user, &command);
         let (reply, answer) = oneshot::channel();

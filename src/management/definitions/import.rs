@@ -208,7 +208,8 @@ fn apply_on_copy(topology: &mut Topology, step: ParsedStep, kind: &'static str) 
     };
     let mut is_new = false;
     for command in std::mem::take(&mut step.commands) {
-        match topology.apply(command) {
+        // Only the node knows its limit for the memory.
+        match topology.check_request(&command, usize::MAX).and_then(|()| topology.apply(command)) {
             Ok(outcome) => is_new |= outcome.created,
             Err(error) => return report_step(kind, step, Err(error.into())),
         }

@@ -15,8 +15,8 @@ pub(crate) struct ConnectionRegistry(Mutex<RegistryState>);
 #[derive(Debug, Default)]
 struct RegistryState {
     connections: Map<ConnectionId, RegisteredConnection>,
-    /// Number of connections by vhost; without entries of 0.
-    vhosts: Map<Arc<str>, u64>,
+    /// Only vhosts with connections.
+    vhosts: Map<Arc<str>, VhostCounts>,
     users: Map<Arc<str>, UserCounts>,
 }
 
@@ -26,6 +26,13 @@ struct RegisteredConnection {
     vhost: Arc<str>,
     user: Arc<str>,
     channels: u64,
+    consumer_bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct VhostCounts {
+    connections: u64,
+    consumer_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +53,7 @@ impl ConnectionRegistry {
         (user, user_limits): (&str, UserLimits),
     ) -> Result<(), AmqpError> {
         let mut state = self.lock();
-        let in_vhost = state.vhosts.get(vhost).copied().unwrap_or(0);
+        let in_vhost = state.vhosts.get(vhost).map_or(0, |counts| counts.connections);
         if let Some(most) = vhost_limits.max_connections.filter(|most| in_vhost >= *most) {
             return Err(not_allowed(format!(
                 "access to vhost '{vhost}' refused for user '{user}': connection limit ({most}) is reached"
@@ -59,22 +66,26 @@ impl ConnectionRegistry {
             )));
         }
         let (vhost, user): (Arc<str>, Arc<str>) = (vhost.into(), user.into());
-        *state.vhosts.entry(Arc::clone(&vhost)).or_default() += 1;
+        state.vhosts.entry(Arc::clone(&vhost)).or_default().connections += 1;
         state.users.entry(Arc::clone(&user)).or_default().connections += 1;
-        let connection = RegisteredConnection { link: Arc::clone(link), vhost, user, channels: 0 };
+        let connection =
+            RegisteredConnection { link: Arc::clone(link), vhost, user, channels: 0, consumer_bytes: 0 };
         state.connections.insert(link.id, connection);
         Ok(())
     }
 
-    /// Removes a connection and its channels. Has no effect if it is not registered.
+    /// Removes a connection with its channels and consumers. Has no effect if it is not registered.
     pub(crate) fn unregister(&self, id: ConnectionId) {
         let mut state = self.lock();
-        let Some(RegisteredConnection { vhost, user, channels, .. }) = state.connections.remove(&id) else {
+        let Some(RegisteredConnection { vhost, user, channels, consumer_bytes, .. }) =
+            state.connections.remove(&id)
+        else {
             return;
         };
-        if let Some(count) = state.vhosts.get_mut(&vhost) {
-            *count -= 1;
-            if *count == 0 {
+        if let Some(counts) = state.vhosts.get_mut(&vhost) {
+            counts.connections -= 1;
+            counts.consumer_bytes -= consumer_bytes;
+            if counts.connections == 0 {
                 state.vhosts.remove(&vhost);
             }
         }
@@ -116,6 +127,45 @@ impl ConnectionRegistry {
         connection.channels -= 1;
         if let Some(counts) = users.get_mut(&connection.user) {
             counts.channels -= 1;
+        }
+    }
+
+    /// Checks that a new consumer fits beside the others of its vhost on this node.
+    ///
+    /// # Errors
+    /// 406 if they would need more than `bytes_max`.
+    pub(crate) fn check_consumer(
+        &self,
+        vhost: &str,
+        bytes: usize,
+        bytes_max: usize,
+    ) -> Result<(), AmqpError> {
+        if self.lock().vhosts.get(vhost).map_or(0, |counts| counts.consumer_bytes) + bytes <= bytes_max {
+            return Ok(());
+        }
+        let text = format!(
+            "the consumers in vhost '{vhost}' need more than {bytes_max} bytes: cancel some, or raise \
+             memory.vhost_bytes"
+        );
+        Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
+    }
+
+    /// Counts the memory of a new consumer.
+    pub(crate) fn add_consumer(&self, id: ConnectionId, bytes: usize) {
+        self.update_consumer_bytes(id, |total| total + bytes);
+    }
+
+    pub(crate) fn remove_consumer(&self, id: ConnectionId, bytes: usize) {
+        self.update_consumer_bytes(id, |total| total - bytes);
+    }
+
+    fn update_consumer_bytes(&self, id: ConnectionId, update: impl Fn(usize) -> usize) {
+        let mut state = self.lock();
+        let RegistryState { connections, vhosts, .. } = &mut *state;
+        let Some(connection) = connections.get_mut(&id) else { return };
+        connection.consumer_bytes = update(connection.consumer_bytes);
+        if let Some(counts) = vhosts.get_mut(&connection.vhost) {
+            counts.consumer_bytes = update(counts.consumer_bytes);
         }
     }
 

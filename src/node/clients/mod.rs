@@ -25,6 +25,7 @@ pub(crate) mod tls;
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use tokio::sync::Semaphore;
 
 use crate::broker::ids::ConnectionId;
 use crate::config::Config;
@@ -43,15 +44,18 @@ pub(crate) struct Clients {
     pub(crate) registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
     pub(crate) replies: Replies,
+    /// Connections with expensive routing wait here, so that only about one of them for each thread is ready to run.
+    routing_turns: Semaphore,
 }
 
 impl Clients {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config, shards: u16) -> Self {
         Self {
             slots: ConnectionSlots::new(config.listener.connections_max),
             links: DashMap::new(),
             registry: ConnectionRegistry::default(),
             replies: Replies::default(),
+            routing_turns: Semaphore::new(usize::from(shards.max(1))),
         }
     }
 }

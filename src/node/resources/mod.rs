@@ -18,6 +18,11 @@ use crate::node::queues::full_queues::FullQueues;
 use large_message_budget::LargeMessageBudget;
 use resource_alarm::ResourceAlarms;
 
+/// Default memory limit in percent of the machine's memory, as in RabbitMQ 4.
+const MEMORY_LIMIT_PERCENT: u64 = 60;
+/// Lowest default for `memory.vhost_bytes`. An operator may set a low memory limit to block publishers.
+const VHOST_BYTES_MIN: usize = 64 << 20;
+
 /// The limits that concern all tasks of a node.
 #[derive(Debug)]
 pub(crate) struct Resources {
@@ -26,6 +31,8 @@ pub(crate) struct Resources {
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
+    /// Memory of the machine or container, if it is known.
+    machine_bytes: Option<u64>,
 }
 
 impl Resources {
@@ -35,6 +42,25 @@ impl Resources {
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
+            machine_bytes: machine::memory_bytes(),
+        }
+    }
+
+    /// Returns the memory use at which the alarm begins.
+    fn memory_limit_bytes(&self, config: &Config) -> u64 {
+        match config.memory.limit_bytes {
+            0 => self.machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * MEMORY_LIMIT_PERCENT),
+            bytes => bytes,
+        }
+    }
+
+    /// Returns the memory that the objects of a vhost may need. Its consumers may need the same again.
+    pub(crate) fn vhost_bytes_max(&self, config: &Config) -> usize {
+        match config.memory.vhost_bytes {
+            0 => usize::try_from(self.memory_limit_bytes(config) / 4)
+                .unwrap_or(usize::MAX)
+                .max(VHOST_BYTES_MIN),
+            bytes => bytes,
         }
     }
 }

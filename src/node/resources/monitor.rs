@@ -18,19 +18,10 @@ use crate::protocol::reply_code::ReplyCode;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECKS_PER_SECOND: u32 = 5;
 
-/// Default memory limit in percent of the machine's memory, as in RabbitMQ 4.
-const MEMORY_LIMIT_PERCENT: u64 = 60;
-
 /// Checks memory and disk until the node ends.
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let machine_bytes = machine::memory_bytes();
-    let mut monitor = ResourceMonitor {
-        machine_bytes,
-        memory_limit_bytes: 0,
-        shared,
-        has_warned: false,
-        checks_until_report: 0,
-    };
+    let mut monitor =
+        ResourceMonitor { memory_limit_bytes: 0, shared, has_warned: false, checks_until_report: 0 };
     loop {
         monitor.update_memory_limit();
         monitor.trim_allocator();
@@ -44,7 +35,6 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 
 struct ResourceMonitor {
     shared: Arc<Shared>,
-    machine_bytes: Option<u64>,
     memory_limit_bytes: u64,
     /// Warn only once if a value cannot be measured.
     has_warned: bool,
@@ -55,12 +45,9 @@ struct ResourceMonitor {
 impl ResourceMonitor {
     /// Applies the configured limit, which may change at runtime.
     fn update_memory_limit(&mut self) {
-        let limit_bytes = match self.shared.live_config.load().memory.limit_bytes {
-            0 => self.machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * MEMORY_LIMIT_PERCENT),
-            bytes => bytes,
-        };
+        let limit_bytes = self.shared.resources.memory_limit_bytes(&self.shared.live_config.load());
         if limit_bytes != self.memory_limit_bytes {
-            let machine_bytes = self.machine_bytes;
+            let machine_bytes = self.shared.resources.machine_bytes;
             tracing::info!(
                 limit_bytes,
                 machine_bytes,

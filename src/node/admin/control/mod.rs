@@ -4,7 +4,7 @@
 //! returns.
 //!
 //! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
-//! - `policies`: checks and side effects of new policies
+//! - `policies`: checks and side effects of changes of policies
 //! - `cluster`, `messages`, `permissions`, `statistics`: one handle each, which [`Control`] provides
 
 mod cluster;
@@ -148,15 +148,7 @@ impl Control {
     /// # Errors
     /// Fails if the command is invalid; nothing has changed then.
     pub async fn apply(&self, command: Command) -> Result<bool, ControlError> {
-        if let Command::SetPolicy { vhost, spec, .. } = &command {
-            let names = self.topology().object_names(vhost);
-            policies::check_match_time(
-                vhost,
-                &names,
-                &spec.pattern,
-                self.shared.config.limits.policy_match_ms,
-            )?;
-        }
+        policies::check_match_time(&self.shared, &command)?;
         if matches!(command, Command::PutShovel { .. }) {
             self.check_shovels_available()?;
         }

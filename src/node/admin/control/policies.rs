@@ -1,18 +1,18 @@
-//! Checks and side effects of new policies.
+//! Checks and side effects of changes of policies.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{ControlError, QueueSpec};
-use crate::broker::policy::Pattern;
-use crate::broker::topology::{Command, Topology};
+use crate::broker::policy::{Pattern, Policy};
+use crate::broker::topology::{Command, MatchedObject, Topology};
 use crate::broker::trace;
 use crate::node::clock::thread_cpu_time;
+use crate::node::shared::Shared;
 
-/// Names to match between two checks of the time.
-const NAMES_PER_TIME_CHECK: usize = 64;
+/// Matches of a name with a pattern between two checks of the time.
+const MATCHES_PER_TIME_CHECK: usize = 256;
 
 /// Limit for a new trace stream. A policy can change it.
 const TRACE_BYTES: i64 = 1 << 30;
@@ -28,32 +28,73 @@ pub(super) fn missing_trace_stream(command: &Command, topology: &Topology) -> Op
     (is_traced && topology.queue(vhost, trace::STREAM).is_none()).then(|| spec.declare(vhost, trace::STREAM))
 }
 
-/// Checks that a policy's pattern can be matched with all names in its vhost within
-/// `limits.policy_match_ms`. Each declaration and each restart matches it again.
+/// Checks that the names in a vhost can be matched within `limits.policy_match_ms` for a change of a policy. The
+/// metadata task repeats this work, and all declarations wait for it.
 ///
 /// # Errors
 /// Names the limit, and the first name that takes too long by itself.
-pub(super) fn check_match_time(
-    vhost: &str,
-    names: &[Arc<str>],
-    pattern: &str,
-    limit_ms: u64,
-) -> Result<(), ControlError> {
-    // Invalid patterns are reported together with the other faults of the policy.
-    let Ok(pattern) = Pattern::new(pattern.to_owned()) else { return Ok(()) };
-    // Other threads may use the processor in the meantime.
-    let started = thread_cpu_time();
-    for names in names.chunks(NAMES_PER_TIME_CHECK) {
-        if let Some(name) = names.iter().find(|name| pattern.try_match(name).is_none()) {
-            let text = format!("pattern takes too long to match the name '{name}'; use a simpler one");
-            return Err(ControlError::Invalid(text));
-        }
-        if thread_cpu_time() - started > Duration::from_millis(limit_ms) {
-            return Err(ControlError::Invalid(format!(
-                "pattern takes more than {limit_ms} ms to match all names in vhost '{vhost}' \
+pub(super) fn check_match_time(shared: &Shared, command: &Command) -> Result<(), ControlError> {
+    let (Command::SetPolicy { vhost, scope, name, .. } | Command::ClearPolicy { vhost, scope, name }) =
+        command
+    else {
+        return Ok(());
+    };
+    let limit_ms = shared.config.limits.policy_match_ms;
+    let (mut policies, objects) = shared.topology().policy_matches(vhost, *scope);
+    policies.remove(name);
+    if let Command::SetPolicy { spec, .. } = command {
+        Pattern::check_size(&spec.pattern).map_err(ControlError::Invalid)?;
+        // The faults of the policy are reported when the command is applied.
+        let Ok(policy) = Policy::new(name, *scope, spec.clone()) else { return Ok(()) };
+        // Also the names that other policies hide for now.
+        let mut timer = MatchTimer::start(limit_ms);
+        for MatchedObject { name, .. } in &objects {
+            if policy.pattern.try_match(name).is_none() {
+                let text = format!("pattern takes too long to match the name '{name}'; use a simpler one");
+                return Err(ControlError::Invalid(text));
+            }
+            if timer.is_over_after(1) {
+                return Err(ControlError::Invalid(format!(
+                    "pattern takes more than {limit_ms} ms to match all names in vhost '{vhost}' \
                      (limits.policy_match_ms); use a simpler one"
+                )));
+            }
+        }
+        policies.insert(policy);
+    }
+    // The names that lose the policy are matched with the policies after it.
+    let (mut timer, matches) = (MatchTimer::start(limit_ms), policies.iter().count());
+    for object in objects.iter().filter(|object| object.policy.as_ref().is_some_and(|it| *it.name == **name))
+    {
+        std::hint::black_box(policies.find_again(object.kind, &object.name, object.policy.as_ref()));
+        if timer.is_over_after(matches) {
+            return Err(ControlError::Invalid(format!(
+                "the policies after '{name}' take more than {limit_ms} ms to match its names in vhost '{vhost}' \
+                 (limits.policy_match_ms); delete the slow ones first, from the lowest priority up"
             )));
         }
     }
     Ok(())
+}
+
+/// Measures the processor time of this thread, because other threads may use the processor in the meantime.
+struct MatchTimer {
+    end: Duration,
+    /// Matches since the time was last read.
+    matches: usize,
+}
+
+impl MatchTimer {
+    fn start(limit_ms: u64) -> Self {
+        Self { end: thread_cpu_time() + Duration::from_millis(limit_ms), matches: 0 }
+    }
+
+    fn is_over_after(&mut self, matches: usize) -> bool {
+        self.matches += matches;
+        if self.matches < MATCHES_PER_TIME_CHECK {
+            return false;
+        }
+        self.matches = 0;
+        thread_cpu_time() > self.end
+    }
 }

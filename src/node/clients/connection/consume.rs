@@ -17,7 +17,7 @@ use crate::broker::channel::unacked::DeliverySource;
 use crate::broker::delivery_count;
 use crate::broker::ids::{Home, TargetQueue};
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
-use crate::broker::topology::QueueEntry;
+use crate::broker::topology::{QueueEntry, consumer_bytes};
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
 use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
@@ -102,6 +102,8 @@ impl Session {
         }
         self.context.access.check_read(ObjectKind::Queue, &name)?;
         let entry = self.context.find_queue(name)?;
+        let (bytes, bytes_max) = (consumer_bytes(&consume.arguments), self.context.shared.vhost_bytes_max());
+        self.context.shared.clients.registry.check_consumer(&entry.vhost, bytes, bytes_max)?;
         let timeout_ms = consumer_timeout(&consume.arguments, &entry)?;
         let spec = self.consumer_spec(number, &consume, &entry)?;
         let (id, window_bytes) = (spec.id, spec.window_bytes);

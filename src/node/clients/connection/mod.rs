@@ -65,6 +65,9 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 /// After this time, output is written before further requests are handled.
 const HANDLING_TIME_MAX_MS: u64 = 1000;
 
+/// After a turn with expensive routing, a connection waits for each of its turns during this time.
+const EXPENSIVE_ROUTING_MS: u64 = 1000;
+
 /// An idle connection frees its buffers after this time.
 const IDLE_AFTER_MS: u64 = 1000;
 
@@ -109,6 +112,8 @@ struct Client {
     /// Received input is left, because too much output is queued or handling it was too much work for one
     /// turn. The socket does not signal readiness for it.
     has_unhandled_inputs: bool,
+    /// Until this time the connection takes turns with the others whose routing is expensive.
+    takes_turns_until_ms: u64,
 }
 
 impl Client {
@@ -129,6 +134,7 @@ impl Client {
             has_released_buffers: false,
             is_socket_ended: false,
             has_unhandled_inputs: false,
+            takes_turns_until_ms: 0,
         }
     }
 
@@ -174,7 +180,10 @@ impl Client {
                 continue;
             }
             if self.session.may_read() && std::mem::take(&mut self.has_unhandled_inputs) {
-                tokio::task::yield_now().await;
+                // After expensive routing, the next turn begins with a yield.
+                if !self.session.publisher.is_turn_over() {
+                    tokio::task::yield_now().await;
+                }
                 continue;
             }
             self.release_buffers();
@@ -264,7 +273,20 @@ impl Client {
         self.session.release_buffers();
     }
 
+    /// Waits behind the other connections with expensive routing, and then until all other tasks have run. If all
+    /// these connections were ready to run, other users would wait for each of them.
+    async fn wait_for_routing_turn(&mut self) {
+        let permit = self.session.context.shared.clients.routing_turns.acquire().await;
+        tokio::task::yield_now().await;
+        // Not kept during the turn, which may wait for other things.
+        drop(permit);
+        self.session.refresh_time();
+    }
+
     async fn handle_inputs(&mut self) {
+        if self.session.context.now_ms < self.takes_turns_until_ms && self.consumed < self.read.len() {
+            self.wait_for_routing_turn().await;
+        }
         let respects_alarms = self.session.block.respects_alarms(&self.session.context.shared);
         let uses_cache = self.session.publisher.begin_turn(&self.session.context) && !respects_alarms;
         let until_ms = self.session.context.now_ms + HANDLING_TIME_MAX_MS;
@@ -321,6 +343,9 @@ impl Client {
             }
         }
         self.inbound.recycle_content();
+        if self.session.publisher.is_turn_over() {
+            self.takes_turns_until_ms = self.session.context.now_ms + EXPENSIVE_ROUTING_MS;
+        }
         self.has_unhandled_inputs = self.session.context.output.is_full()
             || self.session.context.now_ms >= until_ms
             || self.session.publisher.is_turn_over();

@@ -61,6 +61,9 @@ impl Destinations {
         entry.hops.remove(binding.hop);
         if entry.hops.is_empty() {
             self.entries.remove(index);
+            if self.entries.capacity() > 4 * self.entries.len() + 16 {
+                self.entries.shrink_to_fit();
+            }
         }
     }
 }

@@ -22,6 +22,10 @@ impl Direct {
         hop_set.remove(binding.hop);
         if hop_set.is_empty() {
             self.by_key.remove(binding.key);
+            // Removed bindings no longer count against the memory of the vhost.
+            if self.by_key.capacity() > 4 * self.by_key.len() + 16 {
+                self.by_key.shrink_to_fit();
+            }
         }
     }
 

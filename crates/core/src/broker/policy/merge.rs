@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use super::Policy;
+use super::{Policy, PolicyScope};
 use crate::broker::arguments::{integer, merge_delivery_limits};
 
 /// The policies that apply to one queue or exchange.
@@ -17,6 +17,13 @@ pub struct EffectivePolicy {
 }
 
 impl EffectivePolicy {
+    pub(in crate::broker) fn in_scope(&self, scope: PolicyScope) -> Option<&Arc<Policy>> {
+        match scope {
+            PolicyScope::User => self.policy.as_ref(),
+            PolicyScope::Operator => self.operator_policy.as_ref(),
+        }
+    }
+
     /// Whether the key `trace` is set.
     #[must_use]
     pub fn is_traced(&self) -> bool {

@@ -26,12 +26,12 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// Compiles a pattern.
+    /// Compiles a pattern of any size. A new one must have passed [`Self::check_size`].
     ///
     /// # Errors
     /// The problem in RabbitMQ's words.
     pub fn new(text: String) -> Result<Self, String> {
-        let compiled_bytes = Self::check_size(&text)?;
+        let compiled_bytes = estimate_text_bytes(&text).min(COMPILED_BYTES_MAX);
         let regex = RegexBuilder::new(&text).backtrack_limit(BACKTRACK_LIMIT).build();
         let regex = regex.map_err(|error| {
             let (reason, at) = reason(&error, text.len());
@@ -44,15 +44,14 @@ impl Pattern {
     ///
     /// # Errors
     /// If the pattern is too large. Other problems are found when it is compiled.
-    pub fn check_size(text: &str) -> Result<usize, String> {
+    pub fn check_size(text: &str) -> Result<(), String> {
         if text.len() > PATTERN_BYTES_MAX {
             return Err(format!("pattern must not exceed {PATTERN_BYTES_MAX} bytes"));
         }
-        let bytes = Expr::parse_tree(text).map_or(0, |tree| estimate_bytes(&tree.expr));
-        if bytes > COMPILED_BYTES_MAX {
+        if estimate_text_bytes(text) > COMPILED_BYTES_MAX {
             return Err("pattern needs too much memory; use fewer or shorter repetitions".to_owned());
         }
-        Ok(bytes)
+        Ok(())
     }
 
     pub(in crate::broker) fn compiled_bytes(&self) -> usize {
@@ -75,6 +74,10 @@ impl Pattern {
     pub fn matches(&self, name: &str) -> bool {
         self.try_match(name).unwrap_or(false)
     }
+}
+
+fn estimate_text_bytes(text: &str) -> usize {
+    Expr::parse_tree(text).map_or(0, |tree| estimate_bytes(&tree.expr))
 }
 
 /// Returns the memory for a part of a compiled pattern. A repetition contains a copy for each count.

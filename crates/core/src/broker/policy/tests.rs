@@ -121,11 +121,12 @@ fn patterns_and_apply_to_are_validated() {
 fn patterns_that_need_much_memory_are_refused() {
     let lookaheads = (20..40).map(|count| format!(r"(?=[\w.]{{0,{count}}}\d)")).collect::<Vec<_>>().join("|");
     for pattern in [&lookaheads, r"(\w{1,50}\d){3}", r"\pL{150,}", "(a{400}){400}", r"(a)(\g<1>\g<1>)\g<2>"] {
-        let error = Pattern::new(pattern.to_owned()).unwrap_err();
+        let error = Pattern::check_size(pattern).unwrap_err();
         assert!(error.starts_with("pattern needs too much memory"), "{pattern}: {error}");
     }
     let names = (0..400).map(|number| format!("queue{number}")).collect::<Vec<_>>().join("|");
     for pattern in [&names, r"^[\w.-]{1,100}$", "^[a-z0-9._-]{1,255}$", "^.{0,255}$", r"^((?!dlq).)*$"] {
+        Pattern::check_size(pattern).unwrap();
         Pattern::new(pattern.to_owned()).unwrap();
     }
 }

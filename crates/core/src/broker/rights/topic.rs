@@ -14,6 +14,13 @@ pub struct TopicPermissionSpec {
     pub read: String,
 }
 
+impl TopicPermissionSpec {
+    /// Returns the patterns for writing and reading that apply to a user in a vhost.
+    pub(in crate::broker) fn patterns(&self, user: &str, vhost: &str) -> [String; 2] {
+        [&self.write, &self.read].map(|pattern| substitute(pattern, user, vhost))
+    }
+}
+
 /// Compiled patterns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicPermission {
@@ -28,8 +35,7 @@ impl TopicPermission {
     /// # Errors
     /// The reason why a pattern is invalid.
     pub fn new(spec: TopicPermissionSpec, user: &str, vhost: &str) -> Result<Self, String> {
-        let [write, read] =
-            [&spec.write, &spec.read].map(|pattern| NamePattern::new(substitute(pattern, user, vhost)));
+        let [write, read] = spec.patterns(user, vhost).map(NamePattern::new);
         Ok(Self { write: write?, read: read?, spec })
     }
 

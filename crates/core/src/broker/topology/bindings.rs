@@ -15,7 +15,7 @@ use crate::protocol::table;
 use super::errors::{self, without_line_breaks};
 use super::exchanges::clean_name;
 use super::internal_queues::{HistoryReplay, ReplayTarget};
-use super::large_arguments::binding_bytes;
+use super::memory::binding_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{BindingEntry, Change, Destination, Outcome, QueueEntry, Row};
@@ -98,7 +98,6 @@ impl Vhost {
         if self.bindings.contains(&binding) {
             return Ok(outcome);
         }
-        self.large_arguments.check(binding_bytes(&binding.key, &binding.arguments), &self.name)?;
         if queues.persists(self.is_durable(&binding)) {
             outcome.changes.push(Change::Put(self.binding_row(&binding, queues)));
         }
@@ -115,12 +114,7 @@ impl Vhost {
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
         let mut outcome = Outcome::default();
-        let Some(source) = self.exchanges.find(&request.source) else { return Ok(outcome) };
-        let Ok((destination, queue)) = self.destination(&request.destination) else { return Ok(outcome) };
-        let binding = request.binding(source, destination);
-        if !self.bindings.contains(&binding) {
-            return Ok(outcome);
-        }
+        let Some((binding, queue)) = self.find_binding(&request) else { return Ok(outcome) };
         if let Some(queue) = &queue {
             queue.check_exclusive_access(request.owner)?;
         }
@@ -128,6 +122,17 @@ impl Vhost {
         self.remove_exchanges(unused.into_iter().collect(), queues, &mut outcome);
         outcome.queue = queue;
         Ok(outcome)
+    }
+
+    /// Returns the binding if it exists, and its destination if that is a queue.
+    pub(super) fn find_binding(
+        &self,
+        request: &BindingRequest,
+    ) -> Option<(Binding, Option<Arc<QueueEntry>>)> {
+        let source = self.exchanges.find(&request.source)?;
+        let (destination, queue) = self.destination(&request.destination).ok()?;
+        let binding = request.binding(source, destination);
+        self.bindings.contains(&binding).then_some((binding, queue))
     }
 
     /// Returns whether the binding survives a restart, which requires that both ends do.
@@ -175,7 +180,7 @@ impl Vhost {
         let source = self.exchanges.get_mut(binding.source);
         source.matcher.add(binding.bound(), destination);
         source.bindings_from += 1;
-        self.large_arguments.add(binding_bytes(&binding.key, &binding.arguments));
+        self.object_bytes += binding_bytes(&binding, source.kind);
         self.bindings.insert(binding);
     }
 
@@ -238,6 +243,12 @@ impl Vhost {
         outcome: &mut Outcome,
     ) -> Vec<ExchangeSlot> {
         let bindings = self.bindings_to(destination);
+        for from_source in bindings.chunk_by(|one, next| one.source == next.source) {
+            let source = self.exchanges.get_mut(from_source[0].source);
+            if source.bindings_from == from_source.len() && from_source.len() > 1 {
+                source.take_matcher();
+            }
+        }
         bindings.iter().filter_map(|binding| self.delete_binding(binding, queues, outcome)).collect()
     }
 
@@ -249,10 +260,10 @@ impl Vhost {
     /// Removes a binding without recording it and without regard to auto-delete.
     fn remove_binding(&mut self, binding: &Binding) {
         self.bindings.remove(binding);
-        self.large_arguments.remove(binding_bytes(&binding.key, &binding.arguments));
         let source = self.exchanges.get_mut(binding.source);
         source.matcher.remove(binding.bound());
         source.bindings_from -= 1;
+        self.object_bytes -= binding_bytes(binding, source.kind);
     }
 
     pub(super) fn delete_bindings_from(
@@ -261,7 +272,7 @@ impl Vhost {
         queues: &Queues,
         outcome: &mut Outcome,
     ) {
-        for destination in self.exchanges.get(source).matcher.hops() {
+        for destination in self.exchanges.get_mut(source).take_matcher().hops() {
             let first = Binding { source, ..Binding::first_to(destination) };
             let range = self.bindings.range(first..);
             let is_match =

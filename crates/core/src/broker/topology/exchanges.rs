@@ -19,7 +19,7 @@ use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{self, precondition_failed, without_line_breaks};
 use super::internal_queues::{HISTORY_LENGTH, check_cluster_support, check_history_length, is_deduplicating};
-use super::large_arguments::table_bytes;
+use super::memory::exchange_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row};
@@ -116,6 +116,12 @@ impl ExchangeEntry {
         std::mem::replace(&mut self.alternate, alternate) != self.alternate || was_traced != is_traced
     }
 
+    /// Replaces the matcher by an empty one, before all bindings from the exchange are deleted. That is much faster
+    /// than finding each of them in it.
+    pub(super) fn take_matcher(&mut self) -> Matcher {
+        std::mem::replace(&mut self.matcher, Matcher::new(self.kind, &self.name, &self.arguments))
+    }
+
     /// Returns the internal queues of all kinds.
     pub(super) fn own_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
         self.delay_queue.iter().chain(&self.internal_queue).chain(&self.half_queue)
@@ -208,8 +214,6 @@ impl Vhost {
         if queues.is_clustered() {
             check_cluster_support(version, kind, &declaration.arguments)?;
         }
-        let argument_bytes = table_bytes(&declaration.arguments);
-        self.large_arguments.check(argument_bytes, &self.name)?;
         let ExchangeDeclaration { durable, auto_delete, internal, arguments, .. } = declaration;
         let mut changes = Vec::new();
         let delay_queue = delayed.then(|| {
@@ -236,7 +240,7 @@ impl Vhost {
         }
         let new_queues = exchange.own_queues().cloned().collect();
         changes.extend(exchange.rows(&self.name, queues).map(Change::Put));
-        self.large_arguments.add(argument_bytes);
+        self.object_bytes += exchange_bytes(&exchange);
         self.exchanges.insert(exchange);
         Ok(Outcome { queue: delay_queue, new_queues, created: true, changes, ..Outcome::default() })
     }
@@ -270,7 +274,7 @@ impl Vhost {
             self.delete_bindings_from(slot, queues, outcome);
             pending.extend(self.delete_bindings_to(Hop::Exchange(slot), queues, outcome));
             let exchange = self.exchanges.remove(slot);
-            self.large_arguments.remove(table_bytes(&exchange.arguments));
+            self.object_bytes -= exchange_bytes(&exchange);
             outcome.deleted_exchanges.push((Arc::clone(&self.name), Arc::clone(&exchange.name)));
             outcome.deleted_queues.extend(exchange.own_queues().cloned());
             exchange.own_queues().for_each(|queue| queues.remove(queue));

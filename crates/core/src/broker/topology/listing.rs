@@ -5,11 +5,11 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use super::{
-    Destination, ExchangeEntry, Outcome, QueueEntry, Row, Topology, User, VhostSettings, shovels,
-    without_line_breaks,
+    Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostSettings,
+    shovels, without_line_breaks,
 };
 use crate::broker::ids::{ConnectionId, QueueId};
-use crate::broker::policy::{Policy, PolicyScope};
+use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, RankedPolicies};
 use crate::broker::shovel::Shovel;
 use crate::protocol::error::AmqpError;
 
@@ -115,12 +115,26 @@ impl Topology {
         self.shovels.iter()
     }
 
-    /// Returns the names of all queues and exchanges in a vhost.
+    /// Returns copies of a vhost's policies in one scope and of the objects, to try a change without a lock.
     #[must_use]
-    pub fn object_names(&self, vhost: &str) -> Vec<Arc<str>> {
-        let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
-        let exchanges = vhost.exchanges.iter().map(|exchange| Arc::clone(&exchange.name));
-        vhost.queues.keys().cloned().chain(exchanges).collect()
+    pub fn policy_matches(&self, vhost: &str, scope: PolicyScope) -> (RankedPolicies, Vec<MatchedObject>) {
+        let Some(vhost) = self.vhosts.get(vhost) else { return Default::default() };
+        let object = |kind, name: &Arc<str>, effective: Option<&EffectivePolicy>| MatchedObject {
+            kind,
+            name: Arc::clone(name),
+            policy: effective.and_then(|effective| effective.in_scope(scope)).cloned(),
+        };
+        let queues = vhost.queues.values().map(|queue| {
+            object(
+                ObjectKind::Queue(queue.settings.queue_type),
+                &queue.name,
+                queue.effective_policy.as_deref(),
+            )
+        });
+        let exchanges = vhost.exchanges.iter().map(|exchange| {
+            object(ObjectKind::Exchange, &exchange.name, exchange.effective_policy.as_deref())
+        });
+        (vhost.policies.in_scope(scope).clone(), queues.chain(exchanges).collect())
     }
 
     /// Returns a policy of a vhost.

@@ -4,7 +4,7 @@
 //! - `command`, `outcome`: commands that change the topology, and their results
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `half_queues`: queues in which exchanges store transactional messages
-//! - `large_arguments`: limits the memory for arguments
+//! - `memory`: estimates and limits the memory for the objects of a vhost
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
 //! - `parameters`: global parameters; `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
@@ -25,8 +25,8 @@ mod exchanges;
 mod half_queues;
 mod homes;
 mod internal_queues;
-mod large_arguments;
 mod listing;
+mod memory;
 mod outcome;
 mod parameters;
 mod permissions;
@@ -47,7 +47,7 @@ use std::sync::Arc;
 use crate::broker::arguments::{CHECK_QUEUE, newer_argument};
 use crate::broker::ids::MailboxLayout;
 use crate::broker::maps::Map;
-use crate::broker::policy::check_version;
+use crate::broker::policy::{Pattern, check_version};
 use crate::broker::rights::{Permission, TopicPermission};
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
@@ -58,8 +58,9 @@ pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
+pub use memory::consumer_bytes;
 pub use outcome::Outcome;
-pub use policies::PolicyUpdates;
+pub use policies::{MatchedObject, PolicyUpdates};
 pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};
 pub use restore::RestoreError;
@@ -321,7 +322,7 @@ impl Topology {
         !self.vhosts_with_new_policies.is_empty()
     }
 
-    /// Finds the effects of changed policies. This matches all names in a vhost and can take long, so it is
+    /// Finds the effects of changed policies. This matches them with all names in a vhost and can take long, so it is
     /// separate from [`Self::apply_policies`], which excludes readers.
     #[must_use]
     pub fn match_policies(&self) -> PolicyUpdates {
@@ -349,12 +350,21 @@ impl Topology {
         self.versions.current()
     }
 
-    /// Refuses a declaration with an argument that older nodes would accept and ignore. This cannot be part of
-    /// applying the command, which must have the same result on all nodes.
+    /// Checks a command on the node that has received it. These checks cannot be part of applying the command, which
+    /// must have the same result on all nodes, whatever their release and configuration. Stored objects are not
+    /// checked again.
     ///
     /// # Errors
-    /// 406 with the version that the argument needs.
-    pub fn check_arguments_known(&self, command: &Command) -> Result<(), AmqpError> {
+    /// 406 if an argument needs a newer cluster version, if a pattern is too large, or if a new object does not fit
+    /// into `vhost_bytes_max`.
+    pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
+        self.check_arguments_known(command)?;
+        check_pattern_sizes(command).map_err(precondition_failed)?;
+        memory::check(self, command, vhost_bytes_max)
+    }
+
+    /// Refuses a declaration with an argument that older nodes would accept and ignore.
+    fn check_arguments_known(&self, command: &Command) -> Result<(), AmqpError> {
         let version = self.cluster_version();
         let newer = match command {
             Command::DeclareQueue { arguments, passive: false, .. } => newer_argument(arguments, version),
@@ -385,6 +395,19 @@ impl Topology {
 
     fn vhost_mut(&mut self, name: &str) -> Result<&mut Vhost, AmqpError> {
         self.vhosts.get_mut(name).ok_or_else(|| errors::no_vhost(name))
+    }
+}
+
+fn check_pattern_sizes(command: &Command) -> Result<(), String> {
+    match command {
+        Command::SetPolicy { spec, .. } => Pattern::check_size(&spec.pattern),
+        Command::SetPermissions { spec, .. } => [&spec.configure, &spec.write, &spec.read]
+            .into_iter()
+            .try_for_each(|text| Pattern::check_size(text)),
+        Command::SetTopicPermissions { user, vhost, spec, .. } => {
+            spec.patterns(user, vhost).iter().try_for_each(|text| Pattern::check_size(text))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::precondition_failed;
-use super::large_arguments::table_bytes;
+use super::memory::table_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row};
@@ -50,8 +50,21 @@ impl Policies {
         self.merged.get_or_merge((self.user.find(kind, name), self.operator.find(kind, name)))
     }
 
-    fn find(&self, kind: ObjectKind, name: &str) -> (MatchedPolicy<'_>, MatchedPolicy<'_>) {
-        (self.user.find(kind, name), self.operator.find(kind, name))
+    /// Returns the policies that apply to an object after the latest changes.
+    fn find_again(
+        &self,
+        kind: ObjectKind,
+        name: &str,
+        previous: Option<&EffectivePolicy>,
+    ) -> (MatchedPolicy<'_>, MatchedPolicy<'_>) {
+        let find =
+            |scope| self.in_scope(scope).find_again(kind, name, previous.and_then(|it| it.in_scope(scope)));
+        (find(PolicyScope::User), find(PolicyScope::Operator))
+    }
+
+    fn mark_applied(&mut self) {
+        self.user.mark_applied();
+        self.operator.mark_applied();
     }
 
     /// Returns the rows of all policies.
@@ -84,6 +97,14 @@ impl EffectivePolicyCache {
         self.0.push(EffectivePolicy::merge(policy, operator_policy));
         self.0.last().cloned().flatten()
     }
+}
+
+/// A queue or an exchange, with its policy in one scope.
+#[derive(Debug)]
+pub struct MatchedObject {
+    pub kind: ObjectKind,
+    pub name: Arc<str>,
+    pub policy: Option<Arc<Policy>>,
 }
 
 /// Effects of changed policies on queues and exchanges.
@@ -130,16 +151,17 @@ impl Vhost {
     pub(super) fn match_policies(&self) -> VhostUpdate {
         let mut merged = EffectivePolicyCache::default();
         let queues = self.queues.values().filter_map(|queue| {
-            let found = self.policies.find(ObjectKind::Queue(queue.settings.queue_type), &queue.name);
-            let is_same =
-                EffectivePolicy::is_merged_from(queue.effective_policy.as_deref(), found.0, found.1);
+            let (kind, previous) =
+                (ObjectKind::Queue(queue.settings.queue_type), queue.effective_policy.as_deref());
+            let found = self.policies.find_again(kind, &queue.name, previous);
+            let is_same = EffectivePolicy::is_merged_from(previous, found.0, found.1);
             (!is_same).then(|| Arc::new(queue.with_policy(merged.get_or_merge(found))))
         });
         let queues = queues.collect();
         let exchanges = self.exchanges.iter().filter_map(|exchange| {
-            let found = self.policies.find(ObjectKind::Exchange, &exchange.name);
-            let is_same =
-                EffectivePolicy::is_merged_from(exchange.effective_policy.as_deref(), found.0, found.1);
+            let previous = exchange.effective_policy.as_deref();
+            let found = self.policies.find_again(ObjectKind::Exchange, &exchange.name, previous);
+            let is_same = EffectivePolicy::is_merged_from(previous, found.0, found.1);
             (!is_same).then(|| (Arc::clone(&exchange.name), merged.get_or_merge(found)))
         });
         let exchanges = exchanges.collect();
@@ -153,6 +175,7 @@ impl Vhost {
         queues: &mut Queues,
     ) -> (Vec<Arc<QueueEntry>>, bool) {
         self.policies.merged = update.merged;
+        self.policies.mark_applied();
         let (mut half_queues, mut routes_changed) = (Vec::new(), false);
         for (name, policy) in update.exchanges {
             let Some(slot) = self.exchanges.find(&name) else { continue };
@@ -177,6 +200,7 @@ impl Vhost {
             exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, &exchange.name));
             exchange.update_half_queue(queues);
         }
+        self.policies.mark_applied();
     }
 }
 

@@ -17,7 +17,7 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{self, precondition_failed, without_line_breaks};
-use super::large_arguments::table_bytes;
+use super::memory::queue_bytes;
 use super::vhost::Vhost;
 use super::{Change, MigrationState, Outcome, Row};
 
@@ -229,8 +229,6 @@ impl Vhost {
         }
         let mut settings = declaration.settings(name, &self.name, version)?;
         self.check_queue_limit(name)?;
-        let argument_bytes = table_bytes(&declaration.arguments);
-        self.large_arguments.check(argument_bytes, &self.name)?;
         let effective_policy = self.policies.effective(ObjectKind::Queue(settings.queue_type), name);
         if let Some(policy) = &effective_policy {
             settings =
@@ -254,7 +252,7 @@ impl Vhost {
             ..queues.plain_entry(id, home, &self.name, name)
         });
         changes.extend(queue.put_row(queues));
-        self.add_queue(&queue, argument_bytes, queues);
+        self.add_queue(&queue, queues);
         Ok(Outcome {
             new_queues: vec![Arc::clone(&queue)],
             queue: Some(queue),
@@ -264,8 +262,8 @@ impl Vhost {
         })
     }
 
-    pub(super) fn add_queue(&mut self, queue: &Arc<QueueEntry>, argument_bytes: usize, queues: &mut Queues) {
-        self.large_arguments.add(argument_bytes);
+    pub(super) fn add_queue(&mut self, queue: &Arc<QueueEntry>, queues: &mut Queues) {
+        self.object_bytes += queue_bytes(queue);
         self.queues.insert(Arc::clone(&queue.name), Arc::clone(queue));
         queues.insert(queue);
     }
@@ -334,7 +332,7 @@ impl Vhost {
             outcome.changes.push(Change::delete(&queue.row(queues)));
         }
         self.queues.remove(&queue.name);
-        self.large_arguments.remove(table_bytes(&queue.arguments));
+        self.object_bytes -= queue_bytes(queue);
         for deleted in std::iter::once(Arc::clone(queue)).chain(queues.predecessor(queue).cloned()) {
             queues.remove(&deleted);
             outcome.deleted_queues.push(deleted);

@@ -14,7 +14,7 @@ use crate::protocol::table;
 use super::bindings::Binding;
 use super::cluster_version::VersionHistory;
 use super::exchanges::ExchangeEntry;
-use super::large_arguments::table_bytes;
+use super::memory::exchange_bytes;
 use super::queues::{QueueDeclaration, is_replicated};
 use super::vhost::Vhost;
 use super::{Command, Destination, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
@@ -102,7 +102,7 @@ impl Topology {
                 let exchange = ExchangeEntry::new(&name, kind, arguments);
                 let exchange = ExchangeEntry { durable, auto_delete, internal, delay_queue, ..exchange };
                 let vhost = self.vhost_for_row(&vhost, &object)?;
-                vhost.large_arguments.add(table_bytes(&exchange.arguments));
+                vhost.object_bytes += exchange_bytes(&exchange);
                 vhost.exchanges.insert(exchange);
             }
             Row::Queue {
@@ -201,7 +201,7 @@ impl Topology {
             cluster_version: self.versions.of_queue(id),
             ..self.queues.plain_entry(id, home, &vhost.name, name)
         });
-        vhost.add_queue(&queue, table_bytes(&queue.arguments), &mut self.queues);
+        vhost.add_queue(&queue, &mut self.queues);
         self.queues.add_predecessor(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         self.queues.resume_ids_at(id.0 + 1);

@@ -11,14 +11,13 @@ use crate::broker::maps::Map;
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::AmqpError;
 
-use super::bindings::Binding;
-use super::errors::precondition_failed;
+use super::bindings::{Binding, BindingRequest};
+use super::errors::{precondition_failed, without_line_breaks};
 use super::exchanges::{ExchangeEntry, Exchanges};
-use super::large_arguments::LargeArguments;
 use super::policies::Policies;
 use super::queues::Queues;
 
-use super::{Change, Outcome, QueueEntry, Row};
+use super::{Change, Command, Outcome, QueueEntry, Row};
 
 /// Name, type, and whether the exchange is internal. The default exchange is built into the routing.
 const PREDECLARED: [(&str, ExchangeKind, bool); 6] = [
@@ -79,7 +78,8 @@ pub(super) struct Vhost {
     pub(super) bindings: BTreeSet<Binding>,
     pub(super) policies: Policies,
     pub(super) settings: VhostSettings,
-    pub(super) large_arguments: LargeArguments,
+    /// Estimated memory for the queues, the bindings and the exchanges that are not predeclared.
+    pub(super) object_bytes: usize,
 }
 
 impl Vhost {
@@ -100,7 +100,7 @@ impl Vhost {
             bindings: BTreeSet::new(),
             policies: Policies::default(),
             settings: VhostSettings::default(),
-            large_arguments: LargeArguments::default(),
+            object_bytes: 0,
         }
     }
 
@@ -128,6 +128,21 @@ impl Vhost {
                 self.name
             ))),
             _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the queue, exchange or binding that a command declares exists already.
+    pub(super) fn has_object_of(&self, command: &Command) -> bool {
+        match command.clone() {
+            Command::DeclareQueue { name, .. } => self.queues.contains_key(&*without_line_breaks(name)),
+            Command::DeclareExchange { name, .. } => {
+                self.exchanges.find(&without_line_breaks(name)).is_some()
+            }
+            Command::Bind { source, destination, routing_key, arguments, owner, .. } => {
+                let request = BindingRequest { source, destination, routing_key, arguments, owner };
+                request.with_clean_names().is_ok_and(|request| self.find_binding(&request).is_some())
+            }
+            _ => false,
         }
     }
 

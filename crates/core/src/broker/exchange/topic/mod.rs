@@ -18,6 +18,8 @@ type TrieNodeId = u32;
 
 const ROOT: TrieNodeId = 0;
 const NO_NODE: TrieNodeId = TrieNodeId::MAX;
+/// Number of unused nodes that never cause a compaction.
+const FREE_NODES_KEPT: usize = 16;
 
 /// The bindings of a topic exchange: a trie of the words in their patterns.
 ///
@@ -81,6 +83,29 @@ impl Topic {
             }
             self.remove_child(parent, word, child);
         }
+        if self.free.len() > 2 * (self.nodes.len() - self.free.len()) + FREE_NODES_KEPT {
+            self.compact();
+        }
+    }
+
+    /// Frees the memory of removed patterns, which no longer count against the memory of the vhost. The remaining
+    /// nodes and words get new IDs.
+    fn compact(&mut self) {
+        let mut ids = vec![ROOT; self.nodes.len()];
+        std::mem::take(&mut self.free).into_iter().for_each(|id| ids[id as usize] = NO_NODE);
+        ids.iter_mut().filter(|id| **id != NO_NODE).zip(ROOT..).for_each(|(id, new)| *id = new);
+        let new_id = |id: TrieNodeId| ids.get(id as usize).copied().unwrap_or(NO_NODE);
+        let mut new_ids = ids.iter();
+        self.nodes.retain_mut(|node| {
+            (node.star_child, node.hash_child) = (new_id(node.star_child), new_id(node.hash_child));
+            new_ids.next() != Some(&NO_NODE)
+        });
+        self.nodes.shrink_to_fit();
+        let new_word = self.words.compact();
+        let edges = self.edges.iter().map(|(edge, child)| {
+            (Edge { from: new_id(edge.from), word: new_word(edge.word) }, new_id(*child))
+        });
+        self.edges = edges.collect();
     }
 
     /// Calls `visitor` for the hops of every pattern that matches any of the keys, once for each pattern.

@@ -77,6 +77,24 @@ fn removed_patterns_leave_nothing_behind() {
 }
 
 #[test]
+fn the_memory_of_removed_patterns_is_freed() {
+    let pattern = |number: u64| format!("a{}.*.b{number}.#", number % 7);
+    let mut topic = Topic::default();
+    for round in 0..2 {
+        let is_kept = |number: &u64| number % 100 == 99;
+        let added = (0..3000).filter(|number| round == 0 || !is_kept(number));
+        added.for_each(|number| topic.add(binding(&pattern(number), number)));
+        let removed = (0..3000).filter(|number| !is_kept(number));
+        removed.for_each(|number| topic.remove(binding(&pattern(number), number)));
+        assert!(topic.nodes.capacity() < 300 && topic.edges.capacity() < 300, "{}", topic.nodes.capacity());
+        for number in 0..3000 {
+            let expected = Vec::from_iter(Some(number).filter(is_kept));
+            assert_eq!(matching(&topic, &format!("a{}.x.b{number}.y.z", number % 7)), expected);
+        }
+    }
+}
+
+#[test]
 fn many_wildcards_are_matched_quickly() {
     let mut topic = Topic::default();
     topic.add(binding(&["#"; 128].join("."), 1));

@@ -10,7 +10,7 @@ pub(super) struct WordId(u32);
 pub(super) struct WordTable {
     by_text: Map<Box<str>, WordUse>,
     free: Vec<WordId>,
-    /// Highest ID that was ever allocated.
+    /// Highest ID that is in use or free.
     allocated: u32,
 }
 
@@ -49,6 +49,19 @@ impl WordTable {
             self.free.push(word);
         }
         Some(word)
+    }
+
+    /// Frees the memory of removed words. Returns the function from old to new IDs.
+    pub(super) fn compact(&mut self) -> impl Fn(WordId) -> WordId + use<> {
+        let mut ids = vec![WordId(0); self.allocated as usize + 1];
+        (self.free, self.allocated) = (Vec::new(), 0);
+        self.by_text.shrink_to_fit();
+        for entry in self.by_text.values_mut() {
+            self.allocated += 1;
+            ids[entry.word.0 as usize] = WordId(self.allocated);
+            entry.word = WordId(self.allocated);
+        }
+        move |word| ids[word.0 as usize]
     }
 
     #[cfg(test)]

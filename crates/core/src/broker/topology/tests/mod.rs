@@ -6,7 +6,7 @@ mod declare;
 mod delays;
 mod homes;
 mod internal_queues;
-mod large_arguments;
+mod memory;
 mod parameters;
 mod permissions;
 mod policies;
@@ -59,7 +59,9 @@ impl TestTopology {
     /// Returns scope, code and text of the command's error; panics if it succeeds.
     fn error_of(&mut self, command: Command) -> String {
         let version = self.topology.version();
-        let refusal = self.topology.apply(command.clone()).expect_err(&format!("{command:?}"));
+        let checked = self.topology.check_request(&command, usize::MAX);
+        let refusal =
+            checked.and_then(|()| self.topology.apply(command.clone())).expect_err(&format!("{command:?}"));
         assert_eq!(self.topology.version(), version, "an error changes nothing");
         format!("{:?} {} {}", refusal.scope, refusal.code.id(), refusal.reply_text())
     }

@@ -110,3 +110,17 @@ fn topic_permissions_restrict_routing_keys() {
     assert!(fixture.topology.user("u").unwrap().permissions_in("/").is_none());
     assert!(fixture.error_of(clear_topic(None)).contains("no topic permissions for user 'u'"));
 }
+
+#[test]
+fn large_patterns_are_refused_but_stored_ones_are_restored() {
+    let mut fixture = TestTopology::new();
+    fixture.apply(user("u"));
+    let large = r"^(a)\g<1>$";
+    for command in [set("u", "/", ["", "", large]), topic("amq.topic", large)] {
+        assert!(fixture.error_of(command.clone()).contains("pattern needs too much memory"));
+        fixture.apply(command);
+    }
+    let topology = restored(&fixture.topology);
+    assert!(allows(&topology, Right::Read, "aa") && !allows(&topology, Right::Read, "a"));
+    assert!(allows_key(&topology, "aa") && !allows_key(&topology, "a"));
+}

@@ -1,5 +1,7 @@
 //! Tests of policies, default queue types and limits.
 
+use proptest::prelude::*;
+
 use crate::broker::arguments::Overflow;
 use crate::broker::policy::{PolicyScope, PolicySpec};
 
@@ -306,4 +308,67 @@ fn policies_for_100_000_queues_are_fast() {
     }
     let outcome = fixture.apply(set("last", r"^service\.\d+\.events", 100, &[("max-length", int(10))]));
     assert_eq!(outcome.changed_queues.len(), 100_000);
+}
+
+#[test]
+fn a_large_pattern_is_refused_but_a_stored_one_is_restored() {
+    let mut fixture = TestTopology::new();
+    fixture.apply(with_flag(queue("aa"), "durable"));
+    let large = r"^(a)\g<1>$";
+    let command =
+        set("p", large, 0, &[("max-length", int(5)), ("federation-upstream-pattern", string(large))]);
+    assert!(fixture.error_of(command.clone()).contains("pattern needs too much memory"));
+    fixture.apply(command);
+    let rows = fixture.topology.rows().into_iter();
+    let mut topology = Topology::restore(MailboxLayout::single_node(4), rows).unwrap();
+    assert_eq!(topology.queue("/", "aa").unwrap().settings.max_length, Some(5));
+    topology.apply(set("other", "^b", 0, &[("max-length", int(1))])).unwrap();
+}
+
+#[test]
+fn a_change_does_not_match_the_other_policies_again() {
+    let mut fixture = TestTopology::new();
+    fixture.apply(set("old", "^q", 0, &[("max-length", int(1))]));
+    fixture.apply(with_flag(queue("q"), "durable"));
+    let restored = Topology::restore(MailboxLayout::single_node(4), fixture.topology.rows().into_iter());
+    for mut topology in [fixture.topology, restored.unwrap()] {
+        // The queue would get its policy back if that were matched again.
+        let queue = topology.vhost_mut("/").unwrap().queues.get_mut("q").unwrap();
+        Arc::make_mut(queue).effective_policy = None;
+        for command in [set("new", "^other", 0, &[("max-length", int(2))]), clear("new")] {
+            topology.apply(command).unwrap();
+            assert_eq!(topology.queue("/", "q").unwrap().effective_policy, None);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn changes_give_the_same_policies_as_matching_all(
+        steps in prop::collection::vec((0..4_u8, 0..4_usize, 0..4_usize, 0..3_i64, any::<[bool; 2]>()), 1..40),
+    ) {
+        let (names, patterns) = (["a", "ab", "b", "c"], ["", "a", "b", "^.$"]);
+        let TestTopology { mut topology } = TestTopology::new();
+        for (action, name, pattern, priority, [is_operator, ends_entry]) in steps {
+            let in_scope = |command| if is_operator { operator(command) } else { command };
+            let command = match action {
+                0 => queue(names[name]),
+                1 => in_scope(clear(names[name])),
+                _ => in_scope(set(names[name], patterns[pattern], priority, &[("max-length", int(1))])),
+            };
+            // The policy to clear may not exist.
+            let _ = topology.apply_from(1, command);
+            // In a cluster, policies are applied after several commands.
+            if !ends_entry {
+                continue;
+            }
+            topology.apply_policies(topology.match_policies());
+            for scope in [PolicyScope::User, PolicyScope::Operator] {
+                let (policies, objects) = topology.policy_matches("/", scope);
+                for object in objects {
+                    prop_assert_eq!(object.policy.as_ref(), policies.find(object.kind, &object.name));
+                }
+            }
+        }
+    }
 }

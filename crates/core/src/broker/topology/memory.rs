@@ -1,0 +1,103 @@
+//! Estimates the memory for the queues, exchanges and bindings of a vhost, and for consumers. The constants are
+//! measured values, rounded up.
+
+use amq_protocol::types::{AMQPValue, FieldTable};
+
+use crate::broker::arguments::CHECK_QUEUE;
+use crate::broker::exchange::ExchangeKind;
+use crate::protocol::error::AmqpError;
+
+use super::bindings::Binding;
+use super::errors::precondition_failed;
+use super::{Command, ExchangeEntry, QueueEntry, Topology};
+
+/// Memory for an empty queue, with its state in the shard and its statistics.
+const QUEUE_BYTES: usize = 4096;
+const EXCHANGE_BYTES: usize = 2048;
+const BINDING_BYTES: usize = 256;
+const CONSUMER_BYTES: usize = 1024;
+/// Memory that a decoded table needs besides its fields, unless it is empty.
+const TABLE_BYTES: usize = 640;
+/// Memory that a decoded field needs besides its name and value.
+const FIELD_BYTES: usize = 64;
+/// Memory that a topic exchange needs for each word of a binding key.
+const WORD_BYTES: usize = 128;
+/// Memory for each destination of an exchange that chooses one of them.
+const DESTINATION_BYTES: usize = 384;
+
+/// Refuses a command that would create an object in a vhost whose objects need more than `bytes_max`.
+pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) -> Result<(), AmqpError> {
+    let (Command::DeclareQueue { vhost, arguments, passive: false, .. }
+    | Command::DeclareExchange { vhost, arguments, passive: false, .. }
+    | Command::Bind { vhost, arguments, .. }) = command
+    else {
+        return Ok(());
+    };
+    let Some(vhost) = topology.vhosts.get(vhost.as_str()) else { return Ok(()) };
+    if vhost.object_bytes + arguments_bytes(arguments) < bytes_max || vhost.has_object_of(command) {
+        return Ok(());
+    }
+    Err(precondition_failed(format!(
+        "the queues, exchanges and bindings in vhost '{}' need more than {bytes_max} bytes: delete some, or raise \
+         memory.vhost_bytes",
+        vhost.name
+    )))
+}
+
+/// The settings of a queue contain copies of its arguments.
+pub(super) fn queue_bytes(queue: &QueueEntry) -> usize {
+    QUEUE_BYTES + queue.name.len() + 2 * arguments_bytes(&queue.arguments)
+}
+
+/// Includes the internal queues that follow from the declaration, so the result never changes.
+pub(super) fn exchange_bytes(exchange: &ExchangeEntry) -> usize {
+    let queues = usize::from(exchange.delay_queue.is_some())
+        + usize::from(exchange.needs_internal_queue())
+        + usize::from(exchange.arguments.contains_key(CHECK_QUEUE));
+    EXCHANGE_BYTES + exchange.name.len() + 2 * arguments_bytes(&exchange.arguments) + queues * QUEUE_BYTES
+}
+
+/// The source exchange of this `kind` has copies of the key or the arguments.
+pub(super) fn binding_bytes(binding: &Binding, kind: ExchangeKind) -> usize {
+    let routing_bytes = match kind {
+        ExchangeKind::Topic => (1 + binding.key.matches('.').count()) * WORD_BYTES,
+        ExchangeKind::ConsistentHash
+        | ExchangeKind::ModulusHash
+        | ExchangeKind::Random
+        | ExchangeKind::LocalRandom => DESTINATION_BYTES,
+        ExchangeKind::Direct
+        | ExchangeKind::Fanout
+        | ExchangeKind::Headers
+        | ExchangeKind::RecentHistory
+        | ExchangeKind::Deduplication => 0,
+    };
+    BINDING_BYTES + 2 * binding.key.len() + 4 * binding.arguments.len() + routing_bytes
+}
+
+/// Returns the memory for a consumer with these arguments.
+#[must_use]
+pub fn consumer_bytes(arguments: &FieldTable) -> usize {
+    CONSUMER_BYTES + arguments_bytes(arguments)
+}
+
+fn arguments_bytes(table: &FieldTable) -> usize {
+    if table.inner().is_empty() { 0 } else { TABLE_BYTES + table_bytes(table) }
+}
+
+/// Returns the memory that the fields of a decoded table need.
+pub(super) fn table_bytes(table: &FieldTable) -> usize {
+    table.inner().iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value_bytes(value)).sum()
+}
+
+fn value_bytes(value: &AMQPValue) -> usize {
+    match value {
+        AMQPValue::LongString(text) => text.as_bytes().len(),
+        AMQPValue::ShortString(text) => text.as_str().len(),
+        AMQPValue::ByteArray(bytes) => bytes.as_slice().len(),
+        AMQPValue::FieldArray(items) => {
+            items.as_slice().iter().map(|item| FIELD_BYTES + value_bytes(item)).sum()
+        }
+        AMQPValue::FieldTable(table) => arguments_bytes(table),
+        _ => 0,
+    }
+}
