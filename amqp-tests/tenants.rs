@@ -1,8 +1,8 @@
 //! One user must not stop the others. Each workload runs in a vhost for a short time, while clients in another vhost
 //! measure how long their requests wait. The memory of the broker is limited too.
 //!
-//! The limits are far above the usual values, because tests run on busy machines. Set `WARREN_TEST_WAITS` to print
-//! the measured values.
+//! Tests run on busy machines. So the waits are compared with those of the idle broker just before, and a workload is
+//! repeated if they are too long. Set `WARREN_TEST_WAITS` to print the measured values.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -14,7 +14,14 @@ use crate::support::wire::*;
 
 /// How long a workload runs.
 const DURATION: Duration = Duration::from_millis(2000);
-/// Longest time that a request of another user may wait.
+/// How long the waits are measured without a workload.
+const IDLE_DURATION: Duration = Duration::from_millis(500);
+/// Pause between two requests of another user.
+const PAUSE: Duration = Duration::from_millis(5);
+/// 99 % of the requests of another user must wait less, if the machine has no other work.
+const P99_MAX: Duration = Duration::from_millis(100);
+const ATTEMPTS: usize = 5;
+/// Longest time that a request of another user may wait, also while the vhost is deleted.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum resident memory at any time, with 8 MiB for messages. Publishers are blocked above it.
 const RESIDENT_BYTES_MAX: u64 = 400 << 20;
@@ -34,7 +41,7 @@ struct Tenant<'a> {
 /// A workload prepares its vhost, and then repeats a step until its time is over.
 type Workload = fn(Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)>;
 
-const WORKLOADS: [(&str, Workload); 11] = [
+const WORKLOADS: [(&str, Workload); 17] = [
     ("large messages that are never completed", incomplete_messages),
     ("large transactions that are never committed", open_transactions),
     ("queues that dead-letter expired messages to each other", expired_messages),
@@ -46,6 +53,12 @@ const WORKLOADS: [(&str, Workload); 11] = [
     ("bindings and messages with many headers", headers),
     ("searches for a long text in a long message", searches),
     ("policies with a backtracking pattern", policies),
+    ("changes of a policy beside slow ones that are older than the queues", policy_changes),
+    ("many connections with messages that are expensive to route", expensive_routing),
+    ("many queues", many_queues),
+    ("many exchanges with arguments", many_exchanges),
+    ("many bindings with long keys", many_bindings),
+    ("consumers with large arguments", large_consumers),
 ];
 
 // behaviour 301
@@ -53,24 +66,58 @@ const WORKLOADS: [(&str, Workload); 11] = [
 fn one_user_does_not_stop_the_others() {
     let _alone = alone();
     for (name, workload) in WORKLOADS {
-        let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
-        let waits = measure(&broker, workload);
-        let resident_bytes = broker.peak_bytes();
-        if std::env::var_os("WARREN_TEST_WAITS").is_some() {
-            eprintln!("{name}: {waits:?}, {} MiB", resident_bytes >> 20);
+        for attempt in 1..=ATTEMPTS {
+            let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
+            let api = HttpApi::of(&broker);
+            let dial = create_tenant(&broker, &api);
+            let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
+            let conn = dial.open();
+            let run = || {
+                let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api };
+                let step = workload(tenant);
+                let end = Instant::now() + DURATION;
+                while Instant::now() < end {
+                    step(tenant);
+                }
+            };
+            let waits = measure(&broker, run, || assert_eq!(api.delete("/vhosts/busy").0, 204));
+            let resident_bytes = broker.peak_bytes();
+            let report = format!("{name}: {waits:?}, idle {idle:?}, {} MiB resident", resident_bytes >> 20);
+            if std::env::var_os("WARREN_TEST_WAITS").is_some() {
+                eprintln!("{report}");
+            }
+            assert!(resident_bytes < RESIDENT_BYTES_MAX, "{report}");
+            let is_short =
+                |(busy, idle): (&Times, &Times)| busy.p99 < P99_MAX + 2 * idle.p99 && busy.longest < WAIT_MAX;
+            if waits.iter().zip(&idle).all(is_short) {
+                break;
+            }
+            assert!(attempt < ATTEMPTS, "another user waited too long in all attempts. {report}");
         }
-        for (request, times) in waits {
-            assert!(times.longest < WAIT_MAX, "{name}: another user's {request} took {:?}", times.longest);
-        }
-        assert!(resident_bytes < RESIDENT_BYTES_MAX, "{name}: {} MiB were resident", resident_bytes >> 20);
     }
 }
 
+/// The waiting times for one kind of request.
 #[derive(Debug)]
 struct Times {
     #[expect(dead_code, reason = "printed")]
+    request: &'static str,
     p99: Duration,
     longest: Duration,
+}
+
+impl Times {
+    /// Takes the start and end of each request. Only the time before `end` counts for the percentile.
+    fn of(request: &'static str, spans: &[(Instant, Instant)], end: Instant) -> Self {
+        let longest = spans.iter().map(|(from, to)| *to - *from).max().unwrap_or_default();
+        let waits = spans.iter().filter_map(|(from, to)| end.min(*to).checked_duration_since(*from));
+        // The requests that were not sent during a wait would have waited too. Without them, a stall of any length
+        // would be a single value.
+        let with_unsent = |wait: Duration| std::iter::successors(Some(wait), |wait| wait.checked_sub(PAUSE));
+        let mut waits: Vec<Duration> = waits.flat_map(with_unsent).collect();
+        waits.sort_unstable();
+        Self { request, p99: waits.get(waits.len() * 99 / 100).copied().unwrap_or(longest), longest }
+    }
 }
 
 /// Creates a user with a vhost, both named `busy`.
@@ -83,22 +130,18 @@ fn create_tenant(broker: &Broker, api: &HttpApi) -> Dial {
     Dial { user: name(), password: name(), vhost: name(), ..Dial::to(broker.address()) }
 }
 
-/// Runs a workload and deletes its vhost. Returns the waiting times for each kind of request of another user.
-fn measure(broker: &Broker, workload: Workload) -> [(&'static str, Times); 4] {
-    let api = HttpApi::of(broker);
-    let tenant_dial = create_tenant(broker, &api);
+/// Returns the waiting times for each kind of request of another user during `work` and then `clean_up`.
+fn measure(broker: &Broker, work: impl FnOnce(), clean_up: impl FnOnce()) -> [Times; 4] {
     let (dial, is_over) = (Dial::to(broker.address()), AtomicBool::new(false));
     let repeat = |request: &dyn Fn()| {
-        let mut times = Vec::new();
+        let mut spans = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
             let start = Instant::now();
             request();
-            times.push(start.elapsed());
-            std::thread::sleep(Duration::from_millis(5));
+            spans.push((start, Instant::now()));
+            std::thread::sleep(PAUSE);
         }
-        times.sort_unstable();
-        let longest = times.last().copied().unwrap_or_default();
-        Times { p99: times.get(times.len() * 99 / 100).copied().unwrap_or(longest), longest }
+        spans
     };
     std::thread::scope(|scope| {
         let publishes = scope.spawn(|| {
@@ -128,22 +171,22 @@ fn measure(broker: &Broker, workload: Workload) -> [(&'static str, Times); 4] {
             repeat(&|| drop(ch.temp_queue()))
         });
         let logins = scope.spawn(|| repeat(&|| dial.open().close()));
-        let conn = tenant_dial.open();
-        let tenant = Tenant { ch: conn.channel(1), dial: &tenant_dial, api: &api };
-        let step = workload(tenant);
-        let end = Instant::now() + DURATION;
-        while Instant::now() < end {
-            step(tenant);
-        }
-        assert_eq!(api.delete("/vhosts/busy").0, 204);
+        // The other threads must also end if the workload fails.
+        let end = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            work();
+            let end = Instant::now();
+            clean_up();
+            end
+        }));
         is_over.store(true, Ordering::Relaxed);
-        let times = |thread: std::thread::ScopedJoinHandle<'_, Times>| thread.join().expect("no failure");
+        let end = end.expect("the workload succeeds");
         [
-            ("publish", times(publishes)),
-            ("large publish", times(large_publishes)),
-            ("declaration", times(declarations)),
-            ("login", times(logins)),
+            ("publish", publishes),
+            ("large publish", large_publishes),
+            ("declaration", declarations),
+            ("login", logins),
         ]
+        .map(|(request, thread)| Times::of(request, &thread.join().expect("no failure"), end))
     })
 }
 
@@ -236,10 +279,17 @@ fn published_messages(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
 /// Publishes and waits for the result. A message that is refused closes the channel.
 fn publish_and_reopen(ch: Channel<'_>, exchange: &str, key: &str, props: Props) {
     ch.publish(exchange, key, "").props(props).send();
-    if ch.flow(true).reply().method().ids == (20, 40) {
+    reopen_if_closed(ch);
+}
+
+/// Waits for the earlier requests. Returns whether one of them has closed the channel.
+fn reopen_if_closed(ch: Channel<'_>) -> bool {
+    let is_closed = ch.flow(true).reply().method().ids == (20, 40);
+    if is_closed {
         ch.close_ok().send();
         ch.open().ok();
     }
+    is_closed
 }
 
 /// Returns patterns of 126 words: plain words and both wildcards in a random order.
@@ -293,12 +343,12 @@ fn searches(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
     tenant.ch.queue_declare("q").ok();
     tenant.ch.put("q", "a".repeat(4_000_000));
     tenant.ch.await_ready("q", 1);
-    let text = format!("{}b", "a".repeat(1_000_000));
-    let search = json!({"filter": {"text": text}, "budget_ms": 100});
+    let text = format!("{}b", "a".repeat(4000));
+    let search = json!({"filter": {"text": text}, "timeout_ms": 100});
     Box::new(move |tenant| {
         std::thread::scope(|scope| {
             for _ in 0..4 {
-                scope.spawn(|| tenant.api.post("/queues/busy/q/messages/search", &search));
+                scope.spawn(|| assert_eq!(tenant.api.post("/queues/busy/q/messages/search", &search).0, 200));
             }
         });
     })
@@ -311,4 +361,114 @@ fn policies(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
     tenant.ch.sync();
     let policy = json!({"pattern": r"(.*)(.*)(.*)(.*)\1\2\3\4#", "definition": {"max-length": 10}});
     Box::new(move |tenant| drop(tenant.api.put("/policies/busy/p", &policy)))
+}
+
+fn policy_changes(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    let policy = |pattern: &str| json!({"pattern": pattern, "definition": {"max-length": 10}});
+    for index in 0..20 {
+        let slow = policy(r"^a{50}(.*)(.*)(.*)(.*)\1\2\3\4#");
+        assert_eq!(tenant.api.put(&format!("/policies/busy/slow{index}"), &slow).0, 201);
+    }
+    for index in 0..1000 {
+        tenant.ch.queue_declare(format!("{}{index}", "a".repeat(200))).ok();
+    }
+    let harmless = policy("^z");
+    Box::new(move |tenant| {
+        assert_eq!(tenant.api.put("/policies/busy/z", &harmless).0, 201);
+        assert_eq!(tenant.api.delete("/policies/busy/z").0, 204);
+    })
+}
+
+/// The messages stay below `limits.routing_steps_max`. Their header `CC` keeps the route out of the cache.
+fn expensive_routing(tenant: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    bind_patterns(tenant.ch, 8);
+    let conns: Vec<Conn> = (0..64).map(|_| tenant.dial.open()).collect();
+    for conn in &conns {
+        conn.channel(1);
+    }
+    let key = ["a"; 126].join(".");
+    let props = Props { headers: Some(table([("CC", Value::Array(vec!["b".into()]))])), ..Props::default() };
+    Box::new(move |_| {
+        for conn in conns.iter().cycle().take(20 * conns.len()) {
+            conn.unopened(1).publish("amq.topic", &key, "").props(props.clone()).send();
+        }
+        conns.iter().for_each(|conn| conn.unopened(1).sync());
+    })
+}
+
+/// Creates objects until the broker refuses one. `count` of them would need more than the memory limit.
+fn create_until_refused(ch: Channel<'_>, count: usize, create: impl Fn(usize)) -> Box<dyn Fn(Tenant<'_>)> {
+    let is_refused = (0..count).step_by(100).any(|first| {
+        (first..first + 100).for_each(&create);
+        reopen_if_closed(ch)
+    });
+    assert!(is_refused, "{count} objects were accepted");
+    Box::new(|_| std::thread::sleep(Duration::from_millis(10)))
+}
+
+fn many_queues(Tenant { ch, .. }: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    create_until_refused(ch, 200_000, |index| ch.queue_declare(format!("q{index}")).nowait().send())
+}
+
+fn many_exchanges(Tenant { ch, .. }: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    let note = "v".repeat(900);
+    create_until_refused(ch, 300_000, |index| {
+        ch.exchange_declare(&format!("x{index}"), "topic").arg("x-note", &note).nowait().send();
+    })
+}
+
+fn many_bindings(Tenant { ch, .. }: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    ch.queue_declare("q").ok();
+    create_until_refused(ch, 300_000, |index| {
+        let words: Vec<_> = (0..14).map(|word| format!("{index}-{word}")).collect();
+        ch.queue_bind("q", "amq.topic", &words.join(".")).nowait().send();
+    })
+}
+
+fn large_consumers(Tenant { ch, .. }: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
+    ch.queue_declare("q").ok();
+    let note = "v".repeat(100_000);
+    create_until_refused(ch, 5000, |index| {
+        ch.consume("q", &format!("c{index}")).arg("x-note", &note).nowait().send()
+    })
+}
+
+// behaviour 301
+#[test]
+fn the_objects_and_the_consumers_of_a_vhost_are_limited() {
+    let Some(mut broker) = Broker::own_with("[memory]\nvhost_bytes = 10000\n") else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    for queue in ["a", "b", "c"] {
+        ch.queue_declare(queue).durable().ok();
+    }
+    let text = "PRECONDITION_FAILED - the queues, exchanges and bindings in vhost '/' need more than 10000 bytes: \
+                delete some, or raise memory.vhost_bytes";
+    ch.queue_declare("d").expect_close(406, (50, 10), text);
+    create_tenant(&broker, &HttpApi::of(&broker)).open().channel(1).queue_declare("d").ok();
+
+    // One such consumer fits. Each way to end it frees its memory.
+    let note = "v".repeat(5000);
+    let consume = |ch: Channel<'_>| drop(ch.consume("a", "tag").arg("x-note", &note).ok());
+    let other = broker.connect();
+    let first = other.channel(1);
+    consume(first);
+    let text = "PRECONDITION_FAILED - the consumers in vhost '/' need more than 10000 bytes: cancel some, or raise \
+                memory.vhost_bytes";
+    conn.channel(2).consume("a", "tag").arg("x-note", &note).expect_close(406, (60, 20), text);
+    first.cancel("tag").ok();
+    consume(first);
+    first.close().ok();
+    consume(other.channel(2));
+    other.close();
+    consume(conn.channel(3));
+
+    // Stored objects above the limit are loaded, and can be declared and used.
+    broker.rewrite_config("[memory]\nvhost_bytes = 2000\n");
+    broker.kill();
+    broker.restart();
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("c").durable().ok();
+    ch.consume("c", "tag").ok();
 }

@@ -199,3 +199,27 @@ fn policies_that_take_too_long_are_refused() {
     assert!(refused.reason().contains("more than 1 ms"), "{}", refused.reason());
     assert!(http.get("/policies/%2F/p").status == 404);
 }
+
+#[test]
+fn a_policy_that_hides_slow_ones_cannot_be_deleted_before_them() {
+    let Some(broker) = Broker::own_with("[limits]\npolicy_match_ms = 20\n") else { return };
+    let (http, connection) = (Http::of(&broker), broker.connect());
+    let put = |name: &str, pattern: &str, priority: i32| {
+        let body = json!({"pattern": pattern, "priority": priority, "definition": {"max-length": 9}});
+        http.put(&format!("/policies/%2F/{name}"), body.to_string())
+    };
+    assert_eq!(put("slow", r"^a{50}(.*)(.*)(.*)(.*)\1\2\3\4#", 0).status, 201);
+    assert_eq!(put("first", "^a", 1).status, 201);
+    let channel = connection.channel(1);
+    for number in 0..3000 {
+        channel.queue_declare(format!("{}{number}", "a".repeat(200))).nowait().send();
+    }
+    channel.sync();
+    for refused in [http.delete("/policies/%2F/first"), put("first", "^b", 1)] {
+        assert_eq!(refused.status, 400);
+        assert!(refused.reason().contains("the policies after 'first' take more"), "{}", refused.reason());
+    }
+    assert_eq!(put("first", "^aa", 1).status, 204);
+    assert_eq!(http.delete("/policies/%2F/slow").status, 204);
+    assert_eq!(http.delete("/policies/%2F/first").status, 204);
+}

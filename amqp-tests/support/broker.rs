@@ -199,6 +199,14 @@ impl Broker {
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
     }
 
+    /// Returns the processor time that the process has used, in hundredths of a second.
+    pub(crate) fn cpu_ticks(&self) -> u64 {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("the broker runs");
+        let (_, fields) = stat.rsplit_once(')').expect("the name of the program");
+        // The time in user mode and in the kernel.
+        fields.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<u64>().expect("a number")).sum()
+    }
+
     /// Returns how many bytes the process has read from files, including cached ones.
     pub(crate) fn read_bytes(&self) -> u64 {
         let counters = std::fs::read_to_string(format!("/proc/{}/io", self.pid())).expect("the broker runs");

@@ -72,7 +72,7 @@ impl HttpApi {
 }
 
 /// `guest:guest`.
-const GUEST: &str = "Basic Z3Vlc3Q6Z3Vlc3Q=";
+pub(crate) const GUEST: &str = "Basic Z3Vlc3Q6Z3Vlc3Q=";
 
 fn read(answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>) -> (u16, Value) {
     let mut answer = answer.expect("the API answers");
