@@ -111,7 +111,7 @@ impl Shard {
             }
             ShardInput::Create(entry) => {
                 let queue = Queue::new(queue_options(&entry), now_ms);
-                self.insert(entry, queue);
+                self.insert(entry, queue, false);
                 self.shared.statistics.count_churn(ChurnEvent::QueueCreated, 1);
             }
             ShardInput::Reconfigure(entries) => {
@@ -457,7 +457,9 @@ impl Shard {
         }
         self.cold.count_deleted(bytes_on_disk(&slot));
         self.message_ids.queue_changed(slot.id_bytes, 0);
-        self.cold.delete_queue(id);
+        if slot.is_stored {
+            self.cold.delete_queue(id);
+        }
         self.history_replays.forget(id);
         self.forget_transfers(id);
         for consumer in slot.queue.consumer_ids() {

@@ -165,6 +165,7 @@ impl Shard {
         let pressure = self.memory.queues.pressure();
         let Some(slot) = self.slots.get_mut(&id) else { return };
         let chunks = slot.queue.spill(wanted_bytes, pressure, now_ms);
+        slot.is_stored |= !chunks.is_empty();
         if !chunks.is_empty() && !slot.entry.durable {
             // The row lets a restart find and delete the chunks of a transient queue.
             self.cold.batch().put_queue(id.0, &slot.queue.row());
@@ -271,6 +272,7 @@ impl Shard {
         let slot = self.slots.get_mut(&id).filter(|slot| slot.entry.durable)?;
         let row = slot.queue.row();
         let bytes = spill::checkpoint(&mut self.cold, id, &mut slot.queue, row, &mut slot.written_row)?;
+        slot.is_stored = true;
         if slot.queue.has_features() {
             self.memory.features_index = self.log.last_index();
         }

@@ -77,6 +77,8 @@ struct Slot {
     pending_gets: VecDeque<ReplyTo>,
     /// The queue's row as last written to the cold store.
     written_row: Vec<u8>,
+    /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
+    is_stored: bool,
     warnings: reports::Warnings,
 }
 
@@ -146,12 +148,12 @@ impl Shard {
             stop: None,
         };
         for (entry, queue) in start.queues {
-            shard.insert(entry, queue);
+            shard.insert(entry, queue, true);
         }
         shard
     }
 
-    fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
+    fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue, is_stored: bool) {
         let id = entry.id;
         let (pending_gets, written_row) = (VecDeque::new(), Vec::new());
         let slot = Slot {
@@ -164,6 +166,7 @@ impl Shard {
             warnings: reports::Warnings::default(),
             pending_gets,
             written_row,
+            is_stored,
         };
         self.slots.insert(id, slot);
         self.update_slot(id);

@@ -13,7 +13,7 @@ use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
-use crate::node::queues::requests::{Leadership, QueueRequest};
+use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest};
 use crate::node::queues::transfer::{Origin, Ticket};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
@@ -26,6 +26,7 @@ const LEADERSHIP: Leadership = Leadership { group: 1, term: 1 };
 struct TestShard {
     shard: Shard,
     cold: SteppedColdThreads,
+    store: Arc<ColdStore>,
     _threads: ColdThreads,
 }
 
@@ -43,7 +44,7 @@ impl TestShard {
         config.limits.mailbox_bytes = MIB;
         let shared = Arc::new(Shared::single_node(config, Clock::start(), topology, 1));
         let store = Arc::new(ColdStore::in_memory(Arc::default(), Path::new("")).unwrap());
-        let (threads, cold) = SteppedColdThreads::new(store);
+        let (threads, cold) = SteppedColdThreads::new(Arc::clone(&store));
         let mailbox = Arc::clone(&shared.shards[0]);
         let shard = Shard::new(ShardStart {
             cold: threads.link(Arc::clone(&mailbox)),
@@ -55,7 +56,7 @@ impl TestShard {
             spilling: 0,
             queues: vec![(entry, queue)],
         });
-        (Self { shard, cold, _threads: threads }, id)
+        (Self { shard, cold, store, _threads: threads }, id)
     }
 
     /// Adds a queue that dead-letters to the first queue.
@@ -68,7 +69,7 @@ impl TestShard {
         let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
         let id = entry.id;
         let queue = Queue::new(queue_options(&entry), NOW_MS);
-        self.shard.insert(entry, queue);
+        self.shard.insert(entry, queue, false);
         id
     }
 
@@ -125,6 +126,30 @@ fn many_small_queues_are_spilled_under_memory_pressure() {
         test.write();
     }
     assert!(test.hot_bytes() <= 6 * MIB, "{} bytes are in memory", test.hot_bytes());
+}
+
+#[test]
+fn a_deleted_queue_is_removed_from_the_cold_store_only_if_it_is_there() {
+    let (mut test, _) = TestShard::new();
+    let (small, large) = (test.add_source("small"), test.add_source("large"));
+    let delete = |test: &mut TestShard, id| {
+        let request = QueueRequest::Delete(DeleteCondition::default());
+        test.shard.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
+        test.round(NOW_MS);
+        test.shard.cold.send_committed(u64::MAX);
+    };
+    test.enqueue(small, 1, u64::MAX);
+    delete(&mut test, small);
+    assert!(!test.cold.write().unwrap(), "there is nothing to write");
+    for _ in 0..100 {
+        test.enqueue(large, MIB / 10, u64::MAX);
+        test.round(NOW_MS);
+        test.write();
+    }
+    assert!(test.store.chunks(large.0).next().is_some());
+    delete(&mut test, large);
+    test.write();
+    assert!(test.store.chunks(large.0).next().is_none());
 }
 
 /// The target is in the same shard as the source. A full shard must not wait for itself.
