@@ -1,9 +1,15 @@
-# Functions for the scripts and .ci/run: they install missing tools and start a broker. Sets CARGO_TARGET_DIR.
+# Functions for the scripts and .ci/run: they install missing tools and start a broker. Sets CARGO_TARGET_DIR, CXX.
 # Requires bash with `set -euo pipefail`, in the root of the repository.
 
 WARREN_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/warren
 # Outside the checkout, so that cleaning it does not discard the long build of RocksDB.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$WARREN_CACHE/target}
+# Cargo rebuilds RocksDB when the path in CXX changes, so all checkouts that share its build use one copy of the compiler.
+if [ -z "${CXX:-}" ] && [ "$CARGO_TARGET_DIR" = "$WARREN_CACHE/target" ]; then
+    export CXX=$WARREN_CACHE/unity-c++
+    mkdir -p "$WARREN_CACHE"
+    cmp -s .cargo/unity-c++ "$CXX" || install .cargo/unity-c++ "$CXX"
+fi
 export PYTHONDONTWRITEBYTECODE=1
 
 say() { printf '== %s\n' "$*"; }
