@@ -84,11 +84,6 @@ impl ConfirmTracker {
     pub fn pending_count(&self) -> u64 {
         self.pending.len() as u64
     }
-
-    #[must_use]
-    pub fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
-    }
 }
 
 #[cfg(test)]

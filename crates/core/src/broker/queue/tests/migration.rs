@@ -1,7 +1,5 @@
 //! Migration: messages of the predecessor are delivered first, whenever they arrive.
 
-use std::sync::Arc;
-
 use super::*;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{Message, read};
@@ -18,18 +16,7 @@ fn migrating_queue(options: Options) -> Queue {
 }
 
 fn consumer() -> QueueCommand {
-    QueueCommand::Consume(ConsumerSpec {
-        stream: None,
-        id: 7,
-        no_ack: false,
-        exclusive: false,
-        prefetch: 0,
-        priority: 0,
-        window_bytes: 1 << 40,
-        shared: Arc::default(),
-        is_recovered: false,
-        was_active: false,
-    })
+    QueueCommand::Consume(test_queue::consumer(7, 0))
 }
 
 fn batch(bodies: &[u8]) -> Batch {

@@ -261,18 +261,7 @@ impl TestQueue {
     }
 
     pub(super) fn consume(&mut self, id: ConsumerId, change: impl FnOnce(&mut ConsumerSpec)) {
-        let mut spec = ConsumerSpec {
-            id,
-            no_ack: false,
-            exclusive: false,
-            prefetch: 0,
-            priority: 0,
-            window_bytes: 1 << 40,
-            shared: Arc::default(),
-            is_recovered: false,
-            was_active: false,
-            stream: None,
-        };
+        let mut spec = consumer(id, 0);
         change(&mut spec);
         self.specs.insert(id, spec.clone());
         self.apply(QueueCommand::Consume(spec));
@@ -495,6 +484,11 @@ fn take_rejected(effects: &mut Vec<Effect>, batch: &Batch) -> Vec<*const u8> {
         rejected.extend(part.iter().map(|record| record.as_ptr()));
     }
     rejected
+}
+
+/// Returns a consumer on a channel of its own.
+pub(super) fn consumer(id: ConsumerId, prefetch: u16) -> ConsumerSpec {
+    ConsumerSpec { id, prefetch, window_bytes: 1 << 40, ..ConsumerSpec::default() }
 }
 
 pub(super) fn message(body: &[u8], enqueued_ms: u64) -> Message<'_> {

@@ -1,14 +1,13 @@
 //! A queue with a log and a cold store. Unlike `TestQueue` it expects no particular order of deliveries.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use proptest::prelude::*;
 
 use super::{Numbered, number_of};
 use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
-use crate::broker::queue::tests::test_queue::{load_due_messages, read_chunk, store_chunk};
+use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
 use crate::broker::queue::{
     ChunkWrite, ConsumerId, ConsumerSpec, Effect, FeatureStats, MemoryPressure, Operation, OperationResult,
     Options, Queue, QueueCommand,
@@ -31,22 +30,6 @@ pub(super) fn incident() -> impl Strategy<Value = Incident> {
         1 => Just(Incident::Crash),
         5 => (0..300u64).prop_map(Incident::Wait),
     ]
-}
-
-/// Returns a consumer on a channel of its own.
-pub(super) fn consumer(id: ConsumerId, prefetch: u16) -> ConsumerSpec {
-    ConsumerSpec {
-        id,
-        no_ack: false,
-        exclusive: false,
-        prefetch,
-        priority: 0,
-        window_bytes: 1 << 40,
-        shared: Arc::default(),
-        is_recovered: false,
-        was_active: false,
-        stream: None,
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
-use super::stored_queue::{Incident, Received, StoredQueue, consumer, incident};
+use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::Features;
+use crate::broker::queue::tests::test_queue::consumer;
 use crate::broker::queue::{ConsumerSpec, QueueCommand};
 
 fn fair_queue() -> StoredQueue {
