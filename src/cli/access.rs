@@ -93,7 +93,7 @@ pub(crate) struct Target {
 pub(crate) struct VhostAccess {
     /// Virtual host
     #[arg(long, short = 'V', global = true, value_name = "VHOST", default_value = "/")]
-    vhost: String,
+    pub(crate) vhost: String,
     #[command(flatten)]
     pub(crate) access: Access,
 }
@@ -102,6 +102,11 @@ impl VhostAccess {
     /// Returns the API path of an object. `kind` is `queues` or `exchanges`.
     pub(crate) fn path(&self, kind: &str, name: &str) -> String {
         format!("{kind}/{}/{}", encode_segment(&self.vhost), encode_segment(name))
+    }
+
+    /// Names an object of the virtual host for the user.
+    pub(crate) fn describe(&self, kind: &str, name: &str) -> String {
+        format!("{kind} '{name}' in vhost '{}'", self.vhost)
     }
 
     /// Names the object in an error if it was not found.

@@ -33,7 +33,7 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
         lines.push(String::new());
     }
     let nodes: Vec<_> = status.nodes.iter().map(|node| node_row(node, is_leaderless)).collect();
-    let groups: Vec<_> = status.groups.iter().map(|group| group_row(status, group)).collect();
+    let groups: Vec<_> = status.groups.iter().map(|group| group_cells(status, group).to_vec()).collect();
     let mut sections = vec![(NODE_COLUMNS.as_slice(), nodes), (GROUP_COLUMNS.as_slice(), groups)];
     if !status.queues.is_empty() {
         let row = |queue: &warren::node::QueueOverview| {
@@ -99,10 +99,6 @@ fn node_row(node: &NodeStatus, is_leaderless: bool) -> Vec<String> {
         or_dash(&node.client_address),
         or_dash(&node.version),
     ]
-}
-
-fn group_row(status: &ClusterStatus, group: &GroupOverview) -> Vec<String> {
-    group_cells(status, group).to_vec()
 }
 
 fn group_cells(status: &ClusterStatus, group: &GroupOverview) -> [String; 7] {

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
 
-use super::access::Access;
+use super::access::VhostAccess;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::output::print_result;
@@ -13,11 +13,8 @@ use super::output::print_result;
 pub(crate) struct Declare {
     #[command(subcommand)]
     object: ObjectSpec,
-    /// Virtual host of the object
-    #[arg(long, short = 'V', global = true, value_name = "VHOST", default_value = "/")]
-    vhost: String,
     #[command(flatten)]
-    access: Access,
+    scope: VhostAccess,
 }
 
 #[derive(Debug, Subcommand)]
@@ -169,18 +166,18 @@ pub(crate) enum DestinationType {
 }
 
 impl DestinationType {
-    pub(crate) fn path_segment(self) -> &'static str {
-        if self == Self::Queue { "q" } else { "e" }
+    /// Returns the API path of the bindings from an exchange to a destination of this type.
+    pub(crate) fn bindings_path(self, scope: &VhostAccess, source: &str, destination: &str) -> String {
+        let (vhost, kind) = (encode_segment(&scope.vhost), if self == Self::Queue { "q" } else { "e" });
+        format!("bindings/{vhost}/e/{}/{kind}/{}", encode_segment(source), encode_segment(destination))
     }
 }
 
-pub(crate) fn run(declare: Declare) -> Result<(), CliError> {
-    let Declare { object, vhost, access } = declare;
-    let node = ApiClient::new(access.target()?);
-    let vhost_segment = encode_segment(&vhost);
-    let request = request(&node, object, &vhost, &vhost_segment)?;
+pub(crate) fn run(Declare { object, scope }: Declare) -> Result<(), CliError> {
+    let node = ApiClient::new(scope.access.target()?);
+    let request = request(&node, object, &scope)?;
     let is_new = node.create(request.method, &request.path, &request.body)?;
-    print_result(if is_new { &request.created } else { &request.updated }, access.output);
+    print_result(if is_new { &request.created } else { &request.updated }, scope.access.output);
     Ok(())
 }
 
@@ -214,45 +211,34 @@ impl ApiRequest {
     }
 }
 
-fn request(
-    node: &ApiClient,
-    object: ObjectSpec,
-    vhost: &str,
-    vhost_segment: &str,
-) -> Result<ApiRequest, CliError> {
+fn request(node: &ApiClient, object: ObjectSpec, scope: &VhostAccess) -> Result<ApiRequest, CliError> {
+    let vhost = &scope.vhost;
     Ok(match object {
         ObjectSpec::Queue { name, kind, options } => {
-            let mut arguments = to_map(options.arguments);
+            let mut arguments = Map::from_iter(options.arguments);
             arguments.extend(kind.map(|kind| ("x-queue-type".to_owned(), Value::from(kind))));
             let body = json!({
                 "durable": !options.transient, "auto_delete": options.auto_delete, "arguments": arguments,
             });
-            let object = format!("queue '{name}' in vhost '{vhost}'");
-            ApiRequest::declare(format!("queues/{vhost_segment}/{}", encode_segment(&name)), body, &object)
+            ApiRequest::declare(scope.path("queues", &name), body, &scope.describe("queue", &name))
         }
         ObjectSpec::Exchange { name, kind, internal, options } => {
             let body = json!({
                 "type": kind, "durable": !options.transient, "auto_delete": options.auto_delete,
-                "internal": internal, "arguments": to_map(options.arguments),
+                "internal": internal, "arguments": Map::from_iter(options.arguments),
             });
-            let object = format!("exchange '{name}' in vhost '{vhost}'");
-            ApiRequest::declare(format!("exchanges/{vhost_segment}/{}", encode_segment(&name)), body, &object)
+            ApiRequest::declare(scope.path("exchanges", &name), body, &scope.describe("exchange", &name))
         }
         ObjectSpec::Binding { source, destination, key, destination_type, arguments } => {
-            let path = format!(
-                "bindings/{vhost_segment}/e/{}/{}/{}",
-                encode_segment(&source),
-                destination_type.path_segment(),
-                encode_segment(&destination)
-            );
-            let body = json!({"routing_key": key, "arguments": to_map(arguments)});
+            let path = destination_type.bindings_path(scope, &source, &destination);
+            let body = json!({"routing_key": key, "arguments": Map::from_iter(arguments)});
             let object = format!("binding from '{source}' to '{destination}' in vhost '{vhost}'");
             ApiRequest { method: "POST", ..ApiRequest::declare(path, body, &object) }
         }
         ObjectSpec::Vhost { name, description, tags, default_queue_type } => {
             let mut body = json!({"description": description, "tags": tags});
-            if let (Some(kind), Some(fields)) = (default_queue_type, body.as_object_mut()) {
-                fields.insert("default_queue_type".to_owned(), kind.into());
+            if let Some(kind) = default_queue_type {
+                body["default_queue_type"] = kind.into();
             }
             ApiRequest::put(format!("vhosts/{}", encode_segment(&name)), body, &format!("vhost '{name}'"))
         }
@@ -264,25 +250,21 @@ fn request(
         }
         ObjectSpec::Permissions { user, configure, write, read } => {
             let body = json!({"configure": configure, "write": write, "read": read});
-            let value = format!("permissions of user '{user}' in vhost '{vhost}'");
-            ApiRequest::set(format!("permissions/{vhost_segment}/{}", encode_segment(&user)), body, &value)
+            let value = scope.describe("permissions of user", &user);
+            ApiRequest::set(scope.path("permissions", &user), body, &value)
         }
         ObjectSpec::TopicPermissions { user, exchange, write, read } => {
             let body = json!({"exchange": exchange, "write": write, "read": read});
-            let value = format!("topic permissions of user '{user}' in vhost '{vhost}'");
-            ApiRequest::set(
-                format!("topic-permissions/{vhost_segment}/{}", encode_segment(&user)),
-                body,
-                &value,
-            )
+            let value = scope.describe("topic permissions of user", &user);
+            ApiRequest::set(scope.path("topic-permissions", &user), body, &value)
         }
-        ObjectSpec::Policy(policy) => policy_request("policies", "policy", &policy, vhost, vhost_segment)?,
+        ObjectSpec::Policy(policy) => policy_request("policies", "policy", &policy, scope)?,
         ObjectSpec::OperatorPolicy(policy) => {
-            policy_request("operator-policies", "operator policy", &policy, vhost, vhost_segment)?
+            policy_request("operator-policies", "operator policy", &policy, scope)?
         }
         ObjectSpec::VhostLimit { limit, value } => {
             let text = format!("{limit} of vhost '{vhost}' to {value}");
-            let path = format!("vhost-limits/{vhost_segment}/{}", encode_segment(&limit));
+            let path = scope.path("vhost-limits", &limit);
             ApiRequest::set(path, json!({"value": value}), &text)
         }
         ObjectSpec::UserLimit { user, limit, value } => {
@@ -291,11 +273,7 @@ fn request(
             ApiRequest::set(path, json!({"value": value}), &text)
         }
         ObjectSpec::Parameter { component, name, value } => {
-            let path = format!(
-                "parameters/{}/{vhost_segment}/{}",
-                encode_segment(&component),
-                encode_segment(&name)
-            );
+            let path = scope.path(&format!("parameters/{}", encode_segment(&component)), &name);
             let body = json!({"component": component, "vhost": vhost, "name": name, "value": value});
             ApiRequest::set(path, body, &format!("parameter '{name}' of {component} in vhost '{vhost}'"))
         }
@@ -333,8 +311,7 @@ fn policy_request(
     path: &str,
     kind: &str,
     policy: &Policy,
-    vhost: &str,
-    vhost_segment: &str,
+    scope: &VhostAccess,
 ) -> Result<ApiRequest, CliError> {
     if !policy.definition.is_object() {
         let text =
@@ -345,12 +322,7 @@ fn policy_request(
         "pattern": policy.pattern, "definition": policy.definition, "apply-to": policy.apply_to,
         "priority": policy.priority,
     });
-    let object = format!("{kind} '{}' in vhost '{vhost}'", policy.name);
-    Ok(ApiRequest::put(format!("{path}/{vhost_segment}/{}", encode_segment(&policy.name)), body, &object))
-}
-
-fn to_map(pairs: Vec<(String, Value)>) -> Map<String, Value> {
-    pairs.into_iter().collect()
+    Ok(ApiRequest::put(scope.path(path, &policy.name), body, &scope.describe(kind, &policy.name)))
 }
 
 /// Parses JSON; other text becomes a string.

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 
 use clap::{Args, Subcommand};
 
-use super::access::Access;
+use super::access::{Access, VhostAccess};
 use super::declare::DestinationType;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
@@ -15,11 +15,8 @@ use super::output::{field, print_result};
 pub(crate) struct Delete {
     #[command(subcommand)]
     object: ObjectRef,
-    /// Virtual host of the object
-    #[arg(long, short = 'V', global = true, value_name = "VHOST", default_value = "/")]
-    vhost: String,
     #[command(flatten)]
-    access: Access,
+    scope: VhostAccess,
 }
 
 #[derive(Debug, Subcommand)]
@@ -79,11 +76,8 @@ enum ObjectRef {
 #[derive(Args, Debug)]
 pub(crate) struct QueueArgs {
     queue: String,
-    /// Virtual host of the queue
-    #[arg(long, short = 'V', value_name = "VHOST", default_value = "/")]
-    vhost: String,
     #[command(flatten)]
-    access: Access,
+    scope: VhostAccess,
 }
 
 /// Closes a connection.
@@ -106,92 +100,58 @@ enum CloseTarget {
     },
 }
 
-pub(crate) fn run(delete: Delete) -> Result<(), CliError> {
-    let Delete { object, vhost, access } = delete;
-    let node = ApiClient::new(access.target()?);
-    let vhost_segment = encode_segment(&vhost);
-    if let ObjectRef::Binding { source, destination, key, destination_type } = &object {
-        return unbind(&node, &access, &vhost_segment, [source, destination, key], *destination_type);
-    }
-    let (path, text) = object_path(object, &vhost, &vhost_segment);
-    confirm(&access, &format!("delete {text}"))?;
-    node.call("DELETE", &path, None)?;
-    print_result(&format!("deleted {text}"), access.output);
-    Ok(())
-}
-
-fn object_path(what: ObjectRef, vhost: &str, vhost_segment: &str) -> (String, String) {
-    let in_vhost = |kind: &str, name: &str| format!("{kind} '{name}' in vhost '{vhost}'");
-    match what {
+pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
+    let node = ApiClient::new(scope.access.target()?);
+    let in_vhost = |path: &str, kind: &str, name: &str| (scope.path(path, name), scope.describe(kind, name));
+    let (path, text) = match object {
         ObjectRef::Queue { name, if_empty, if_unused } => {
-            let path = format!(
-                "queues/{vhost_segment}/{}?if-empty={if_empty}&if-unused={if_unused}",
-                encode_segment(&name)
-            );
-            (path, in_vhost("queue", &name))
+            let (path, text) = in_vhost("queues", "queue", &name);
+            (format!("{path}?if-empty={if_empty}&if-unused={if_unused}"), text)
         }
-        ObjectRef::Exchange { name, if_unused } => (
-            format!("exchanges/{vhost_segment}/{}?if-unused={if_unused}", encode_segment(&name)),
-            in_vhost("exchange", &name),
-        ),
+        ObjectRef::Exchange { name, if_unused } => {
+            let (path, text) = in_vhost("exchanges", "exchange", &name);
+            (format!("{path}?if-unused={if_unused}"), text)
+        }
         // The API deletes bindings by their `properties_key`, so `unbind` looks them up first.
-        ObjectRef::Binding { source, .. } => (String::new(), source),
+        ObjectRef::Binding { source, destination, key, destination_type } => {
+            let path = destination_type.bindings_path(&scope, &source, &destination);
+            return unbind(&node, &scope.access, &path, [&source, &destination, &key]);
+        }
         ObjectRef::Vhost { name } => {
             (format!("vhosts/{}", encode_segment(&name)), format!("vhost '{name}' and everything in it"))
         }
         ObjectRef::User { name } => (format!("users/{}", encode_segment(&name)), format!("user '{name}'")),
-        ObjectRef::Permissions { user } => (
-            format!("permissions/{vhost_segment}/{}", encode_segment(&user)),
-            in_vhost("permissions of user", &user),
-        ),
-        ObjectRef::TopicPermissions { user } => (
-            format!("topic-permissions/{vhost_segment}/{}", encode_segment(&user)),
-            in_vhost("topic permissions of user", &user),
-        ),
-        ObjectRef::Policy { name } => {
-            (format!("policies/{vhost_segment}/{}", encode_segment(&name)), in_vhost("policy", &name))
+        ObjectRef::Permissions { user } => in_vhost("permissions", "permissions of user", &user),
+        ObjectRef::TopicPermissions { user } => {
+            in_vhost("topic-permissions", "topic permissions of user", &user)
         }
-        ObjectRef::OperatorPolicy { name } => (
-            format!("operator-policies/{vhost_segment}/{}", encode_segment(&name)),
-            in_vhost("operator policy", &name),
-        ),
-        ObjectRef::VhostLimit { limit } => (
-            format!("vhost-limits/{vhost_segment}/{}", encode_segment(&limit)),
-            format!("limit {limit} of vhost '{vhost}'"),
-        ),
+        ObjectRef::Policy { name } => in_vhost("policies", "policy", &name),
+        ObjectRef::OperatorPolicy { name } => in_vhost("operator-policies", "operator policy", &name),
+        ObjectRef::VhostLimit { limit } => {
+            (scope.path("vhost-limits", &limit), format!("limit {limit} of vhost '{}'", scope.vhost))
+        }
         ObjectRef::UserLimit { user, limit } => (
             format!("user-limits/{}/{}", encode_segment(&user), encode_segment(&limit)),
             format!("limit {limit} of user '{user}'"),
         ),
         ObjectRef::Parameter { component, name } => {
-            let path = format!(
-                "parameters/{}/{vhost_segment}/{}",
-                encode_segment(&component),
-                encode_segment(&name)
-            );
-            (path, in_vhost(&format!("parameter of {component}"), &name))
+            let path = format!("parameters/{}", encode_segment(&component));
+            in_vhost(&path, &format!("parameter of {component}"), &name)
         }
         ObjectRef::GlobalParameter { name } => {
             (format!("global-parameters/{}", encode_segment(&name)), format!("global parameter '{name}'"))
         }
-    }
+    };
+    confirm(&scope.access, &format!("delete {text}"))?;
+    node.call("DELETE", &path, None)?;
+    print_result(&format!("deleted {text}"), scope.access.output);
+    Ok(())
 }
 
-fn unbind(
-    node: &ApiClient,
-    access: &Access,
-    vhost_segment: &str,
-    names: [&String; 3],
-    to: DestinationType,
-) -> Result<(), CliError> {
+fn unbind(node: &ApiClient, access: &Access, path: &str, names: [&String; 3]) -> Result<(), CliError> {
     let [source, destination, key] = names;
-    let path = format!(
-        "bindings/{vhost_segment}/e/{}/{}/{}",
-        encode_segment(source),
-        to.path_segment(),
-        encode_segment(destination)
-    );
-    let found = super::list::fetch_all(node, &path, false)?;
+
+    let found = super::list::fetch_all(node, path, false)?;
     let matching: Vec<_> =
         found.iter().filter(|binding| field(binding, "routing_key") == key.as_str()).collect();
     if matching.is_empty() {
@@ -210,16 +170,11 @@ fn unbind(
     Ok(())
 }
 
-pub(crate) fn purge(queue: &QueueArgs) -> Result<(), CliError> {
-    let QueueArgs { queue, vhost, access } = queue;
-    let node = ApiClient::new(access.target()?);
-    confirm(access, &format!("delete all ready messages of queue '{queue}' in vhost '{vhost}'"))?;
-    node.call(
-        "DELETE",
-        &format!("queues/{}/{}/contents", encode_segment(vhost), encode_segment(queue)),
-        None,
-    )?;
-    print_result(&format!("purged queue '{queue}' in vhost '{vhost}'"), access.output);
+pub(crate) fn purge(QueueArgs { queue, scope }: &QueueArgs) -> Result<(), CliError> {
+    let (node, text) = (ApiClient::new(scope.access.target()?), scope.describe("queue", queue));
+    confirm(&scope.access, &format!("delete all ready messages of {text}"))?;
+    node.call("DELETE", &format!("{}/contents", scope.path("queues", queue)), None)?;
+    print_result(&format!("purged {text}"), scope.access.output);
     Ok(())
 }
 
@@ -231,11 +186,10 @@ pub(crate) fn resume(queue: &QueueArgs) -> Result<(), CliError> {
     change_state(queue, "resume", "delivers messages again")
 }
 
-fn change_state(queue: &QueueArgs, what: &str, outcome: &str) -> Result<(), CliError> {
-    let QueueArgs { queue, vhost, access } = queue;
-    let node = ApiClient::new(access.target()?);
-    node.call("PUT", &format!("queues/{}/{}/{what}", encode_segment(vhost), encode_segment(queue)), None)?;
-    print_result(&format!("queue '{queue}' in vhost '{vhost}' {outcome}"), access.output);
+fn change_state(QueueArgs { queue, scope }: &QueueArgs, what: &str, outcome: &str) -> Result<(), CliError> {
+    let node = ApiClient::new(scope.access.target()?);
+    node.call("PUT", &format!("{}/{what}", scope.path("queues", queue)), None)?;
+    print_result(&format!("{} {outcome}", scope.describe("queue", queue)), scope.access.output);
     Ok(())
 }
 

@@ -34,11 +34,8 @@ pub(crate) struct Publish {
     /// Property such as content_type=text/plain or delivery_mode=2; headers={"a":1} sets headers
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = property)]
     properties: Vec<(String, Value)>,
-    /// Virtual host of the exchange
-    #[arg(long, short = 'V', value_name = "VHOST", default_value = "/")]
-    vhost: String,
     #[command(flatten)]
-    access: Access,
+    scope: VhostAccess,
 }
 
 /// Gets messages from a queue.
@@ -51,11 +48,8 @@ pub(crate) struct Get {
     /// Remove the messages from the queue; by default they are requeued and marked as redelivered
     #[arg(long)]
     ack: bool,
-    /// Virtual host of the queue
-    #[arg(long, short = 'V', value_name = "VHOST", default_value = "/")]
-    vhost: String,
     #[command(flatten)]
-    access: Access,
+    scope: VhostAccess,
 }
 
 /// Shows messages of a queue without changing them.
@@ -68,11 +62,8 @@ pub(crate) struct Peek {
     /// Number of messages to skip
     #[arg(long, default_value_t = 0)]
     offset: u64,
-    /// Virtual host of the queue
-    #[arg(long, short = 'V', value_name = "VHOST", default_value = "/")]
-    vhost: String,
     #[command(flatten)]
-    access: Access,
+    scope: VhostAccess,
 }
 
 /// Moves messages to another queue.
@@ -149,7 +140,8 @@ pub(crate) struct JobArgs {
 }
 
 pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
-    let Publish { exchange, key, payload, payload_file, properties, vhost, access } = publish;
+    let Publish { exchange, key, payload, payload_file, properties, scope } = publish;
+    let VhostAccess { vhost, access } = &scope;
     let bytes = match (payload, payload_file) {
         (Some(text), _) => text.into_bytes(),
         (None, Some(file)) => {
@@ -170,7 +162,7 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
     let node = ApiClient::new(access.target()?);
     // The API path of the default exchange needs a name.
     let name = if exchange.is_empty() { "amq.default" } else { &exchange };
-    let path = format!("exchanges/{}/{}/publish", encode_segment(&vhost), encode_segment(name));
+    let path = format!("{}/publish", scope.path("exchanges", name));
     let response = node.call("POST", &path, Some(&body))?;
     if access.output == Output::Json {
         print_json(&response);
@@ -185,22 +177,22 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
 }
 
 pub(crate) fn get(get: &Get) -> Result<(), CliError> {
-    let node = ApiClient::new(get.access.target()?);
+    let node = ApiClient::new(get.scope.access.target()?);
     let mode = if get.ack { "ack_requeue_false" } else { "ack_requeue_true" };
     let body = json!({"count": get.count, "ackmode": mode, "encoding": "auto"});
-    let path = format!("queues/{}/{}/get", encode_segment(&get.vhost), encode_segment(&get.queue));
+    let path = format!("{}/get", get.scope.path("queues", &get.queue));
     let response = node.call("POST", &path, Some(&body))?;
     let columns = ["exchange", "routing_key", "payload", "redelivered", "message_count"];
-    print_list(response, &columns, get.access.output);
+    print_list(response, &columns, get.scope.access.output);
     Ok(())
 }
 
 pub(crate) fn peek(peek: &Peek) -> Result<(), CliError> {
-    let node = ApiClient::new(peek.access.target()?);
-    let queue = format!("queues/{}/{}", encode_segment(&peek.vhost), encode_segment(&peek.queue));
+    let node = ApiClient::new(peek.scope.access.target()?);
+    let queue = peek.scope.path("queues", &peek.queue);
     let response = node.get(&format!("{queue}/messages?count={}&offset={}", peek.count, peek.offset))?;
     let columns = ["id", "state", "exchange", "routing_key", "payload", "redelivered", "delivery_count"];
-    print_list(field(&response, "messages").clone(), &columns, peek.access.output);
+    print_list(field(&response, "messages").clone(), &columns, peek.scope.access.output);
     Ok(())
 }
 
