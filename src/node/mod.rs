@@ -35,11 +35,13 @@ mod start;
 mod timer;
 mod upgrade;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use admin::control::{
     AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
 pub use admin::control::{
-    ClusterAdmin, ClusterRequest, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
+    ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
 };
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
@@ -62,6 +64,7 @@ pub use clients::connection_slots::ConnectionSlot;
 pub use clients::control_socket::control_socket_path;
 pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};
 pub use clients::tls::{PeerCertificate, ReloadOutcome, Tls, TlsSession};
+pub(crate) use cluster::manager::admin_requests::AdminRequest;
 pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,
 };
@@ -70,3 +73,9 @@ pub use resources::machine::FileLimits;
 pub use shovels::status::{ShovelState, ShovelStatus};
 pub use start::{Node, StartError};
 pub use upgrade::NodeVersions;
+
+/// Locks a mutex, also after a thread has panicked while holding it.
+#[inline]
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

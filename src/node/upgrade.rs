@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::admin::control::ClusterRequest;
 use super::admin::control::Control;
 use super::admin::events::topology::INTERNAL_USER;
+use super::cluster::manager::admin_requests::AdminRequest;
 use super::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use super::shared::Shared;
 use crate::broker::topology::Command;
@@ -130,7 +130,7 @@ pub(super) async fn finalize_when_due(shared: Arc<Shared>) {
     while is_pending() {
         if own_versions(&shared).finalize_in_s == Some(0)
             && cluster.status(false).await.is_ok_and(|status| status.finalize_in_s() == Some(0))
-            && let Err(error) = cluster.run(ClusterRequest::FinalizeUpgrade).await
+            && let Err(error) = cluster.run(AdminRequest::FinalizeUpgrade).await
         {
             tracing::debug!(%error, "cannot finalize the upgrade yet");
         }

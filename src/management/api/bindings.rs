@@ -57,10 +57,7 @@ impl Serialize for Row {
             source,
             vhost: &self.vhost,
             destination: destination.name(),
-            destination_type: match destination {
-                Destination::Queue(_) => "queue",
-                Destination::Exchange(_) => "exchange",
-            },
+            destination_type: destination.type_name(),
             routing_key,
             arguments: Table(arguments),
             properties_key: properties_key(routing_key, arguments),

@@ -7,9 +7,10 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 
-use super::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, Object, Reductions};
+use super::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, Object};
 use super::connections;
 use super::consumers::ConsumerRow;
+use super::numbers::Rate;
 use super::numbers::{Histories, MessageStats, time_text};
 use crate::management::http::{
     Api, ApiError, ApiResult, Caller, ListQuery, Manager, Parameters, VisibleVhost,
@@ -71,7 +72,7 @@ impl Serialize for Row {
         object.field("prefetch_count", channel.prefetch)?;
         object.optional("publishes", consumers.as_ref().map(|_| EMPTY_LIST))?;
         object.field("reductions", 0)?;
-        object.field("reductions_details", Reductions::default())?;
+        object.field("reductions_details", Rate::default())?;
         object.field("state", "running")?;
         object.field("transactional", channel.transactional)?;
         object.field("user", &connection.user)?;
@@ -123,7 +124,7 @@ async fn show(
     let connection = connections::find(&api, &caller, connection).await?;
     let mut rows = channel_rows(connection, api.control.now_ms());
     let mut row = rows.find(|row| row.name() == name).ok_or_else(ApiError::object_not_found)?;
-    let consumers = api.control.statistics().consumer_list(None).await.value.into_iter();
+    let consumers = api.control.statistics().consumer_list(None).await.into_iter();
     let own_consumers = consumers.filter(|consumer| {
         consumer.details.connection == row.connection.id && consumer.details.channel == row.channel.number
     });

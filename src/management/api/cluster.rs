@@ -2,12 +2,11 @@
 
 use axum::Router;
 use axum::extract::State;
-use axum::response::Response;
 use axum::routing::{get, post};
 use serde_json::json;
 
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
-use crate::node::ClusterRequest;
+use crate::node::AdminRequest;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -28,38 +27,38 @@ async fn status(State(api): State<Api>, Monitoring(_): Monitoring, parameters: P
 }
 
 async fn rebalance(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
-    execute(&api, ClusterRequest::Rebalance).await
+    execute(&api, AdminRequest::Rebalance).await
 }
 
 async fn transfer(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
     body.require(&["group", "node"])?;
     let group = body.0["group"].as_u64().and_then(|group| u16::try_from(group).ok());
     let group = group.ok_or_else(|| ApiError::bad_request("group should be a number"))?;
-    execute(&api, ClusterRequest::Transfer { group, node: node(&body)? }).await
+    execute(&api, AdminRequest::TransferLeadership { group, node: node(&body)? }).await
 }
 
 async fn drain(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
     let on = body.get("on").is_none() || body.boolean("on")?;
     let node = body.text("node")?.map(str::to_owned);
-    execute(&api, ClusterRequest::Drain { node, on }).await
+    execute(&api, AdminRequest::Drain { node, on }).await
 }
 
 async fn leave(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
-    let node = body.text("node")?.map(str::to_owned);
-    execute(&api, ClusterRequest::Leave { node, force: body.boolean("force")? }).await
+    let node = body.text("node")?.unwrap_or(&api.config.node.name).to_owned();
+    execute(&api, AdminRequest::Leave { node, force: body.boolean("force")? }).await
 }
 
 async fn forget(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
     body.require(&["node"])?;
-    execute(&api, ClusterRequest::Forget { node: node(&body)? }).await
+    execute(&api, AdminRequest::Forget { node: node(&body)? }).await
 }
 
 async fn continue_alone(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
-    execute(&api, ClusterRequest::ContinueAlone).await
+    execute(&api, AdminRequest::ContinueAlone).await
 }
 
 async fn finalize_upgrade(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
-    execute(&api, ClusterRequest::FinalizeUpgrade).await
+    execute(&api, AdminRequest::FinalizeUpgrade).await
 }
 
 fn node(body: &Body) -> Result<String, ApiError> {
@@ -67,11 +66,7 @@ fn node(body: &Body) -> Result<String, ApiError> {
     name.ok_or_else(|| ApiError::bad_request("node should be a string"))
 }
 
-async fn execute(api: &Api, request: ClusterRequest) -> ApiResult {
+async fn execute(api: &Api, request: AdminRequest) -> ApiResult {
     let message = api.control.cluster().run(request).await?;
-    Ok(message_reply(&message))
-}
-
-fn message_reply(message: &str) -> Response {
-    reply::json(&json!({"message": message}))
+    Ok(reply::json(&json!({"message": message})))
 }

@@ -6,6 +6,7 @@ use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use crate::management::http::{ApiError, Body};
 use crate::management::json::table_to_json;
 use crate::node::statistics::ConnectionDetails;
 
@@ -94,12 +95,6 @@ pub(super) struct GarbageCollection {
     minor_gcs: u32,
 }
 
-/// The rate of reductions, a work counter of the Erlang VM.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(super) struct Reductions {
-    rate: f64,
-}
-
 /// The default exchange has an empty name, so paths use this one.
 const DEFAULT_EXCHANGE: &str = "amq.default";
 
@@ -109,9 +104,23 @@ pub(super) fn exchange_name(segment: String) -> String {
     if segment == DEFAULT_EXCHANGE { String::new() } else { segment }
 }
 
+/// Reads the field `tags`: a comma-separated string or an array of strings.
+pub(super) fn read_tags(body: &Body) -> Result<Option<String>, ApiError> {
+    match body.get("tags") {
+        None => Ok(None),
+        Some(Value::String(tags)) => Ok(Some(tags.clone())),
+        Some(Value::Array(tags)) => {
+            let tags: Option<Vec<_>> = tags.iter().map(Value::as_str).collect();
+            let tags = tags.ok_or_else(|| ApiError::bad_request("tags should be strings"))?;
+            Ok(Some(tags.join(",")))
+        }
+        Some(_) => Err(ApiError::bad_request("tags should be strings")),
+    }
+}
+
 /// Splits comma-separated tags.
 #[must_use]
-pub(super) fn split_tags(text: &str) -> Vec<&str> {
+pub(in crate::management) fn split_tags(text: &str) -> Vec<&str> {
     text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).collect()
 }
 

@@ -7,7 +7,8 @@ use hyper::HeaderMap;
 use serde::{Serialize, Serializer};
 
 use super::channels::channel_rows;
-use super::common::{GarbageCollection, NULL, Object, Reductions, Table};
+use super::common::{GarbageCollection, NULL, Object, Table};
+use super::numbers::Rate;
 use super::numbers::{Histories, rounded};
 use crate::management::http::{
     Api, ApiError, ApiResult, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
@@ -61,7 +62,7 @@ impl Serialize for Row {
         object.field("recv_oct", stats.traffic.recv_oct)?;
         object.field("recv_oct_details", histories.rate("recv_oct", rounded(stats.rates.recv_oct)))?;
         object.field("reductions", 0)?;
-        object.field("reductions_details", Reductions::default())?;
+        object.field("reductions_details", Rate::default())?;
         object.field("send_cnt", stats.traffic.send_cnt)?;
         object.field("send_oct", stats.traffic.send_oct)?;
         object.field("send_oct_details", histories.rate("send_oct", rounded(stats.rates.send_oct)))?;
@@ -93,7 +94,7 @@ pub(super) async fn visible(
     caller: &Caller,
     filter: impl Fn(&ConnectionDetails) -> bool,
 ) -> impl Iterator<Item = ConnectionInfo> {
-    let all = api.control.statistics().connection_list().await.value.into_iter();
+    let all = api.control.statistics().connection_list().await.into_iter();
     all.filter(move |connection| is_visible(caller, &connection.details) && filter(&connection.details))
 }
 

@@ -77,12 +77,12 @@ impl Serialize for ConsumerRow {
 
 async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
     let vhosts = caller.vhosts(&api);
-    let mut all = api.control.statistics().consumer_list(None).await.value;
+    let mut all = api.control.statistics().consumer_list(None).await;
     all.retain(|consumer| vhosts.iter().any(|vhost| **vhost == *consumer.details.vhost));
     query.reply(all.into_iter().map(ConsumerRow).collect())
 }
 
 async fn list(State(api): State<Api>, VisibleVhost(_, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    let all = api.control.statistics().consumer_list(Some(&vhost)).await.value;
+    let all = api.control.statistics().consumer_list(Some(&vhost)).await;
     query.reply(all.into_iter().map(ConsumerRow).collect())
 }

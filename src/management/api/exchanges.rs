@@ -118,7 +118,7 @@ impl ExchangeMessageStats {
 type StatsByExchange = HashMap<(String, String), ExchangeMessageStats>;
 
 async fn fetch_stats(api: &Api) -> StatsByExchange {
-    let all = api.control.statistics().exchange_stats().await.value;
+    let all = api.control.statistics().exchange_stats().await;
     all.into_iter()
         .map(|stats| {
             let message_stats = ExchangeMessageStats::of(&stats);

@@ -25,38 +25,20 @@ pub(super) fn routes() -> Router<Api> {
 /// The limits of a virtual host or user by name.
 type Limits = [(&'static str, Option<u64>); 2];
 
-fn vhost_limits(limits: VhostLimits) -> Limits {
-    [("max-connections", limits.max_connections), ("max-queues", limits.max_queues)]
-}
-
-fn user_limits(limits: UserLimits) -> Limits {
-    [("max-connections", limits.max_connections), ("max-channels", limits.max_channels)]
-}
-
 /// Returns the limits that are set as a JSON object.
-fn to_object(limits: Limits) -> Map<String, Value> {
+pub(in crate::management) fn limits_object(limits: Limits) -> Map<String, Value> {
     let set = limits.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::from(value?))));
     set.collect()
 }
 
-/// Returns the limits of a user as a JSON object.
-pub(super) fn user_limits_object(limits: UserLimits) -> Map<String, Value> {
-    to_object(user_limits(limits))
-}
-
-/// Returns the limits of a virtual host as a JSON object.
-pub(super) fn vhost_limits_object(limits: VhostLimits) -> Map<String, Value> {
-    to_object(vhost_limits(limits))
-}
-
 fn row(kind: &str, name: &str, limits: Limits) -> Option<Value> {
-    let value = to_object(limits);
+    let value = limits_object(limits);
     (!value.is_empty()).then(|| json!({kind: name, "value": value}))
 }
 
 async fn list_vhost_limits(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
     let visible = vhosts::visible_settings(&api, &caller).into_iter();
-    let rows = visible.filter_map(|(name, settings)| row("vhost", &name, vhost_limits(settings.limits)));
+    let rows = visible.filter_map(|(name, settings)| row("vhost", &name, settings.limits.named()));
     query.reply(rows.collect::<Vec<_>>())
 }
 
@@ -66,7 +48,7 @@ async fn show_vhost_limits(
     query: ListQuery,
 ) -> ApiResult {
     let limits = vhosts::settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
-    query.reply(row("vhost", &vhost, vhost_limits(limits)).into_iter().collect::<Vec<_>>())
+    query.reply(row("vhost", &vhost, limits.named()).into_iter().collect::<Vec<_>>())
 }
 
 async fn set_vhost_limit(
@@ -106,7 +88,7 @@ async fn list_user_limits(
     Administrator(_): Administrator,
     query: ListQuery,
 ) -> ApiResult {
-    let row = |user: &User| row("user", &user.name, user_limits(user.limits));
+    let row = |user: &User| row("user", &user.name, user.limits.named());
     let rows: Vec<_> = api.control.topology().users().into_iter().filter_map(row).collect();
     query.reply(rows)
 }
@@ -118,7 +100,7 @@ async fn show_user_limits(
     query: ListQuery,
 ) -> ApiResult {
     let limits = limits_of(&api, &user).ok_or_else(ApiError::object_not_found)?;
-    query.reply(row("user", &user, user_limits(limits)).into_iter().collect::<Vec<_>>())
+    query.reply(row("user", &user, limits.named()).into_iter().collect::<Vec<_>>())
 }
 
 async fn set_user_limit(

@@ -26,6 +26,10 @@ mod users;
 mod vhosts;
 mod whoami;
 
+pub(super) use common::split_tags;
+pub(super) use limits::limits_object;
+pub(super) use permissions::{PermissionRow, Row as VhostPermission, TopicRow as TopicPermission};
+
 use axum::Router;
 
 use super::http::Api;

@@ -50,13 +50,12 @@ impl Serialize for Row {
         let (message_stats, queue_totals, object_totals) = totals;
         let ages_s = [60, 3600, 28800];
         let retention = json!({"global": ages_s, "basic": ages_s, "detailed": ages_s});
-        let types =
-            EXCHANGE_TYPES.map(|(name, description)| ExchangeType { name, description, enabled: true });
+
         let mut object = Object::new(serializer)?;
         object.field("management_version", COMPATIBLE_VERSION)?;
         object.field("rates_mode", "basic")?;
         object.field("sample_retention_policies", retention)?;
-        object.field("exchange_types", types.as_slice())?;
+        object.field("exchange_types", exchange_types())?;
         object.field("product_version", env!("CARGO_PKG_VERSION"))?;
         object.field("product_name", "Warren")?;
         object.field("rabbitmq_version", COMPATIBLE_VERSION)?;
@@ -80,13 +79,6 @@ impl Serialize for Row {
 }
 
 #[derive(Serialize)]
-struct ExchangeType {
-    name: &'static str,
-    description: &'static str,
-    enabled: bool,
-}
-
-#[derive(Serialize)]
 struct ObjectTotals {
     channels: u64,
     connections: u64,
@@ -97,8 +89,8 @@ struct ObjectTotals {
 
 /// Returns all exchange types.
 pub(super) fn exchange_types() -> Value {
-    let types = EXCHANGE_TYPES.iter();
-    types
+    EXCHANGE_TYPES
+        .iter()
         .map(|(name, description)| json!({"name": name, "description": description, "enabled": true}))
         .collect()
 }
@@ -109,7 +101,7 @@ async fn overview(
     parameters: Parameters,
     query: ListQuery,
 ) -> Response {
-    let overview = api.control.statistics().overview().await.value;
+    let overview = api.control.statistics().overview().await;
     let histories = Histories::fetch(&api, HistoryOf::Node, &parameters).await;
     let is_monitoring = caller.is_monitoring();
     let totals =

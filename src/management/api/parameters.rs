@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use serde_json::{Value, json};
 
-use super::limits::{parse_vhost_limits, vhost_limits_object};
+use super::limits::{limits_object, parse_vhost_limits};
 use super::policies::{self, invalid, validation_error};
 use super::{shovels, vhosts};
 use crate::broker::policy::PolicyScope;
@@ -64,7 +64,7 @@ impl Component {
         match self {
             Self::VhostLimits => {
                 let limits =
-                    vhosts::settings(api, vhost).map(|settings| vhost_limits_object(settings.limits));
+                    vhosts::settings(api, vhost).map(|settings| limits_object(settings.limits.named()));
                 let row =
                     |value| json!({"value": value, "vhost": vhost, "component": self.name(), "name": LIMITS});
                 limits.filter(|limits| !limits.is_empty()).map(row).into_iter().collect()

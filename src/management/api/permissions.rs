@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
 use crate::broker::topology::Command;
+use crate::broker::topology::Topology;
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, reply,
 };
@@ -28,13 +29,12 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 /// A row in a list of permissions or topic permissions.
-trait PermissionRow: Serialize + Sized {
+pub(in crate::management) trait PermissionRow: Serialize + Sized {
     /// Returns the rows for the rights of a user in a virtual host.
     fn of(user: &str, vhost: &str, rights: &VhostRights) -> impl Iterator<Item = Self>;
 
     /// Returns the rows for all users and virtual hosts, or for selected ones.
-    fn rows(api: &Api, user: Option<&str>, vhost: Option<&str>) -> Vec<Self> {
-        let topology = api.control.topology();
+    fn rows(topology: &Topology, user: Option<&str>, vhost: Option<&str>) -> Vec<Self> {
         let users = topology.users().into_iter().filter(|known| user.is_none_or(|user| *known.name == *user));
         let all =
             users.flat_map(|user| user.permissions.iter().map(|(name, rights)| (&user.name, name, rights)));
@@ -44,7 +44,7 @@ trait PermissionRow: Serialize + Sized {
 }
 
 #[derive(Serialize)]
-struct Row {
+pub(in crate::management) struct Row {
     user: String,
     vhost: String,
     configure: String,
@@ -62,7 +62,7 @@ impl PermissionRow for Row {
 }
 
 #[derive(Serialize)]
-struct TopicRow {
+pub(in crate::management) struct TopicRow {
     user: String,
     vhost: String,
     exchange: String,
@@ -82,7 +82,7 @@ impl PermissionRow for TopicRow {
 /// Returns the permissions of one user in one virtual host.
 fn rows_of<T: PermissionRow>(api: &Api, vhost: &str, user: &str) -> Result<Vec<T>, ApiError> {
     require_both(api, vhost, user)?;
-    Ok(T::rows(api, Some(user), Some(vhost)))
+    Ok(T::rows(&api.control.topology(), Some(user), Some(vhost)))
 }
 
 fn require_user(api: &Api, user: &str) -> Result<(), ApiError> {
@@ -102,7 +102,8 @@ async fn list<T: PermissionRow>(
     Administrator(_): Administrator,
     query: ListQuery,
 ) -> ApiResult {
-    query.reply(T::rows(&api, None, None))
+    let rows = T::rows(&api.control.topology(), None, None);
+    query.reply(rows)
 }
 
 /// Users can see their own permissions.
@@ -114,7 +115,8 @@ async fn list_of_user<T: PermissionRow>(
 ) -> ApiResult {
     caller.require_user(&user)?;
     require_user(&api, &user)?;
-    query.reply(T::rows(&api, Some(&user), None))
+    let rows = T::rows(&api.control.topology(), Some(&user), None);
+    query.reply(rows)
 }
 
 async fn list_of_vhost<T: PermissionRow>(
@@ -124,7 +126,8 @@ async fn list_of_vhost<T: PermissionRow>(
     query: ListQuery,
 ) -> ApiResult {
     require_vhost(&api, &vhost)?;
-    query.reply(T::rows(&api, None, Some(&vhost)))
+    let rows = T::rows(&api.control.topology(), None, Some(&vhost));
+    query.reply(rows)
 }
 
 async fn show(

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::Router;
+use axum::extract::FromRequestParts;
 use axum::extract::{Path, State};
 use axum::routing::{MethodRouter, get};
 use serde::{Serialize, Serializer};
@@ -21,13 +23,10 @@ pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/api/policies", list_all(PolicyScope::User))
         .route("/api/policies/{vhost}", list(PolicyScope::User))
-        .route("/api/policies/{vhost}/{name}", get(show_policy).put(put_policy).delete(delete_policy))
+        .route("/api/policies/{vhost}/{name}", one::<Policymaker>(PolicyScope::User))
         .route("/api/operator-policies", list_all(PolicyScope::Operator))
         .route("/api/operator-policies/{vhost}", list(PolicyScope::Operator))
-        .route(
-            "/api/operator-policies/{vhost}/{name}",
-            get(show_operator_policy).put(put_operator_policy).delete(delete_operator_policy),
-        )
+        .route("/api/operator-policies/{vhost}/{name}", one::<Administrator>(PolicyScope::Operator))
 }
 
 struct Row {
@@ -87,6 +86,13 @@ fn list(scope: PolicyScope) -> MethodRouter<Api> {
     )
 }
 
+/// Returns the handlers for one policy. Only a `Writer` may change it.
+fn one<Writer: FromRequestParts<Api> + Into<Caller> + Send + 'static>(
+    scope: PolicyScope,
+) -> MethodRouter<Api> {
+    get(show).put(put::<Writer>).delete(delete::<Writer>).layer(Extension(scope))
+}
+
 fn require_policy_access(api: &Api, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
     if !api.control.topology().has_vhost(vhost) {
         return Err(ApiError::object_not_found());
@@ -97,67 +103,32 @@ fn require_policy_access(api: &Api, caller: &Caller, vhost: &str) -> Result<(), 
     Err(ApiError::no_access())
 }
 
-async fn show_policy(
-    state: State<Api>,
+async fn show(
+    State(api): State<Api>,
     Policymaker(caller): Policymaker,
-    path: Path<(String, String)>,
-    query: ListQuery,
-) -> ApiResult {
-    show(&state, &caller, path, PolicyScope::User, &query)
-}
-
-async fn show_operator_policy(
-    state: State<Api>,
-    Policymaker(caller): Policymaker,
-    path: Path<(String, String)>,
-    query: ListQuery,
-) -> ApiResult {
-    show(&state, &caller, path, PolicyScope::Operator, &query)
-}
-
-fn show(
-    api: &Api,
-    caller: &Caller,
+    Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): Path<(String, String)>,
-    scope: PolicyScope,
-    query: &ListQuery,
+    query: ListQuery,
 ) -> ApiResult {
-    require_policy_access(api, caller, &vhost)?;
+    require_policy_access(&api, &caller, &vhost)?;
     let policy = api.control.topology().policy(&vhost, scope, &name).cloned();
     let policy = policy.ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&Row { vhost: vhost.into(), policy }))
 }
 
-async fn put_policy(
-    state: State<Api>,
-    Policymaker(caller): Policymaker,
-    path: Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    put(&state, &caller, path, PolicyScope::User, &body).await
-}
-
-async fn put_operator_policy(
-    state: State<Api>,
-    Administrator(caller): Administrator,
-    path: Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    put(&state, &caller, path, PolicyScope::Operator, &body).await
-}
-
-async fn put(
-    api: &Api,
-    caller: &Caller,
+async fn put<Writer: Into<Caller>>(
+    State(api): State<Api>,
+    writer: Writer,
+    Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): Path<(String, String)>,
-    scope: PolicyScope,
-    body: &Body,
+    body: Body,
 ) -> ApiResult {
     if !api.control.topology().has_vhost(&vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
-    require_policy_access(api, caller, &vhost)?;
-    set(&caller.control(api), &vhost, scope, &name, body).await
+    let caller = writer.into();
+    require_policy_access(&api, &caller, &vhost)?;
+    set(&caller.control(&api), &vhost, scope, &name, &body).await
 }
 
 /// Creates or updates a policy from a request body.
@@ -207,30 +178,15 @@ pub(super) fn validation_error(error: ControlError) -> ApiError {
     }
 }
 
-async fn delete_policy(
-    state: State<Api>,
-    Policymaker(caller): Policymaker,
-    path: Path<(String, String)>,
-) -> ApiResult {
-    delete(&state, &caller, path, PolicyScope::User).await
-}
-
-async fn delete_operator_policy(
-    state: State<Api>,
-    Administrator(caller): Administrator,
-    path: Path<(String, String)>,
-) -> ApiResult {
-    delete(&state, &caller, path, PolicyScope::Operator).await
-}
-
-async fn delete(
-    api: &Api,
-    caller: &Caller,
+async fn delete<Writer: Into<Caller>>(
+    State(api): State<Api>,
+    writer: Writer,
+    Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): Path<(String, String)>,
-    scope: PolicyScope,
 ) -> ApiResult {
-    require_policy_access(api, caller, &vhost)?;
-    clear(&caller.control(api), &vhost, scope, &name).await
+    let caller = writer.into();
+    require_policy_access(&api, &caller, &vhost)?;
+    clear(&caller.control(&api), &vhost, scope, &name).await
 }
 
 /// Deletes a policy.

@@ -9,7 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::limits::user_limits_object;
+use super::common::read_tags;
+use super::limits::limits_object;
 use crate::broker::topology::{Command, User};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, Manager, reply};
 use crate::node::{Control, NewPassword};
@@ -40,7 +41,7 @@ impl From<&User> for Row {
             password_hash: hash.to_owned(),
             hashing_algorithm,
             tags: user.tag_list().map(str::to_owned).collect(),
-            limits: user_limits_object(user.limits),
+            limits: limits_object(user.limits.named()),
         }
     }
 }
@@ -83,23 +84,9 @@ async fn put(
     Path(name): Path<String>,
     body: Body,
 ) -> ApiResult {
-    let tags = tags(&body)?;
+    let tags = read_tags(&body)?.ok_or_else(|| ApiError::bad_request("tags_not_present"))?;
     let password = password(&body)?;
     Ok(reply::put(caller.control(&api).put_user(&name, password, &tags).await?))
-}
-
-/// Accepts a comma-separated string or an array of strings.
-fn tags(body: &Body) -> Result<String, ApiError> {
-    match body.get("tags") {
-        None => Err(ApiError::bad_request("tags_not_present")),
-        Some(Value::String(tags)) => Ok(tags.clone()),
-        Some(Value::Array(tags)) => {
-            let tags: Option<Vec<_>> = tags.iter().map(Value::as_str).collect();
-            let tags = tags.ok_or_else(|| ApiError::bad_request("tags should be strings"))?;
-            Ok(tags.join(","))
-        }
-        Some(_) => Err(ApiError::bad_request("tags should be strings")),
-    }
 }
 
 fn password(body: &Body) -> Result<NewPassword<'_>, ApiError> {

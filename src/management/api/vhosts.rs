@@ -7,9 +7,8 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use serde::Serialize;
-use serde_json::Value;
 
-use super::common::{Object, split_tags};
+use super::common::{Object, read_tags, split_tags};
 use super::numbers::{Histories, MessageStats, Rate, rounded};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, VhostSettings};
@@ -24,7 +23,10 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/vhosts", get(list))
         .route("/api/vhosts/{vhost}", get(show).put(put).delete(delete))
         .route("/api/vhosts/{vhost}/start/{node}", post(start))
-        .route("/api/vhosts/{vhost}/deletion/protection", post(protect).delete(unprotect))
+        .route(
+            "/api/vhosts/{vhost}/deletion/protection",
+            post(set_protected::<true>).delete(set_protected::<false>),
+        )
 }
 
 /// Totals of the queues and clients of virtual hosts.
@@ -45,7 +47,7 @@ async fn fetch_totals(api: &Api, vhost: Option<&str>) -> HashMap<String, VhostTo
     let (queues, vhosts) = tokio::join!(statistics.queue_list(vhost), statistics.vhost_stats(vhost));
     let totals = |(name, clients)| (name, VhostTotals { clients, ..VhostTotals::default() });
     let mut totals: HashMap<_, _> = vhosts.into_iter().map(totals).collect();
-    for queue in queues.value {
+    for queue in queues {
         let sum = totals.entry(queue.entry.vhost.to_string()).or_default();
         sum.queues += 1;
         let Some(stats) = queue.stats else { continue };
@@ -186,8 +188,8 @@ async fn put(
     body: Body,
 ) -> ApiResult {
     let tracing = body.get("tracing").map(|_| body.boolean("tracing")).transpose()?;
-    let description = optional_text(&body, "description")?;
-    let tags = tags(&body)?;
+    let description = body.text("description")?.map(str::to_owned);
+    let tags = read_tags(&body)?;
     // The original name of the field (RabbitMQ 3.11).
     let default_queue_type = body.text("default_queue_type")?.or(body.text("defaultqueuetype")?);
     let default_queue_type = default_queue_type.filter(|name| *name != "undefined");
@@ -223,24 +225,6 @@ async fn put(
     Ok(reply::put(is_new))
 }
 
-fn optional_text(body: &Body, field: &str) -> Result<Option<String>, ApiError> {
-    Ok(body.text(field)?.map(str::to_owned))
-}
-
-/// Accepts a comma-separated string or an array of strings.
-fn tags(body: &Body) -> Result<Option<String>, ApiError> {
-    match body.get("tags") {
-        None => Ok(None),
-        Some(Value::String(tags)) => Ok(Some(tags.clone())),
-        Some(Value::Array(tags)) => {
-            let tags: Option<Vec<_>> = tags.iter().map(Value::as_str).collect();
-            let tags = tags.ok_or_else(|| ApiError::bad_request("tags should be strings"))?;
-            Ok(Some(tags.join(",")))
-        }
-        Some(_) => Err(ApiError::bad_request("tags should be strings")),
-    }
-}
-
 async fn delete(
     State(api): State<Api>,
     Administrator(caller): Administrator,
@@ -256,21 +240,13 @@ async fn delete(
     Ok(reply::no_content())
 }
 
-async fn protect(state: State<Api>, Administrator(caller): Administrator, vhost: Path<String>) -> ApiResult {
-    set_protected(&state, &caller, &vhost, true).await
-}
-
-async fn unprotect(
-    state: State<Api>,
+async fn set_protected<const IS_PROTECTED: bool>(
+    State(api): State<Api>,
     Administrator(caller): Administrator,
-    vhost: Path<String>,
+    Path(name): Path<String>,
 ) -> ApiResult {
-    set_protected(&state, &caller, &vhost, false).await
-}
-
-async fn set_protected(api: &Api, caller: &Caller, vhost: &str, is_protected: bool) -> ApiResult {
-    settings(api, vhost).ok_or_else(ApiError::object_not_found)?;
-    caller.control(api).apply(Command::ProtectVhost { name: vhost.to_owned(), is_protected }).await?;
+    settings(&api, &name).ok_or_else(ApiError::object_not_found)?;
+    caller.control(&api).apply(Command::ProtectVhost { name, is_protected: IS_PROTECTED }).await?;
     Ok(reply::no_content())
 }
 

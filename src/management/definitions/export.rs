@@ -8,8 +8,9 @@ use super::hashes;
 use crate::broker::policy::{Policy, PolicyScope};
 use crate::broker::shovel::{self, Shovel};
 use crate::broker::topology::{
-    BindingEntry, Destination, ExchangeEntry, QueueEntry, Topology, User, VhostLimits, VhostSettings,
+    BindingEntry, Destination, ExchangeEntry, QueueEntry, Topology, User, VhostSettings,
 };
+use crate::management::api::{PermissionRow, TopicPermission, VhostPermission, limits_object, split_tags};
 use crate::management::json::table_to_json;
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
@@ -21,8 +22,8 @@ pub fn export(topology: &Topology) -> Value {
     let mut file = metadata();
     insert_section(&mut file, "users", users.iter().map(|user| show_user(user)));
     insert_section(&mut file, "vhosts", vhosts.iter().map(|vhost| show_vhost(topology, vhost)));
-    insert_section(&mut file, "permissions", users.iter().flat_map(|user| permissions(user)));
-    insert_section(&mut file, "topic_permissions", users.iter().flat_map(|user| topic_permissions(user)));
+    file.insert("permissions".to_owned(), json!(VhostPermission::rows(topology, None, None)));
+    file.insert("topic_permissions".to_owned(), json!(TopicPermission::rows(topology, None, None)));
     insert_section(
         &mut file,
         "global_parameters",
@@ -90,49 +91,13 @@ fn insert_vhost_contents(file: &mut Map<String, Value>, topology: &Topology, vho
 
 fn show_user(user: &User) -> Value {
     let (password_hash, hashing_algorithm) = hashes::to_exported(&user.password_hash);
-    let limits =
-        [("max-connections", user.limits.max_connections), ("max-channels", user.limits.max_channels)];
     json!({
         "name": *user.name,
         "password_hash": password_hash,
         "hashing_algorithm": hashing_algorithm,
-        "tags": tag_list(&user.tags),
-        "limits": show_limits(limits),
+        "tags": split_tags(&user.tags),
+        "limits": limits_object(user.limits.named()),
     })
-}
-
-fn permissions(user: &User) -> Vec<Value> {
-    let permissions =
-        user.permissions.iter().filter_map(|(vhost, rights)| Some((vhost, rights.permission.as_ref()?)));
-    let objects = permissions.map(|(vhost, permission)| {
-        let spec = permission.spec();
-        json!({
-            "user": *user.name,
-            "vhost": **vhost,
-            "configure": spec.configure,
-            "write": spec.write,
-            "read": spec.read,
-        })
-    });
-    objects.collect()
-}
-
-fn topic_permissions(user: &User) -> Vec<Value> {
-    let permissions = user
-        .permissions
-        .iter()
-        .flat_map(|(vhost, rights)| rights.topics.iter().map(move |topic| (vhost, topic)));
-    let objects = permissions.map(|(vhost, (exchange, topic))| {
-        let spec = topic.spec();
-        json!({
-            "user": *user.name,
-            "vhost": **vhost,
-            "exchange": exchange,
-            "write": spec.write,
-            "read": spec.read,
-        })
-    });
-    objects.collect()
 }
 
 fn show_vhost(topology: &Topology, name: &str) -> Value {
@@ -144,7 +109,7 @@ fn show_vhost(topology: &Topology, name: &str) -> Value {
 fn vhost_fields(settings: &VhostSettings) -> Map<String, Value> {
     let mut fields = Map::new();
     fields.insert("description".to_owned(), settings.description.as_str().into());
-    fields.insert("tags".to_owned(), tag_list(&settings.tags));
+    fields.insert("tags".to_owned(), split_tags(&settings.tags).into());
     if let Some(name) = &settings.default_queue_type {
         fields.insert("default_queue_type".to_owned(), name.as_str().into());
     }
@@ -158,15 +123,9 @@ fn vhost_fields(settings: &VhostSettings) -> Map<String, Value> {
 
 fn vhost_limits(topology: &Topology, vhost: &str) -> Option<Value> {
     let limits = topology.vhost_settings(vhost)?.limits;
-    let set = [("max-connections", limits.max_connections), ("max-queues", limits.max_queues)];
-    let parameter =
-        || json!({"component": "vhost-limits", "vhost": vhost, "name": "limits", "value": show_limits(set)});
-    (limits != VhostLimits::default()).then(parameter)
-}
-
-fn show_limits(limits: [(&str, Option<u64>); 2]) -> Value {
-    let set = limits.into_iter().filter_map(|(name, limit)| Some((name.to_owned(), Value::from(limit?))));
-    Value::Object(set.collect())
+    let value = limits_object(limits.named());
+    (!value.is_empty())
+        .then(|| json!({"component": "vhost-limits", "vhost": vhost, "name": "limits", "value": value}))
 }
 
 fn global_parameter(name: &str, value: &str) -> Value {
@@ -245,22 +204,14 @@ fn bindings(topology: &Topology, vhost: &str) -> Vec<Value> {
         Destination::Exchange(_) => true,
     };
     let objects = topology.bindings(vhost).into_iter().filter(is_exported_binding).map(|binding| {
-        let kind = match binding.destination {
-            Destination::Queue(_) => "queue",
-            Destination::Exchange(_) => "exchange",
-        };
         json!({
             "source": *binding.source,
             "vhost": vhost,
             "destination": binding.destination.name(),
-            "destination_type": kind,
+            "destination_type": binding.destination.type_name(),
             "routing_key": binding.routing_key,
             "arguments": table_to_json(&binding.arguments),
         })
     });
     objects.collect()
-}
-
-fn tag_list(text: &str) -> Value {
-    text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).collect()
 }

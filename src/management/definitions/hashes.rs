@@ -9,11 +9,9 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::node::Control;
 
-/// The algorithm of Warren's hashes.
+/// The name of Warren's own algorithm in the file.
 const WARREN_ALGORITHM: &str = "argon2";
-/// RabbitMQ's algorithms, with the prefix of the stored hash.
-const RABBITMQ_ALGORITHMS: [(&str, &str); 2] =
-    [("rabbit_password_hashing_sha256", "{sha256}"), ("rabbit_password_hashing_sha512", "{sha512}")];
+const DEFAULT_ALGORITHM: &str = "rabbit_password_hashing_sha256";
 /// Files before 3.6 do not name the algorithm; it is always this one.
 const ALGORITHM_BEFORE_3_6: &str = "rabbit_password_hashing_md5";
 
@@ -22,18 +20,16 @@ const ALGORITHM_BEFORE_3_6: &str = "rabbit_password_hashing_md5";
 /// # Errors
 /// The reason why the hash cannot be used.
 pub(super) fn to_stored(hash: &str, algorithm: Option<&str>, version: &str) -> Result<String, String> {
-    let default = if is_before_3_6(version) { ALGORITHM_BEFORE_3_6 } else { RABBITMQ_ALGORITHMS[0].0 };
+    let default = if is_before_3_6(version) { ALGORITHM_BEFORE_3_6 } else { DEFAULT_ALGORITHM };
     Control::stored_password_hash(hash, algorithm.unwrap_or(default)).map_err(|error| error.to_string())
 }
 
 /// Converts a stored hash to its form in files, and returns its algorithm.
 pub(super) fn to_exported(stored: &str) -> (String, &'static str) {
-    let rabbitmq_hash =
-        RABBITMQ_ALGORITHMS.iter().find_map(|(name, prefix)| Some((stored.strip_prefix(prefix)?, *name)));
-    match rabbitmq_hash {
-        Some((hash, algorithm)) => (hash.to_owned(), algorithm),
-        None if stored.is_empty() => (String::new(), RABBITMQ_ALGORITHMS[0].0),
-        None => (STANDARD.encode(stored), WARREN_ALGORITHM),
+    match Control::split_password_hash(stored) {
+        _ if stored.is_empty() => (String::new(), DEFAULT_ALGORITHM),
+        (WARREN_ALGORITHM, hash) => (STANDARD.encode(hash), WARREN_ALGORITHM),
+        (algorithm, hash) => (hash.to_owned(), algorithm),
     }
 }
 

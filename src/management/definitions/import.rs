@@ -66,15 +66,7 @@ pub async fn import(
         import_section(&mut target, file, (section, kind), objects, only, &mut report).await;
     }
     for key in unknown_keys(file) {
-        let reason = Some("unknown section".to_owned());
-        let name = key.to_owned();
-        report.add(ReportedObject {
-            kind: "section",
-            vhost: None,
-            name,
-            outcome: ImportOutcome::Failed,
-            reason,
-        });
+        report.add(failed("section", key.to_owned(), "unknown section".to_owned()));
     }
     Ok(report)
 }
@@ -93,14 +85,7 @@ fn sections(file: &Value) -> Result<&Map<String, Value>, String> {
 /// with the others.
 fn skipped_section(section: &str) -> ReportedObject {
     let reason = "not imported into a single vhost".to_owned();
-    let name = section.to_owned();
-    ReportedObject {
-        kind: "section",
-        vhost: None,
-        name,
-        outcome: ImportOutcome::Skipped,
-        reason: Some(reason),
-    }
+    ReportedObject { outcome: ImportOutcome::Skipped, ..failed("section", section.to_owned(), reason) }
 }
 
 /// Reads a local file for [`import`].

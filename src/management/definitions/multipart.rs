@@ -1,5 +1,7 @@
 //! Parses file uploads of browsers (RFC 7578), as far as definitions need it.
 
+use memchr::memmem::{find, find_iter};
+
 /// One part of a form.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Part<'a> {
@@ -21,16 +23,8 @@ pub(super) fn boundary(content_type: &str) -> Option<&str> {
 /// Returns the parts of a form and ignores everything else.
 pub(super) fn parts<'a>(body: &'a [u8], boundary: &str) -> Vec<Part<'a>> {
     let delimiter = format!("--{boundary}");
-    let mut delimiters = Vec::new();
-    let mut from = 0;
-    while let Some(at) = body.get(from..).and_then(|rest| find(rest, delimiter.as_bytes())) {
-        delimiters.push((from + at, from + at + delimiter.len()));
-        from += at + delimiter.len();
-    }
-    let contents = delimiters.windows(2).filter_map(|pair| match pair {
-        [(_, begin), (end, _)] => body.get(*begin..*end),
-        _ => None,
-    });
+    let delimiters: Vec<_> = find_iter(body, &delimiter).collect();
+    let contents = delimiters.windows(2).filter_map(|pair| body.get(pair[0] + delimiter.len()..pair[1]));
     contents.filter_map(part).collect()
 }
 
@@ -44,10 +38,6 @@ fn part(bytes: &[u8]) -> Option<Part<'_>> {
         headers.lines().find(|line| line.to_ascii_lowercase().starts_with("content-disposition:"))?;
     let name = disposition.split(';').find_map(|parameter| parameter.trim().strip_prefix("name="))?;
     Some(Part { name: name.trim_matches('"').to_owned(), content })
-}
-
-fn find(bytes: &[u8], pattern: &[u8]) -> Option<usize> {
-    bytes.windows(pattern.len()).position(|window| window == pattern)
 }
 
 #[cfg(test)]

@@ -45,26 +45,22 @@ impl Caller {
         api.control.as_user(&self.identity)
     }
 
-    fn has(&self, tag: &str) -> bool {
-        self.identity.tags.iter().any(|own| own == tag)
-    }
-
     /// Returns whether the user has the tag `administrator`.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
-        self.has("administrator")
+        self.identity.has_tag("administrator")
     }
 
     /// Returns whether the user has the tag `monitoring` or one that includes it.
     #[must_use]
     pub fn is_monitoring(&self) -> bool {
-        self.is_administrator() || self.has("monitoring")
+        self.is_administrator() || self.identity.has_tag("monitoring")
     }
 
     /// Returns whether the user has the tag `policymaker` or one that includes it.
     #[must_use]
     pub fn is_policymaker(&self) -> bool {
-        self.is_administrator() || self.has("policymaker")
+        self.is_administrator() || self.identity.has_tag("policymaker")
     }
 
     /// Allows access for this user and for administrators.
@@ -78,7 +74,7 @@ impl Caller {
     /// Returns whether the user has any tag for the HTTP API.
     #[must_use]
     pub fn is_management(&self) -> bool {
-        self.is_monitoring() || self.is_policymaker() || self.has("management")
+        self.is_monitoring() || self.is_policymaker() || self.identity.has_tag("management")
     }
 
     /// Returns whether the user has permissions in a virtual host.
@@ -103,22 +99,10 @@ impl Caller {
         if !api.control.topology().has_vhost(vhost) {
             return Err(ApiError::object_not_found());
         }
-        self.require_access_if_exists(api, vhost)
-    }
-
-    /// Like [`Self::require_access`], but accepts a missing virtual host.
-    ///
-    /// # Errors
-    /// 401 without access.
-    pub fn require_access_if_exists(&self, api: &Api, vhost: &str) -> Result<(), ApiError> {
-        let is_allowed = self.is_administrator()
-            || !api.control.topology().has_vhost(vhost)
-            || self.may_access_vhost(api, vhost);
-        if is_allowed {
-            Ok(())
-        } else {
-            Err(ApiError::not_authorised("User not authorised to access virtual host"))
+        if self.is_administrator() || self.may_access_vhost(api, vhost) {
+            return Ok(());
         }
+        Err(ApiError::not_authorised("User not authorised to access virtual host"))
     }
 
     /// Allows read access for users with permissions in the virtual host and for monitoring users.
@@ -187,6 +171,18 @@ fn basic(header: &str) -> Option<(String, String)> {
     let decoded = String::from_utf8(STANDARD.decode(credentials.trim()).ok()?).ok()?;
     let (name, password) = decoded.split_once(':')?;
     Some((name.to_owned(), password.to_owned()))
+}
+
+impl From<Policymaker> for Caller {
+    fn from(Policymaker(caller): Policymaker) -> Self {
+        caller
+    }
+}
+
+impl From<Administrator> for Caller {
+    fn from(Administrator(caller): Administrator) -> Self {
+        caller
+    }
 }
 
 impl FromRequestParts<Api> for Manager {

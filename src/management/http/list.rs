@@ -75,7 +75,7 @@ enum NameFilter {
 }
 
 /// The selected items of a list.
-pub struct List<T> {
+struct List<T> {
     items: Vec<T>,
     total: usize,
     filtered: usize,
@@ -96,12 +96,6 @@ impl ListQuery {
         })
     }
 
-    /// Returns whether a single page is requested.
-    #[must_use]
-    pub fn is_paged(&self) -> bool {
-        self.page.is_some()
-    }
-
     /// Responds with a list. `items` must be in the default order.
     ///
     /// # Errors
@@ -116,7 +110,7 @@ impl ListQuery {
     ///
     /// # Errors
     /// 400 if the page does not exist or filtering the names takes too long.
-    pub fn apply<T: Serialize>(&self, mut items: Vec<T>) -> Result<List<T>, ApiError> {
+    fn apply<T: Serialize>(&self, mut items: Vec<T>) -> Result<List<T>, ApiError> {
         let total = items.len();
         if let Some(page) = &self.page {
             page.names.retain(&mut items)?;
@@ -142,7 +136,7 @@ impl ListQuery {
     }
 
     /// Creates the response for a list.
-    pub fn response<T: Serialize>(&self, list: &List<T>) -> Response {
+    fn response<T: Serialize>(&self, list: &List<T>) -> Response {
         let mut out = Vec::with_capacity(64 + list.items.len() * ROW_CAPACITY_BYTES);
         if let Some(page) = &self.page {
             page.write_head(list.items.len(), list.filtered, &mut out);
@@ -181,13 +175,6 @@ impl<S: Send + Sync> FromRequestParts<S> for ListQuery {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Ok(parameters) = Parameters::from_request_parts(parts, state).await;
         Self::new(&parameters)
-    }
-}
-
-impl<T> List<T> {
-    /// Converts each item.
-    pub fn map<U>(self, make: impl FnMut(T) -> U) -> List<U> {
-        List { items: self.items.into_iter().map(make).collect(), total: self.total, filtered: self.filtered }
     }
 }
 

@@ -32,7 +32,7 @@ use std::sync::Arc;
 pub use body::{BODY_BYTES_MAX, Body, read_body};
 pub use caller::{Administrator, Caller, Manager, Monitoring, Policymaker, VisibleVhost};
 pub use error::{ApiError, ApiResult};
-pub use list::{List, ListQuery, Parameters};
+pub use list::{ListQuery, Parameters};
 pub(crate) use middleware::handle_request;
 pub use pattern::NamePattern;
 pub use server::HttpServer;

@@ -4,6 +4,7 @@ use super::text::{Kind, Text, to_f64};
 use crate::node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
 
 const PREFIX: &str = "rabbitmq_";
+const WARREN_PREFIX: &str = "warren_";
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
 
 type NodeFamily = (&'static str, Kind, &'static str, fn(&NodeStats) -> u64);
@@ -72,6 +73,16 @@ const GLOBAL_FAMILIES: &[NodeFamily] = &[
     ("global_messages_routed_total", Kind::Counter, "Messages routed to queues", |node| node.clients.routed),
     ("global_messages_unroutable_dropped_total", Kind::Counter, "Messages dropped as unroutable", |node| node.clients.messages.drop_unroutable),
     ("global_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.clients.messages.return_unroutable),
+];
+
+#[rustfmt::skip]
+const WARREN_FAMILIES: &[NodeFamily] = &[
+    ("log_bytes", Kind::Gauge, "Bytes of the log that a restart would read", |node| node.storage.log_bytes),
+    ("cold_store_bytes", Kind::Gauge, "Size of the cold store in bytes", |node| node.storage.cold_bytes),
+    ("alarms_majority_missing", Kind::Gauge, "1 while publishers of this node are affected by a missing cluster majority",
+        |node| node.resources.majority_alarm.into()),
+    ("dead_letters_dropped_total", Kind::Counter,
+        "Dead letters dropped because of the limits for copies of a message and for routing", |node| node.deaths.dropped),
 ];
 
 type ByType = (&'static str, &'static str, fn(&QueueTotals) -> u64);
@@ -182,24 +193,12 @@ fn mean_sync_s(node: &NodeStats) -> f64 {
 
 /// Writes metrics that RabbitMQ does not have.
 pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
-    const WARREN_PREFIX: &str = "warren_";
     text.family(WARREN_PREFIX, "build_info", Kind::Gauge, "Version of the broker");
     text.sample(&[("version", &node.version)], 1.0);
     let storage = &node.storage;
-    text.one(
-        WARREN_PREFIX,
-        "log_bytes",
-        Kind::Gauge,
-        "Bytes of the log that a restart would read",
-        to_f64(storage.log_bytes),
-    );
-    text.one(
-        WARREN_PREFIX,
-        "cold_store_bytes",
-        Kind::Gauge,
-        "Size of the cold store in bytes",
-        to_f64(storage.cold_bytes),
-    );
+    for (name, kind, help, value) in WARREN_FAMILIES {
+        text.one(WARREN_PREFIX, name, *kind, help, to_f64(value(node)));
+    }
     text.family(WARREN_PREFIX, "log_sync_duration_seconds", Kind::Histogram, "Duration of log syncs");
     let bounds = SYNC_BUCKETS_US.iter().zip(&storage.log_syncs_within);
     let buckets: Vec<_> = bounds.map(|(bound_us, count)| (to_f64(*bound_us) / 1e6, *count)).collect();
@@ -208,21 +207,10 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
     let age_s = oldest_ms.map_or(0.0, |oldest_ms| to_f64(node.now_ms.saturating_sub(oldest_ms)) / 1000.0);
     let help = "Age of the oldest ready message in all queues of the node";
     text.one(WARREN_PREFIX, "oldest_message_age_seconds", Kind::Gauge, help, age_s);
-    let help = "1 while publishers of this node are affected by a missing cluster majority";
-    text.one(
-        WARREN_PREFIX,
-        "alarms_majority_missing",
-        Kind::Gauge,
-        help,
-        f64::from(u8::from(node.resources.majority_alarm)),
-    );
-    let help = "Dead letters dropped because of the limits for copies of a message and for routing";
-    text.one(WARREN_PREFIX, "dead_letters_dropped_total", Kind::Counter, help, to_f64(node.deaths.dropped));
     write_groups(text, node);
 }
 
 fn write_groups(text: &mut Text, node: &NodeStats) {
-    const WARREN_PREFIX: &str = "warren_";
     text.family(
         WARREN_PREFIX,
         "group_leader",

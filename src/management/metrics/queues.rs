@@ -26,85 +26,80 @@ const FINE: &str = "queue_metrics";
 const DELIVERY: &str = "queue_delivery_metrics";
 const PUBLISHED: &str = "channel_queue_exchange_metrics";
 
+/// With one closure, the totals of all queues have the same fields as one queue.
 macro_rules! family {
-    ($group:expr, $name:literal, $kind:ident, $help:literal, $each:expr, $total:expr) => {
+    ($group:expr, $name:literal, $kind:ident, $help:literal, |$queue:ident| $each:expr) => {
+        family!($group, $name, $kind, $help, |$queue| $each, |$queue| $each)
+    };
+    ($group:expr, $name:literal, $kind:ident, $help:literal, |$queue:ident| $each:expr, |$totals:ident| $total:expr) => {
         Family {
             group: $group,
             name: $name,
             kind: Kind::$kind,
             help: $help,
-            each: |queue| to_f64($each(queue)),
-            total: Some(|totals| to_f64($total(totals))),
+            each: |$queue| to_f64($each),
+            total: Some(|$totals| to_f64($total)),
         }
     };
 }
 
-type Q = QueueStats;
-type T = QueueTotals;
-
 #[rustfmt::skip]
 const FAMILIES: &[Family] = &[
     family!(COARSE, "queue_messages_ready", Gauge, "Messages ready to be delivered to consumers",
-        |queue: &Q| queue.ready, |totals: &T| totals.ready),
+        |queue| queue.ready),
     family!(COARSE, "queue_messages_unacked", Gauge, "Messages delivered to consumers but not yet acknowledged",
-        |queue: &Q| queue.unacked, |totals: &T| totals.unacked),
+        |queue| queue.unacked),
     family!(COARSE, "queue_messages", Gauge, "All messages: the depth of the queue",
-        |queue: &Q| queue.messages(), |totals: &T| totals.messages()),
+        |queue| queue.messages()),
     family!(COARSE, "queue_process_reductions_total", Counter, "Always 0, because queues are not Erlang processes",
-        |_: &Q| 0, |_: &T| 0),
+        |_queue| 0),
     family!(CONSUMERS, "queue_consumers", Gauge, "Consumers on a queue",
-        |queue: &Q| u64::from(queue.consumers.count), |totals: &T| totals.consumers),
+        |queue| u64::from(queue.consumers.count), |totals| totals.consumers),
     Family { group: FINE, name: "queue_consumer_capacity", kind: Kind::Gauge,
         help: "Fraction of time in which consumers could receive messages immediately",
         each: |queue| f64::from(queue.consumers.capacity), total: None },
     Family { group: FINE, name: "queue_consumer_utilisation", kind: Kind::Gauge, help: "Same as consumer capacity",
         each: |queue| f64::from(queue.consumers.capacity), total: None },
     family!(FINE, "queue_process_memory_bytes", Gauge, "Memory used by queues and their messages",
-        |queue: &Q| queue.memory_bytes, |totals: &T| totals.in_memory_bytes),
-    family!(FINE, "queue_messages_ram", Gauge, "Messages in memory",
-        |queue: &Q| queue.in_memory, |totals: &T| totals.in_memory),
+        |queue| queue.memory_bytes, |totals| totals.in_memory_bytes),
+    family!(FINE, "queue_messages_ram", Gauge, "Messages in memory", |queue| queue.in_memory),
     family!(FINE, "queue_messages_ram_bytes", Gauge, "Bytes of messages in memory",
-        |queue: &Q| queue.in_memory_bytes, |totals: &T| totals.in_memory_bytes),
+        |queue| queue.in_memory_bytes),
     family!(FINE, "queue_messages_ready_ram", Gauge, "Ready messages in memory",
-        |queue: &Q| queue.in_memory.min(queue.ready), |totals: &T| totals.in_memory.min(totals.ready)),
+        |queue| queue.in_memory.min(queue.ready)),
     family!(FINE, "queue_messages_unacked_ram", Gauge, "Unacknowledged messages in memory",
-        |queue: &Q| queue.in_memory.min(queue.unacked), |totals: &T| totals.in_memory.min(totals.unacked)),
-    family!(FINE, "queue_messages_persistent", Gauge, "Persistent messages",
-        |queue: &Q| queue.persistent, |totals: &T| totals.persistent),
+        |queue| queue.in_memory.min(queue.unacked)),
+    family!(FINE, "queue_messages_persistent", Gauge, "Persistent messages", |queue| queue.persistent),
     family!(FINE, "queue_messages_persistent_bytes", Gauge, "Bytes of persistent messages",
-        |queue: &Q| queue.persistent_bytes, |totals: &T| totals.persistent_bytes),
+        |queue| queue.persistent_bytes),
     family!(FINE, "queue_messages_bytes", Gauge, "Bytes of ready and unacknowledged messages",
-        |queue: &Q| queue.bytes, |totals: &T| totals.bytes),
-    family!(FINE, "queue_messages_ready_bytes", Gauge, "Bytes of ready messages",
-        |queue: &Q| queue.ready_bytes, |totals: &T| totals.ready_bytes),
+        |queue| queue.bytes),
+    family!(FINE, "queue_messages_ready_bytes", Gauge, "Bytes of ready messages", |queue| queue.ready_bytes),
     family!(FINE, "queue_messages_unacked_bytes", Gauge, "Bytes of unacknowledged messages",
-        |queue: &Q| queue.bytes - queue.ready_bytes.min(queue.bytes),
-        |totals: &T| totals.bytes - totals.ready_bytes.min(totals.bytes)),
+        |queue| queue.bytes - queue.ready_bytes.min(queue.bytes)),
     family!(FINE, "queue_messages_paged_out", Gauge, "Messages stored on disk only",
-        |queue: &Q| queue.messages().saturating_sub(queue.in_memory),
-        |totals: &T| totals.messages().saturating_sub(totals.in_memory)),
+        |queue| queue.messages().saturating_sub(queue.in_memory)),
     family!(FINE, "queue_messages_paged_out_bytes", Gauge, "Bytes of messages stored on disk only",
-        |queue: &Q| queue.bytes.saturating_sub(queue.in_memory_bytes),
-        |totals: &T| totals.bytes.saturating_sub(totals.in_memory_bytes)),
+        |queue| queue.bytes.saturating_sub(queue.in_memory_bytes)),
     Family { group: FINE, name: "queue_head_message_timestamp", kind: Kind::Gauge,
         help: "Timestamp property of the first message in the queue",
         each: |queue| queue.head_timestamp_s.map_or(f64::NAN, to_f64), total: None },
     family!(DELIVERY, "queue_get_ack_total", Counter, "Messages fetched with basic.get and manual acknowledgement",
-        |queue: &Q| queue.counts.get, |totals: &T| totals.counts.get),
+        |queue| queue.counts.get),
     family!(DELIVERY, "queue_get_total", Counter, "Messages fetched with basic.get and automatic acknowledgement",
-        |queue: &Q| queue.counts.get_no_ack, |totals: &T| totals.counts.get_no_ack),
+        |queue| queue.counts.get_no_ack),
     family!(DELIVERY, "queue_messages_delivered_ack_total", Counter, "Messages delivered to consumers with manual acknowledgement",
-        |queue: &Q| queue.counts.deliver, |totals: &T| totals.counts.deliver),
+        |queue| queue.counts.deliver),
     family!(DELIVERY, "queue_messages_delivered_total", Counter, "Messages delivered to consumers with automatic acknowledgement",
-        |queue: &Q| queue.counts.deliver_no_ack, |totals: &T| totals.counts.deliver_no_ack),
+        |queue| queue.counts.deliver_no_ack),
     family!(DELIVERY, "queue_messages_redelivered_total", Counter, "Messages redelivered",
-        |queue: &Q| queue.counts.redeliver, |totals: &T| totals.counts.redeliver),
+        |queue| queue.counts.redeliver),
     family!(DELIVERY, "queue_messages_acked_total", Counter, "Messages acknowledged by consumers",
-        |queue: &Q| queue.counts.ack, |totals: &T| totals.counts.ack),
+        |queue| queue.counts.ack),
     family!(DELIVERY, "queue_get_empty_total", Counter, "basic.get requests on an empty queue",
-        |queue: &Q| queue.counts.get_empty, |totals: &T| totals.counts.get_empty),
+        |queue| queue.counts.get_empty),
     family!(PUBLISHED, "queue_messages_published_total", Counter, "Messages published to queues",
-        |queue: &Q| queue.counts.publish, |totals: &T| totals.counts.publish),
+        |queue| queue.counts.publish),
 ];
 
 /// Writes the sums over all queues of a node.

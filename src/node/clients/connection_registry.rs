@@ -1,11 +1,12 @@
 //! Open connections by vhost and user, with their limits.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::broker::ids::ConnectionId;
 use crate::broker::maps::Map;
 use crate::broker::topology::{UserLimits, VhostLimits};
 use crate::node::inputs::{ClientInput, ClientLink};
+use crate::node::lock;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -134,7 +135,7 @@ impl ConnectionRegistry {
     }
 
     fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

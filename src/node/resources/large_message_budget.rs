@@ -9,11 +9,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::broker::ids::ConnectionId;
 use crate::broker::maps::Map;
 use crate::node::inputs::{ClientInput, ClientLink};
+use crate::node::lock;
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 
 /// A turn ends if no data arrives for this time,
@@ -133,12 +134,12 @@ impl LargeMessageBudget {
 
     /// Returns the total memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.lock().bytes
+        lock(&self.state).bytes
     }
 
     /// Sets the memory used by a connection.
     pub(crate) fn set_usage(&self, link: &ClientLink, user: &Arc<str>, usage: Usage) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.remove(link.id);
         let after = usage.total();
         if after == 0 {
@@ -170,7 +171,7 @@ impl LargeMessageBudget {
     /// If it must wait for [`ClientInput::ContinueLargeMessage`], at most until the returned time in Unix
     /// milliseconds.
     pub(crate) fn try_continue(&self, link: &Arc<ClientLink>, now_ms: u64) -> Result<(), u64> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let state = &mut *state;
         let Some(ConnectionUsage { user, usage }) = state.connections.get(&link.id) else { return Ok(()) };
         let (bytes, shared_bytes) = (usage.total(), self.shared_bytes.min(state.bytes_max));
@@ -207,14 +208,14 @@ impl LargeMessageBudget {
 
     /// Keeps the turn of a connection while its message waits for the shard.
     pub(crate) fn keep_turn(&self, link: &ClientLink) {
-        if let Some(turn) = self.lock().turn.as_mut().filter(|turn| turn.connection == link.id) {
+        if let Some(turn) = lock(&self.state).turn.as_mut().filter(|turn| turn.connection == link.id) {
             turn.ends_at_ms = u64::MAX;
         }
     }
 
     /// The connection has no data to read. It stops waiting for a turn, and loses its own if this continues.
     pub(crate) fn yield_turn(&self, link: &ClientLink, now_ms: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.waiting.retain(|waiting| waiting.id != link.id);
         if let Some(turn) = state.turn.as_mut().filter(|turn| turn.connection == link.id) {
             // It may have waited for its shard until now.
@@ -226,7 +227,7 @@ impl LargeMessageBudget {
     /// with most incomplete data, each time of the user who then has most. Users with no more than an equal share
     /// lose none.
     pub(crate) fn enforce_limit(&self, bytes_max: usize, now_ms: u64) -> Vec<ExcessUsage> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.bytes_max = bytes_max;
         self.update_exceeded(&mut state);
         let mut excess = state.bytes.saturating_sub(bytes_max);
@@ -258,10 +259,6 @@ impl LargeMessageBudget {
             closed.push(ExcessUsage { connection, user: Arc::clone(user), bytes });
         }
         closed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BudgetState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

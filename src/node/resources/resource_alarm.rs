@@ -2,11 +2,12 @@
 //! Alarms).
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use crate::broker::ids::NodeId;
 use crate::node::inputs::ClientInput;
+use crate::node::lock;
 use crate::node::shared::Shared;
 
 /// An alarm ends when the value is better than its limit by a sixteenth, or by this if less. This avoids
@@ -81,7 +82,7 @@ impl ResourceAlarms {
 
     /// Counts a group that lost or regained its majority. Returns true if this ended the last alarm.
     pub(crate) fn track_missing_majority(&self, is_missing: bool) -> bool {
-        let mut count = self.missing_majorities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = lock(&self.missing_majorities);
         *count = if is_missing { *count + 1 } else { count.saturating_sub(1) };
         self.set(Resource::Majority, *count > 0)
     }
@@ -89,7 +90,7 @@ impl ResourceAlarms {
     /// Sets whether another node is low on disk space. Returns whether that has changed, and whether this ended
     /// the last alarm.
     pub(crate) fn track_full_node(&self, node: NodeId, is_full: bool) -> (bool, bool) {
-        let mut nodes = self.full_nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = lock(&self.full_nodes);
         let has_changed = if is_full { nodes.insert(node) } else { nodes.remove(&node) };
         (has_changed, has_changed && self.set(Resource::OtherDisks, !nodes.is_empty()))
     }

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use crate::node::lock;
 use crate::node::shared::Shared;
 use crate::storage::StorageError;
 
@@ -74,13 +75,13 @@ pub(super) struct Failure(Arc<Mutex<Option<String>>>);
 impl Failure {
     pub(super) fn set(&self, shared: &Shared, reason: &dyn fmt::Display) {
         tracing::error!(%reason, "the node has failed and is stopping: no more confirms");
-        let mut first = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut first = lock(&self.0);
         first.get_or_insert_with(|| reason.to_string());
         drop(first);
         shared.begin_stop();
     }
 
     pub(super) fn take(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        lock(&self.0).take()
     }
 }

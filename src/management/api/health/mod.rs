@@ -62,6 +62,12 @@ fn failed(reason: &str, details: Value) -> Response {
     reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &body)
 }
 
+/// Fails if there are problems, and lists them in the field `name`.
+fn ok_without(name: &str, problems: impl IntoIterator<Item = Value>, reason: &str) -> Response {
+    let problems = Vec::from_iter(problems);
+    if problems.is_empty() { ok() } else { failed(reason, json!({name: problems})) }
+}
+
 /// Always succeeds: a node that lacks anything essential would not have started.
 async fn always_ok(Manager(_): Manager) -> Response {
     ok()
@@ -81,29 +87,18 @@ fn alarms_of(node: &NodeStats) -> impl Iterator<Item = Value> {
 
 async fn alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
     let nodes = api.control.statistics().node_list().await.value;
-    let alarms: Vec<_> = nodes.iter().flat_map(alarms_of).collect();
-    if alarms.is_empty() {
-        return ok();
-    }
-    failed("There are alarms in effect in the cluster", json!({"alarms": alarms}))
+    ok_without("alarms", nodes.iter().flat_map(alarms_of), "There are alarms in effect in the cluster")
 }
 
 async fn local_alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
-    let alarms: Vec<_> = alarms_of(&api.control.statistics().own_node().await).collect();
-    if alarms.is_empty() {
-        return ok();
-    }
-    failed("There are alarms in effect on the node", json!({"alarms": alarms}))
+    let node = api.control.statistics().own_node().await;
+    ok_without("alarms", alarms_of(&node), "There are alarms in effect on the node")
 }
 
 async fn node_by_name(Manager(_): Manager, State(api): State<Api>, Path(name): Path<String>) -> ApiResult {
     let nodes = api.control.statistics().node_list().await.value;
     let node = nodes.iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
-    let alarms: Vec<_> = alarms_of(node).collect();
-    if alarms.is_empty() {
-        return Ok(ok());
-    }
-    Ok(failed("There are alarms in effect on the node", json!({"alarms": alarms})))
+    Ok(ok_without("alarms", alarms_of(node), "There are alarms in effect on the node"))
 }
 
 async fn certificate_expiration(
@@ -127,10 +122,7 @@ async fn certificate_expiration(
         }
     };
     let expired = expiry::within(&api.config, within.saturating_mul(days));
-    if expired.is_empty() {
-        return Ok(ok());
-    }
-    Ok(failed("Certificates expiring", json!({"expired": expired})))
+    Ok(ok_without("expired", expired, "Certificates expiring"))
 }
 
 async fn port_listener(Manager(_): Manager, State(api): State<Api>, Path(port): Path<String>) -> ApiResult {
@@ -235,11 +227,8 @@ async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> Ap
         |queue: &&QueueOverview| !has_leader(queue.group) && vhost.is_none_or(|vhost| *queue.vhost == *vhost);
     let mut queues: Vec<_> = status.queues.iter().filter(is_leaderless).collect();
     pattern.retain(&mut queues, |queue| Some((&*queue.name).into()))?;
-    let queues: Vec<_> = queues.into_iter().map(queue_fields).collect();
-    if queues.is_empty() {
-        return Ok(ok());
-    }
-    Ok(failed("There are quorum queues without an elected leader", json!({"queues": queues})))
+    let reason = "There are quorum queues without an elected leader";
+    Ok(ok_without("queues", queues.into_iter().map(queue_fields), reason))
 }
 
 /// A running node has loaded its metadata. In a cluster, the metadata group must also have a leader.

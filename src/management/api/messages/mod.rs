@@ -17,7 +17,7 @@ mod source;
 use axum::Router;
 use axum::routing::{get, post};
 
-use super::super::http::{Api, ApiError, Caller};
+use super::super::http::Api;
 
 /// Returns the routes for messages.
 pub(super) fn routes() -> Router<Api> {
@@ -46,10 +46,4 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/messages/search", post(browse::search_vhost))
         .route("/api/jobs", get(jobs::list))
         .route("/api/jobs/{id}", get(jobs::show).delete(jobs::cancel))
-}
-
-/// Checks that the queue exists and that the user has access to its virtual host.
-fn require_queue(caller: &Caller, api: &Api, vhost: &str, queue: &str) -> Result<(), ApiError> {
-    caller.require_access(api, vhost)?;
-    super::queues::find(api, vhost, queue).map(drop)
 }

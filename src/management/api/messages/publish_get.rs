@@ -6,11 +6,10 @@ use serde_json::{Value, json};
 
 use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
 use super::payload::{Encoding, JsonMessages, body_of, number, properties_of, properties_to_json};
-use super::require_queue;
-use crate::node::{AckMode, FetchedMessage, GET_BYTES_MAX, Publication};
 
-/// The name of the default exchange in paths.
-const DEFAULT_EXCHANGE: &str = "amq.default";
+use crate::management::api::common::exchange_name;
+use crate::management::api::queues::require_queue;
+use crate::node::{AckMode, FetchedMessage, GET_BYTES_MAX, Publication};
 
 pub(super) async fn publish(
     Manager(caller): Manager,
@@ -19,7 +18,7 @@ pub(super) async fn publish(
     body: Body,
 ) -> ApiResult {
     caller.require_access(&api, &vhost)?;
-    let exchange = if exchange == DEFAULT_EXCHANGE { String::new() } else { exchange };
+    let exchange = exchange_name(exchange);
     if !exchange.is_empty() && api.control.topology().exchange(&vhost, &exchange).is_none() {
         return Err(ApiError::object_not_found());
     }
@@ -42,7 +41,7 @@ pub(super) async fn get(
     Path((vhost, queue)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    require_queue(&caller, &api, &vhost, &queue)?;
+    require_queue(&api, &caller, &vhost, &queue)?;
     body.require(&["ackmode", "count", "encoding"])?;
     let mode = body.text("ackmode")?.unwrap_or_default();
     let mode = AckMode::from_name(mode)

@@ -5,7 +5,7 @@ use axum::http::request::Parts;
 use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
 
-use super::require_queue;
+use crate::management::api::queues::require_queue;
 use crate::management::http::{Api, ApiError, Caller, Manager};
 use crate::node::{Control, ControlError, MessageSource, QueueName};
 
@@ -37,7 +37,7 @@ impl FromRequestParts<Api> for Source {
             _ => MessageSource::Queue,
         };
         if source == MessageSource::Queue {
-            require_queue(&caller, api, &vhost, &queue)?;
+            require_queue(api, &caller, &vhost, &queue)?;
         } else {
             caller.require_access(api, &vhost)?;
         }

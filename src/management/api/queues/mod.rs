@@ -30,8 +30,8 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/{vhost}/{queue}", get(show).put(declare).delete(remove))
         .route("/api/queues/{vhost}/{queue}/contents", delete(purge))
         .route("/api/queues/{vhost}/{queue}/actions", post(mirror_action))
-        .route("/api/queues/{vhost}/{queue}/pause", put(pause))
-        .route("/api/queues/{vhost}/{queue}/resume", put(resume))
+        .route("/api/queues/{vhost}/{queue}/pause", put(set_paused::<true>))
+        .route("/api/queues/{vhost}/{queue}/resume", put(set_paused::<false>))
         .route("/api/queues/quorum/{vhost}/{queue}/status", get(quorum::status))
         .route("/api/queues/quorum/{vhost}/{queue}/replicas/add", post(quorum::reject_placement))
         .route("/api/queues/quorum/{vhost}/{queue}/replicas/delete", delete(quorum::reject_placement))
@@ -46,7 +46,7 @@ async fn list_all(
     query: ListQuery,
 ) -> ApiResult {
     let vhosts = caller.vhosts(&api);
-    let mut all = api.control.statistics().queue_list(None).await.value;
+    let mut all = api.control.statistics().queue_list(None).await;
     all.retain(|queue| vhosts.contains(&queue.entry.vhost));
     show_list(&api, all, &parameters, &query)
 }
@@ -57,7 +57,7 @@ async fn list(
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let all = api.control.statistics().queue_list(Some(&vhost)).await.value;
+    let all = api.control.statistics().queue_list(Some(&vhost)).await;
     show_list(&api, all, &parameters, &query)
 }
 
@@ -70,7 +70,14 @@ fn show_list(api: &Api, all: Vec<QueueInfo>, parameters: &Parameters, query: &Li
     query.reply(all.into_iter().map(|queue| BasicRow { queue, with_totals }).collect())
 }
 
-pub(super) fn find(api: &Api, vhost: &str, name: &str) -> Result<Arc<QueueEntry>, ApiError> {
+/// Returns a queue if the caller may access its vhost.
+pub(super) fn require_queue(
+    api: &Api,
+    caller: &Caller,
+    vhost: &str,
+    name: &str,
+) -> Result<Arc<QueueEntry>, ApiError> {
+    caller.require_access(api, vhost)?;
     api.control.topology().queue(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
 }
 
@@ -116,8 +123,7 @@ async fn remove(
     Path((vhost, name)): Path<(String, String)>,
     parameters: Parameters,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    find(&api, &vhost, &name)?;
+    require_queue(&api, &caller, &vhost, &name)?;
     Rights::new(&api, &caller, &vhost).configure_queue(&name)?;
     let (if_unused, if_empty) = (parameters.is_set("if-unused"), parameters.is_set("if-empty"));
     caller.control(&api).delete_queue(&vhost, &name, if_unused, if_empty).await?;
@@ -129,8 +135,7 @@ async fn purge(
     Manager(caller): Manager,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    find(&api, &vhost, &name)?;
+    require_queue(&api, &caller, &vhost, &name)?;
     Rights::new(&api, &caller, &vhost).read_queue(&name)?;
     api.control.purge_queue(&vhost, &name).await?;
     Ok(reply::no_content())
@@ -143,8 +148,7 @@ async fn mirror_action(
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    find(&api, &vhost, &name)?;
+    require_queue(&api, &caller, &vhost, &name)?;
     body.require(&["action"])?;
     match body.0["action"].as_str() {
         Some("sync" | "cancel_sync") => Ok(reply::no_content()),
@@ -152,27 +156,14 @@ async fn mirror_action(
     }
 }
 
-async fn pause(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
-    set_paused(&api, &caller, (&vhost, &name), true).await
-}
-
-async fn resume(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
-    set_paused(&api, &caller, (&vhost, &name), false).await
-}
-
 /// LavinMQ has the same paths for this; RabbitMQ does not have them.
-async fn set_paused(api: &Api, caller: &Caller, (vhost, name): (&str, &str), paused: bool) -> ApiResult {
-    caller.require_access(api, vhost)?;
-    find(api, vhost, name)?;
-    Rights::new(api, caller, vhost).configure_queue(name)?;
-    caller.control(api).pause_queue(vhost, name, paused).await?;
+async fn set_paused<const IS_PAUSED: bool>(
+    State(api): State<Api>,
+    Manager(caller): Manager,
+    Path((vhost, name)): Path<(String, String)>,
+) -> ApiResult {
+    require_queue(&api, &caller, &vhost, &name)?;
+    Rights::new(&api, &caller, &vhost).configure_queue(&name)?;
+    caller.control(&api).pause_queue(&vhost, &name, IS_PAUSED).await?;
     Ok(reply::no_content())
 }

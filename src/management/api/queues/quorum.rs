@@ -74,8 +74,7 @@ pub(super) async fn status(
     Manager(caller): Manager,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    let queue = super::find(&api, &vhost, &name)?;
+    let queue = super::require_queue(&api, &caller, &vhost, &name)?;
     if queue.settings.queue_type != QueueType::Quorum {
         let failed = json!({"status": "failed", "reason": "classic_queue_not_supported"});
         return Ok(reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &failed));

@@ -6,9 +6,7 @@ use amq_protocol::types::FieldTable;
 use serde::{Serialize, Serializer};
 
 use crate::broker::arguments::QueueType;
-use crate::management::api::common::{
-    ConnectionSummary, EMPTY_LIST, GarbageCollection, NULL, Object, Reductions, Table,
-};
+use crate::management::api::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, NULL, Object, Table};
 use crate::management::api::consumers::ConsumerRow;
 use crate::management::api::numbers::{Histories, MessageStats, Rate, time_text};
 use crate::node::statistics::QueueStats;
@@ -177,7 +175,7 @@ impl Serialize for Row {
         object.field("policy", policy.and_then(|policy| Some(&*policy.policy.as_ref()?.name)))?;
         object.field("recoverable_slaves", NULL)?;
         object.field("reductions", 0)?;
-        object.field("reductions_details", Reductions::default())?;
+        object.field("reductions_details", Rate::default())?;
         object.field(
             "single_active_consumer_tag",
             single_active.map(|consumer| consumer.0.details.tag.as_str()),

@@ -7,7 +7,6 @@ use tokio::sync::oneshot;
 
 use super::ControlError;
 
-use crate::broker::ids::GroupId;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
@@ -15,39 +14,6 @@ use crate::node::shared::Shared;
 use crate::node::upgrade;
 
 const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// An operator's command for the cluster. Nodes are given by name or ID.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClusterRequest {
-    /// Moves all replicas away from a node, then removes it.
-    Leave {
-        /// Defaults to the node that receives the request.
-        node: Option<String>,
-        /// Remove the node even if this deletes queues that exist only there.
-        force: bool,
-    },
-    /// Removes a node that is permanently lost.
-    Forget { node: String },
-    /// Lets the receiving node continue alone after the others were lost for good.
-    ContinueAlone,
-    /// Transfers the leadership of a group.
-    Transfer {
-        group: GroupId,
-        /// The new leader.
-        node: String,
-    },
-    /// Balances the leaders at once.
-    Rebalance,
-    /// Raises the cluster version if all nodes support a newer one.
-    FinalizeUpgrade,
-    /// Starts or ends draining a node: a drained node leads no group.
-    Drain {
-        /// Defaults to the node that receives the request.
-        node: Option<String>,
-        /// `true` starts draining, `false` ends it.
-        on: bool,
-    },
-}
 
 /// Handle for the cluster's status and commands.
 pub struct ClusterAdmin {
@@ -94,14 +60,13 @@ impl ClusterAdmin {
         ClusterStatus { reporting_node: 1, replicas: 1, nodes: vec![this_node], ..ClusterStatus::default() }
     }
 
-    /// Executes a cluster command and returns a line for the operator. Commands that name no node apply to
-    /// this one.
+    /// Executes a cluster command and returns a line for the operator.
     ///
     /// # Errors
     /// Fails if the node is not clustered, or the cluster rejects the command.
-    pub async fn run(&self, command: ClusterRequest) -> Result<String, ControlError> {
+    pub(crate) async fn run(&self, request: AdminRequest) -> Result<String, ControlError> {
         if self.shared.cluster.is_none() {
-            if command == ClusterRequest::FinalizeUpgrade {
+            if request == AdminRequest::FinalizeUpgrade {
                 let raise = |version| upgrade::raise(&self.shared, version);
                 return upgrade::finalize(&self.single_node_status(), raise)
                     .await
@@ -109,18 +74,6 @@ impl ClusterAdmin {
             }
             return Err(ControlError::Invalid("this node is not clustered".to_owned()));
         }
-        let own = || self.shared.config.node.name.clone();
-        let request = match command {
-            ClusterRequest::Leave { node, force } => {
-                AdminRequest::Leave { node: node.unwrap_or_else(own), force }
-            }
-            ClusterRequest::Forget { node } => AdminRequest::Forget { node },
-            ClusterRequest::ContinueAlone => AdminRequest::ContinueAlone,
-            ClusterRequest::Transfer { group, node } => AdminRequest::TransferLeadership { group, node },
-            ClusterRequest::Rebalance => AdminRequest::Rebalance,
-            ClusterRequest::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,
-            ClusterRequest::Drain { node, on } => AdminRequest::Drain { node, on },
-        };
         match ask_manager(&self.shared, &request).await? {
             AdminResponse::Done(text) => Ok(text),
             _ => Err(ControlError::Stopping),

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use cluster::{ClusterAdmin, ClusterRequest};
+pub use cluster::ClusterAdmin;
 pub use messages::{
     AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };

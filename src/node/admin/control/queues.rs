@@ -106,6 +106,6 @@ impl Control {
     }
 }
 
-fn no_queue(vhost: &str, name: &str) -> ControlError {
+pub(super) fn no_queue(vhost: &str, name: &str) -> ControlError {
     ControlError::NotFound(format!("no queue '{name}' in vhost '{vhost}'"))
 }

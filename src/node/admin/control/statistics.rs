@@ -117,8 +117,6 @@ pub struct Overview {
     pub queues: u64,
     /// Number of exchanges, including the default exchange of each vhost.
     pub exchanges: u64,
-    /// Number of vhosts.
-    pub vhosts: u64,
 }
 
 /// Handle for the statistics and connections of all nodes.
@@ -152,16 +150,16 @@ impl ClusterStatistics {
     }
 
     /// Returns a summary of the cluster.
-    pub async fn overview(&self) -> ClusterResult<Overview> {
-        let ClusterResult { value, missing_nodes } = self.node_list().await;
+    pub async fn overview(&self) -> Overview {
+        let nodes = self.node_list().await.value;
         let topology = self.shared.topology();
         let vhosts = topology.vhosts();
         let queues = vhosts.iter().map(|vhost| topology.queues(vhost).len() as u64).sum();
         let exchanges = vhosts.iter().map(|vhost| topology.exchanges(vhost).len() as u64 + 1).sum();
-        let vhosts = vhosts.len() as u64;
+
         drop(topology);
         let node = self.shared.config.node.name.clone();
-        ClusterResult { value: Overview { nodes: value, node, queues, exchanges, vhosts }, missing_nodes }
+        Overview { nodes, node, queues, exchanges }
     }
 
     /// Returns the statistics of all nodes.
@@ -215,13 +213,13 @@ impl ClusterStatistics {
     }
 
     /// Returns all queues, or those of one vhost, sorted by vhost and name.
-    pub async fn queue_list(&self, vhost: Option<&str>) -> ClusterResult<Vec<QueueInfo>> {
+    pub async fn queue_list(&self, vhost: Option<&str>) -> Vec<QueueInfo> {
         self.find_queues(vhost, None).await
     }
 
     /// Returns a queue with its consumers, or `None` if it does not exist.
     pub async fn queue_detail(&self, vhost: &str, name: &str) -> Option<QueueDetail> {
-        let queue = self.find_queues(Some(vhost), Some(name)).await.value.pop()?;
+        let queue = self.find_queues(Some(vhost), Some(name)).await.pop()?;
         let ids = queue.stats.as_ref().map(|stats| stats.consumers.ids.clone()).unwrap_or_default();
         let consumers = if ids.is_empty() { Vec::new() } else { self.consumers_by_ids(&ids, &queue).await };
         let owner = match queue.entry.exclusive {
@@ -232,7 +230,7 @@ impl ClusterStatistics {
     }
 
     async fn consumers_by_ids(&self, ids: &[ConsumerId], queue: &QueueInfo) -> Vec<ConsumerInfo> {
-        let all = self.consumer_details().await.value;
+        let all = self.consumer_details().await;
         let mut by_id: Map<_, _> = all.into_iter().map(|details| (details.id, details)).collect();
         let found = ids.iter().filter_map(|id| by_id.remove(id));
         found.map(|details| self.consumer_info(details, Some(queue))).collect()
@@ -249,13 +247,13 @@ impl ClusterStatistics {
         }
     }
 
-    async fn find_queues(&self, vhost: Option<&str>, name: Option<&str>) -> ClusterResult<Vec<QueueInfo>> {
+    async fn find_queues(&self, vhost: Option<&str>, name: Option<&str>) -> Vec<QueueInfo> {
         let entries = collector::declared_queues(&self.shared, vhost, name);
         let request = StatsRequest::Queues { vhost: vhost.map(str::to_owned), name: name.map(str::to_owned) };
-        let ClusterResult { value, missing_nodes } = self.query_nodes(request).await;
-        let answered: BTreeSet<NodeId> = value.iter().map(|(node, _)| *node).collect();
+        let responses = self.query_nodes(request).await.value;
+        let answered: BTreeSet<NodeId> = responses.iter().map(|(node, _)| *node).collect();
         let mut stats: Map<u64, (NodeId, QueueStats)> = Map::default();
-        for (node, response) in value {
+        for (node, response) in responses {
             let StatsResponse::Queues(queues) = response else { continue };
             stats.extend(queues.into_iter().map(|queue| (queue.id, (node, queue))));
         }
@@ -264,7 +262,7 @@ impl ClusterStatistics {
             let found = stats.remove(&entry.id.0);
             self.queue_info(entry, found, &answered, &members)
         };
-        ClusterResult { value: entries.into_iter().map(info).collect(), missing_nodes }
+        entries.into_iter().map(info).collect()
     }
 
     fn queue_info(
@@ -313,57 +311,56 @@ impl ClusterStatistics {
     }
 
     /// Returns all connections, sorted by the client's address.
-    pub async fn connection_list(&self) -> ClusterResult<Vec<ConnectionInfo>> {
-        let ClusterResult { value, missing_nodes } = self.query_nodes(StatsRequest::Connections).await;
-        let lists = value.into_iter().filter_map(|(_, response)| match response {
+    pub async fn connection_list(&self) -> Vec<ConnectionInfo> {
+        let responses = self.query_nodes(StatsRequest::Connections).await.value;
+        let lists = responses.into_iter().filter_map(|(_, response)| match response {
             StatsResponse::Connections(connections) => Some(connections),
             _ => None,
         });
         let info = |(details, stats)| ConnectionInfo { details, stats };
-        let mut value: Vec<_> = lists.flatten().map(info).collect();
-        value.sort_unstable_by_key(|connection| (connection.details.peer, connection.details.id));
-        ClusterResult { value, missing_nodes }
+        let mut connections: Vec<_> = lists.flatten().map(info).collect();
+        connections.sort_unstable_by_key(|connection| (connection.details.peer, connection.details.id));
+        connections
     }
 
     /// Returns the connection with this name.
     pub async fn connection_detail(&self, name: &str) -> Option<ConnectionInfo> {
-        self.connection_list().await.value.into_iter().find(|connection| connection.details.name() == name)
+        self.connection_list().await.into_iter().find(|connection| connection.details.name() == name)
     }
 
     async fn connection_by_id(&self, id: ConnectionId) -> Option<ConnectionInfo> {
-        self.connection_list().await.value.into_iter().find(|connection| connection.details.id == id)
+        self.connection_list().await.into_iter().find(|connection| connection.details.id == id)
     }
 
-    async fn consumer_details(&self) -> ClusterResult<Vec<ConsumerDetails>> {
-        let ClusterResult { value, missing_nodes } = self.query_nodes(StatsRequest::Consumers).await;
-        let lists = value.into_iter().filter_map(|(_, response)| match response {
+    async fn consumer_details(&self) -> Vec<ConsumerDetails> {
+        let responses = self.query_nodes(StatsRequest::Consumers).await.value;
+        let lists = responses.into_iter().filter_map(|(_, response)| match response {
             StatsResponse::Consumers(consumers) => Some(consumers),
             _ => None,
         });
-        ClusterResult { value: lists.flatten().collect(), missing_nodes }
+        lists.flatten().collect()
     }
 
     /// Returns all consumers, or those of one vhost.
-    pub async fn consumer_list(&self, vhost: Option<&str>) -> ClusterResult<Vec<ConsumerInfo>> {
-        let (ClusterResult { value, missing_nodes }, queues) =
-            tokio::join!(self.consumer_details(), self.queue_list(vhost));
+    pub async fn consumer_list(&self, vhost: Option<&str>) -> Vec<ConsumerInfo> {
+        let (all, queues) = tokio::join!(self.consumer_details(), self.queue_list(vhost));
         let by_name: Map<_, _> =
-            queues.value.iter().map(|queue| ((&*queue.entry.vhost, &*queue.entry.name), queue)).collect();
-        let matching = value.into_iter().filter(|details| vhost.is_none_or(|vhost| details.vhost == vhost));
+            queues.iter().map(|queue| ((&*queue.entry.vhost, &*queue.entry.name), queue)).collect();
+        let matching = all.into_iter().filter(|details| vhost.is_none_or(|vhost| details.vhost == vhost));
         let info = |details: ConsumerDetails| {
             let queue = by_name.get(&(details.vhost.as_str(), details.queue.as_str())).copied();
             self.consumer_info(details, queue)
         };
-        let mut value: Vec<_> = matching.map(info).collect();
-        value.sort_unstable_by_key(|consumer| consumer.details.id);
-        ClusterResult { value, missing_nodes }
+        let mut consumers: Vec<_> = matching.map(info).collect();
+        consumers.sort_unstable_by_key(|consumer| consumer.details.id);
+        consumers
     }
 
     /// Returns message counts of exchanges, summed over all nodes. Exchanges without traffic are omitted.
-    pub async fn exchange_stats(&self) -> ClusterResult<Vec<ExchangeStats>> {
-        let ClusterResult { value, missing_nodes } = self.query_nodes(StatsRequest::Exchanges).await;
+    pub async fn exchange_stats(&self) -> Vec<ExchangeStats> {
+        let responses = self.query_nodes(StatsRequest::Exchanges).await.value;
         let mut sums: BTreeMap<(String, String), ExchangeStats> = BTreeMap::new();
-        for (_, response) in value {
+        for (_, response) in responses {
             let StatsResponse::Exchanges(exchanges) = response else { continue };
             for exchange in exchanges {
                 let key = (exchange.vhost.clone(), exchange.name.clone());
@@ -376,7 +373,7 @@ impl ClusterStatistics {
                 }
             }
         }
-        ClusterResult { value: sums.into_values().collect(), missing_nodes }
+        sums.into_values().collect()
     }
 
     /// Returns the statistics of all vhosts or only one, summed over all nodes.

@@ -5,9 +5,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use super::emit::{EventFields, number, text};
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::shovel;
-use crate::broker::topology::{
-    BindingEntry, Command, Destination, Outcome, QueueEntry, UserLimits, VhostLimits,
-};
+use crate::broker::topology::{BindingEntry, Command, Outcome, QueueEntry, UserLimits, VhostLimits};
 use crate::node::shared::Shared;
 use crate::protocol::json::value_from_json;
 
@@ -166,8 +164,7 @@ fn permission_fields(
 
 /// RabbitMQ also stores vhost limits as a parameter, so there is an event for that too.
 fn vhost_limit_events(vhost: &str, limits: VhostLimits) -> Vec<NamedEvent> {
-    let limits =
-        configured_limits([("max-connections", limits.max_connections), ("max-queues", limits.max_queues)]);
+    let limits = configured_limits(limits.named());
     let is_set = !limits.is_empty();
     let value = is_set.then(|| AMQPValue::FieldTable(to_field_table(&limits)));
     let mut fields = vec![("name", text("limits")), ("vhost", text(vhost))];
@@ -177,10 +174,7 @@ fn vhost_limit_events(vhost: &str, limits: VhostLimits) -> Vec<NamedEvent> {
 }
 
 fn user_limit_event(user: &str, limits: UserLimits) -> NamedEvent {
-    let limits = configured_limits([
-        ("max-connections", limits.max_connections),
-        ("max-channels", limits.max_channels),
-    ]);
+    let limits = configured_limits(limits.named());
     let event = if limits.is_empty() { "user.limits.cleared" } else { "user.limits.set" };
     (event, [("name", text("limits")), ("username", text(user))].into_iter().chain(limits).collect())
 }
@@ -249,15 +243,11 @@ fn to_field_table(fields: &[(&'static str, AMQPValue)]) -> FieldTable {
 }
 
 fn binding_fields(vhost: &str, entry: &BindingEntry) -> EventFields {
-    let (kind, name) = match &entry.destination {
-        Destination::Queue(name) => ("queue", name),
-        Destination::Exchange(name) => ("exchange", name),
-    };
     vec![
         ("source_name", text(&entry.source)),
         ("source_kind", text("exchange")),
-        ("destination_name", text(name)),
-        ("destination_kind", text(kind)),
+        ("destination_name", text(entry.destination.name())),
+        ("destination_kind", text(entry.destination.type_name())),
         ("routing_key", text(&entry.routing_key)),
         ("vhost", text(vhost)),
         ("arguments", AMQPValue::FieldTable(entry.arguments.clone())),

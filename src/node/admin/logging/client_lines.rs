@@ -2,7 +2,7 @@
 //! are all lines with one of [`CLIENT_FIELDS`].
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
@@ -12,6 +12,7 @@ use tracing_subscriber::layer::{Context, Filter};
 
 use super::output::LogOutput;
 use crate::node::clock::Clock;
+use crate::node::lock;
 
 const WINDOW_MS: u64 = 60_000;
 /// Fields of lines that clients can cause: the client's address, the queue whose dead letter was dropped, or a
@@ -54,7 +55,7 @@ impl ClientLineLimit {
     }
 
     fn accepts(&self, metadata: &Metadata<'_>, now_ms: u64) -> bool {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = lock(&self.windows);
         let lines = windows.entry(metadata.callsite()).or_default().count(now_ms);
         drop(windows);
         if lines == self.lines_max + 1

@@ -11,11 +11,12 @@ mod output;
 mod recent;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tracing::Level;
 
 use super::events::log_lines::LogLines;
+use crate::node::lock;
 pub use client_lines::ClientLineLimit;
 pub use fields::TextFields;
 pub use output::{LogOutput, OutputLine};
@@ -38,7 +39,7 @@ impl LogFilter {
     /// Returns the current filter in the syntax of `tracing`.
     #[must_use]
     pub fn text(&self) -> String {
-        self.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.text).clone()
     }
 
     /// Applies a new filter.
@@ -46,7 +47,7 @@ impl LogFilter {
     /// # Errors
     /// If the filter is invalid. The current one stays active.
     pub fn set(&self, text: &str) -> Result<(), String> {
-        let mut current = self.text.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.text);
         (self.set)(text)?;
         text.clone_into(&mut current);
         Ok(())

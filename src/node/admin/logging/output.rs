@@ -11,6 +11,7 @@ use tracing_subscriber::fmt::MakeWriter;
 use super::fields::escape_json;
 use super::level_name;
 use super::recent::{RecentLine, RecentLines};
+use crate::node::lock;
 
 /// Maximum size of lines that wait to be written.
 const WAITING_BYTES_MAX: usize = 1 << 20;
@@ -101,7 +102,7 @@ impl OutputQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, OutputState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
 use super::job_request::{JobSpec, JobState, JobStatus};
+use crate::node::lock;
 
 /// Maximum number of concurrent jobs, in total and of one user.
 const RUNNING_MAX: usize = 8;
@@ -48,7 +49,7 @@ impl MessageJobs {
     /// # Errors
     /// If too many jobs are running.
     pub(crate) fn begin(&self, node: u16, spec: JobSpec, now_ms: u64) -> Result<Arc<MessageJob>, String> {
-        let mut all = self.lock();
+        let mut all = lock(&self.all);
         let running = || all.iter().filter(|job| job.is_running());
         let of_user = running().filter(|job| job.spec.user == spec.user).count();
         if of_user >= RUNNING_PER_USER_MAX {
@@ -81,20 +82,16 @@ impl MessageJobs {
 
     /// Returns all jobs, newest first.
     pub(crate) fn list(&self) -> Vec<Arc<MessageJob>> {
-        self.lock().iter().rev().cloned().collect()
+        lock(&self.all).iter().rev().cloned().collect()
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<Arc<MessageJob>> {
-        self.lock().iter().find(|job| job.id == id).cloned()
+        lock(&self.all).iter().find(|job| job.id == id).cloned()
     }
 
     /// Returns whether a job is running.
     pub(crate) fn are_running(&self) -> bool {
-        self.lock().iter().any(|job| job.is_running())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<MessageJob>>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.all).iter().any(|job| job.is_running())
     }
 }
 
@@ -124,7 +121,7 @@ impl MessageJob {
 
     /// Locks the progress. Hold the lock only for a short time.
     pub(crate) fn progress(&self) -> MutexGuard<'_, JobProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.progress)
     }
 
     /// Marks the job as ended.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use crate::broker::ids::ConnectionId;
 use crate::broker::queue::{ConsumerId, DeathReason};
 use crate::broker::topology::QueueEntry;
 use crate::node::clients::tls::TlsSession;
+use crate::node::lock;
 use crate::storage::log::LogMetrics;
 
 /// An open connection.
@@ -416,23 +417,15 @@ impl Statistics {
     }
 
     pub(crate) fn churn(&self) -> Churn {
-        let [
-            connection_created,
-            connection_closed,
-            channel_created,
-            channel_closed,
-            queue_declared,
-            queue_created,
-            queue_deleted,
-        ] = self.churn.get();
+        let counts = self.churn.get();
         Churn {
-            connection_created,
-            connection_closed,
-            channel_created,
-            channel_closed,
-            queue_declared,
-            queue_created,
-            queue_deleted,
+            connection_created: counts[ChurnEvent::Connection as usize],
+            connection_closed: counts[ChurnEvent::ConnectionClosed as usize],
+            channel_created: counts[ChurnEvent::Channel as usize],
+            channel_closed: counts[ChurnEvent::ChannelClosed as usize],
+            queue_declared: counts[ChurnEvent::QueueDeclared as usize],
+            queue_created: counts[ChurnEvent::QueueCreated as usize],
+            queue_deleted: counts[ChurnEvent::QueueDeleted as usize],
         }
     }
 
@@ -496,7 +489,3 @@ pub(crate) fn type_index(queue_type: QueueType) -> usize {
 
 /// Totals of classic queues, quorum queues and streams, in this order; see [`type_index`].
 pub(crate) type TotalsByType = [QueueTotals; QueueType::ALL.len()];
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

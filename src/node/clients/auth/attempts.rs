@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
+
+use crate::node::lock;
 
 /// Failures with the minimum delay, to allow for typing errors.
 const FREE_FAILURES: u32 = 3;
@@ -83,7 +85,7 @@ impl LoginThrottle {
         user: &str,
         now_ms: u64,
     ) -> Arc<Semaphore> {
-        Arc::clone(&self.lock().entry(AttemptKey::new(protocol, source, user), now_ms).turns)
+        Arc::clone(&lock(&self.0).entry(AttemptKey::new(protocol, source, user), now_ms).turns)
     }
 
     /// Records the result of an attempt. Returns the delay of the refusal if it has failed.
@@ -95,7 +97,7 @@ impl LoginThrottle {
         is_right: bool,
         now_ms: u64,
     ) -> u64 {
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         let total = &mut table.totals[protocol as usize];
         if is_right {
             total.0 += 1;
@@ -123,7 +125,7 @@ impl LoginThrottle {
         reason: &str,
         now_ms: u64,
     ) -> bool {
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         let Some(entry) = table.entries.get_mut(&AttemptKey::new(protocol, source, user)) else {
             return true;
         };
@@ -140,12 +142,12 @@ impl LoginThrottle {
 
     /// Returns the total number of successful and failed logins.
     pub(crate) fn totals(&self, protocol: LoginProtocol) -> (u64, u64) {
-        self.lock().totals[protocol as usize]
+        lock(&self.0).totals[protocol as usize]
     }
 
     /// Returns all entries, sorted by source and user.
     pub(crate) fn list(&self) -> Vec<LoginAttempts> {
-        let table = self.lock();
+        let table = lock(&self.0);
         let attempts = table.entries.iter().map(|(key, entry)| LoginAttempts {
             source: key.source,
             user: key.user.clone(),
@@ -161,13 +163,9 @@ impl LoginThrottle {
 
     /// Deletes all entries and totals.
     pub(crate) fn clear(&self) {
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         table.entries.clear();
         table.totals = Default::default();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, AttemptTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use tokio_rustls::rustls::RootCertStore;
@@ -12,6 +12,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::ReloadOutcome;
+use crate::node::lock;
 
 /// A file that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +98,7 @@ impl<T> ReloadableFiles<T> {
     pub(crate) fn reload_if_changed(&self) -> ReloadOutcome {
         let now = stamps(&self.files);
         {
-            let mut seen = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut seen = lock(&self.stamps);
             let is_settled = seen.last_seen == now;
             seen.last_seen.clone_from(&now);
             if !is_settled || seen.loaded == now {
@@ -114,7 +115,7 @@ impl<T> ReloadableFiles<T> {
 
     fn read(&self, now: Vec<FileStamp>) -> ReloadOutcome {
         let made = (self.make)();
-        self.stamps.lock().unwrap_or_else(PoisonError::into_inner).loaded = now;
+        lock(&self.stamps).loaded = now;
         match made {
             Ok(made) => {
                 self.current.store(Arc::new(made));

@@ -11,6 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
+use super::FormationError;
 use crate::broker::ids::{NODES_MAX, NodeId, RunNumber};
 
 const FILE: &str = "cluster.toml";
@@ -58,10 +59,6 @@ pub(crate) struct KnownMember {
     pub(crate) address: String,
 }
 
-/// Reason why the file cannot be used, including its path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct MembershipError(pub(crate) String);
-
 impl Membership {
     pub(crate) fn file(data_dir: &Path) -> PathBuf {
         data_dir.join(FILE)
@@ -71,15 +68,15 @@ impl Membership {
     ///
     /// # Errors
     /// If the file cannot be read or is invalid.
-    pub(crate) fn read(data_dir: &Path) -> Result<Option<Self>, MembershipError> {
+    pub(crate) fn read(data_dir: &Path) -> Result<Option<Self>, FormationError> {
         let file = Self::file(data_dir);
         let text = match fs::read_to_string(&file) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(MembershipError(format!("cannot read {}: {error}", file.display()))),
+            Err(error) => return Err(FormationError(format!("cannot read {}: {error}", file.display()))),
         };
         let membership: Self = toml::from_str(&text).map_err(|error| {
-            MembershipError(format!("{}: {}", file.display(), error.to_string().trim_end()))
+            FormationError(format!("{}: {}", file.display(), error.to_string().trim_end()))
         })?;
         let is_fine = (1..NODES_MAX).contains(&membership.node)
             && membership.cluster_id().is_some()
@@ -87,17 +84,17 @@ impl Membership {
         if is_fine {
             return Ok(Some(membership));
         }
-        Err(MembershipError(format!("{} is damaged: restore it from a backup", file.display())))
+        Err(FormationError(format!("{} is damaged: restore it from a backup", file.display())))
     }
 
     /// Replaces the file atomically and durably.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), MembershipError> {
+    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), FormationError> {
         let file = Self::file(data_dir);
         let problem = |error: &dyn std::fmt::Display| {
-            MembershipError(format!("cannot write {}: {error}", file.display()))
+            FormationError(format!("cannot write {}: {error}", file.display()))
         };
         let text = toml::to_string(self).map_err(|error| problem(&error))?;
         write_atomically(&file, &format!("{FILE_HEADER}{text}")).map_err(|error| problem(&error))
@@ -114,7 +111,7 @@ impl Membership {
     ///
     /// # Errors
     /// If the file cannot be read or written.
-    pub(crate) fn record_stop(data_dir: &Path) -> Result<(), MembershipError> {
+    pub(crate) fn record_stop(data_dir: &Path) -> Result<(), FormationError> {
         match Self::read(data_dir)? {
             Some(known) => Self { used_directory: None, ..known }.write(data_dir),
             None => Ok(()),

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::broker::ids::{FIRST_NODE, NodeId};
 use crate::broker::versions;
 use crate::config::{ClusterConfig, Config};
-use crate::node::cluster::formation::membership::{KnownMember, Membership, MembershipError};
+use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, LogEnd, MembershipStatus, decode, encode,
 };
@@ -554,12 +554,6 @@ impl<S: SeedTransport> Formation<'_, S> {
 fn random() -> Result<u64, FormationError> {
     getrandom::u64()
         .map_err(|error| FormationError(format!("the system provides no random numbers: {error}")))
-}
-
-impl From<MembershipError> for FormationError {
-    fn from(MembershipError(text): MembershipError) -> Self {
-        Self(text)
-    }
 }
 
 impl std::fmt::Display for FormationError {

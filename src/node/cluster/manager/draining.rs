@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -13,6 +13,7 @@ use super::local_node::LocalNode;
 use super::reports::Reports;
 use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::inputs::GroupStatus;
+use crate::node::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time after which a transfer is requested again.
@@ -35,19 +36,15 @@ impl<E: Environment> Handover<E> {
         self.is_draining.load(Ordering::Acquire)
     }
 
-    fn connectivity(&self) -> MutexGuard<'_, Connectivity> {
-        self.connectivity.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// See [`Connectivity::yields`].
     pub(super) fn yields(&self) -> bool {
-        self.connectivity().yields()
+        lock(&self.connectivity).yields()
     }
 
     /// See [`Connectivity::compare`].
     pub(super) fn compare_connectivity(&self, reports: &Reports) -> bool {
         let (reachable, reaches_all) = (self.local.reachable_nodes(), self.local.reaches_all());
-        self.connectivity().compare(&reachable, reaches_all, reports)
+        lock(&self.connectivity).compare(&reachable, reaches_all, reports)
     }
 
     /// Transfers leadership of all groups and accepts none. Waits up to `at_most`; returns the number of
@@ -109,7 +106,7 @@ impl<E: Environment> Handover<E> {
             is_ready
                 && member.node != self.local.own.node
                 && self.local.environment.is_linked(member.node)
-                && self.connectivity().may_lead(member.node)
+                && lock(&self.connectivity).may_lead(member.node)
         });
         candidates
             .map(|member| member.node)

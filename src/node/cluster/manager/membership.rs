@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::local_node::LocalNode;
 use super::{Environment, describe_node};
@@ -11,6 +11,7 @@ use crate::broker::versions;
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode,
 };
+use crate::node::lock;
 
 /// Maximum number of remembered join tokens.
 const JOINED_TOKENS_MAX: usize = 64;
@@ -112,11 +113,11 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     fn node_of_token(&self, token: u64) -> Option<NodeId> {
-        self.joined_tokens.lock().unwrap_or_else(PoisonError::into_inner).get(&token).copied()
+        lock(&self.joined_tokens).get(&token).copied()
     }
 
     fn remember_token(&self, token: u64, node: NodeId) {
-        let mut tokens = self.joined_tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = lock(&self.joined_tokens);
         if tokens.len() >= JOINED_TOKENS_MAX {
             tokens.clear();
         }

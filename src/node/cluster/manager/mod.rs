@@ -33,7 +33,7 @@ mod sole_survivor;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -49,6 +49,7 @@ use membership::MemberChanges;
 use crate::broker::ids::NodeId;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::manager::planner::{PlanOptions, Planner};
+use crate::node::lock;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ManagerOptions {
@@ -93,7 +94,7 @@ impl<E: Environment> Manager<E> {
     }
 
     fn planner(&self) -> MutexGuard<'_, Planner> {
-        self.planner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.planner)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::{LinkOptions, PeerLinks, send_request};
 use crate::node::inputs::MetadataInput;
+use crate::node::lock;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::node::shared::Shared;
 use crate::node::upgrade::{self, NodeVersions};
@@ -387,10 +388,6 @@ impl From<&MemberNode> for KnownNode {
             run: member.run,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@
 //! confirms, nor to bursts that follow a confirm.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::node::cluster::inputs::QueueClientInput;
 use crate::node::cluster::queue_requests::QueueHome;
+use crate::node::lock;
 use crate::node::mailbox::Mailbox;
 
 /// Maximum duration of a round. Limits the delay caused by a server that does not respond.
@@ -78,7 +79,7 @@ impl SendPermit {
 impl RequestBatching {
     /// Records a batch of a publisher that does not wait for each confirm. Times are Unix microseconds.
     pub(crate) fn record_stream_batch(&self, now_us: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.batches += 1;
         state.last_batch_us = now_us;
     }
@@ -92,7 +93,7 @@ impl RequestBatching {
         urgency: Urgency,
         now_us: u64,
     ) -> SendPermit {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let has_started =
             matches!(previous, Some(SendPermit::WaitForRound(number, _)) if number < state.number);
         if !has_started {
@@ -117,16 +118,12 @@ impl RequestBatching {
 
     /// All requests of a queue client are complete or have failed.
     pub(crate) fn complete(&self, home: QueueHome, now_us: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let is_over = state.pending.remove(&home) && state.pending.is_empty() && !state.waiting.is_empty();
         let urgency = if state.is_awaited { Urgency::Awaited } else { Urgency::Stream };
         if is_over && state.blocked_until_ms(urgency, now_us).is_none() {
             state.begin_round(now_us);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BatchingState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) mod wire;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -47,6 +47,8 @@ use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::security::{Security, SecurityError};
 use node::Peer;
+
+use crate::node::lock;
 
 pub(crate) use request::{answer_all, send_request};
 
@@ -163,7 +165,7 @@ impl PeerLinks {
     /// Adds a node to link to, or changes its address (host and port).
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     pub(crate) fn set_node(&self, node: NodeId, address: &str) {
-        let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = lock(&self.changes);
         if node == self.context.own.node {
             return;
         }
@@ -185,7 +187,7 @@ impl PeerLinks {
 
     /// Removes a node and its link.
     pub(crate) fn remove_node(&self, node: NodeId) {
-        let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = lock(&self.changes);
         if let Some(peer) = self.context.node(node) {
             self.change(|nodes| nodes.remove(&node));
             peer.remove(&*self.context.incoming);

@@ -1,7 +1,7 @@
 //! Link to one other node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::Notify;
@@ -12,6 +12,7 @@ use super::connection::Connection;
 use crate::broker::ids::NodeId;
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::transport::wire::estimated_bytes;
+use crate::node::lock;
 
 /// Another node.
 #[derive(Debug)]
@@ -236,8 +237,4 @@ impl PeerState {
     fn is_current(&self, connection: &Arc<Connection>) -> bool {
         self.connection.as_ref().is_some_and(|current| Arc::ptr_eq(current, connection))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

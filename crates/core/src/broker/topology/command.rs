@@ -154,6 +154,15 @@ impl Destination {
             Self::Queue(name) | Self::Exchange(name) => name,
         }
     }
+
+    /// Returns "queue" or "exchange".
+    #[must_use]
+    pub fn type_name(&self) -> &'static str {
+        match self {
+            Self::Queue(_) => "queue",
+            Self::Exchange(_) => "exchange",
+        }
+    }
 }
 
 impl Command {

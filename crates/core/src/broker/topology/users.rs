@@ -35,6 +35,14 @@ pub struct UserLimits {
     pub max_channels: Option<u64>,
 }
 
+impl UserLimits {
+    /// Returns the limits with their names in the HTTP API and in events.
+    #[must_use]
+    pub fn named(self) -> [(&'static str, Option<u64>); 2] {
+        [("max-connections", self.max_connections), ("max-channels", self.max_channels)]
+    }
+}
+
 impl User {
     /// Returns the individual tags.
     pub fn tag_list(&self) -> impl Iterator<Item = &str> {

@@ -60,6 +60,14 @@ pub struct VhostLimits {
     pub max_queues: Option<u64>,
 }
 
+impl VhostLimits {
+    /// Returns the limits with their names in the HTTP API and in events.
+    #[must_use]
+    pub fn named(self) -> [(&'static str, Option<u64>); 2] {
+        [("max-connections", self.max_connections), ("max-queues", self.max_queues)]
+    }
+}
+
 /// Checks that a vhost can have this default queue type.
 pub(super) fn check_default_queue_type(name: &str, version: ClusterVersion) -> Result<(), AmqpError> {
     match QueueType::ALL.iter().find(|supported| supported.name() == name) {

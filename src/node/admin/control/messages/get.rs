@@ -10,6 +10,7 @@ use crate::broker::ids::TargetQueue;
 use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::control::queues::no_queue;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::detached;
 use crate::node::detached::ResultSender;
@@ -136,9 +137,7 @@ impl Messages {
                 .get(entry, no_ack)
                 .await
                 .map_err(|error| super::control_error(&error))?
-                .ok_or_else(|| {
-                    ControlError::NotFound(format!("no queue '{}' in vhost '{}'", entry.name, entry.vhost))
-                })?
+                .ok_or_else(|| no_queue(&entry.vhost, &entry.name))?
             else {
                 break;
             };

@@ -17,6 +17,7 @@ pub use get::{AckMode, FetchedMessage, GET_BYTES_MAX};
 pub use properties::MessageProperties;
 pub use search::VhostSearchResult;
 
+use super::queues::no_queue;
 use super::{ControlError, NO_CONNECTION, Permissions};
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
@@ -95,9 +96,8 @@ impl Messages {
 
     /// Returns a queue, unless it is exclusive to a connection.
     fn queue_for_messages(&self, vhost: &str, queue: &str) -> Result<Arc<QueueEntry>, ControlError> {
-        let missing = || ControlError::NotFound(format!("no queue '{queue}' in vhost '{vhost}'"));
         let check = self.shared.topology().check_queue(vhost, queue.to_owned(), NO_CONNECTION);
-        check.map_err(|error| control_error(&error))?.queue.ok_or_else(missing)
+        check.map_err(|error| control_error(&error))?.queue.ok_or_else(|| no_queue(vhost, queue))
     }
 
     /// Returns a queue, or the internal queue of an exchange.
