@@ -111,7 +111,7 @@ impl Shard {
             }
             ShardInput::Create(entry) => {
                 let queue = Queue::new(queue_options(&entry), now_ms);
-                self.insert(entry, queue, false);
+                self.insert(entry, queue);
                 self.shared.statistics.count_churn(ChurnEvent::QueueCreated, 1);
             }
             ShardInput::Reconfigure(entries) => {

@@ -148,12 +148,13 @@ impl Shard {
             stop: None,
         };
         for (entry, queue) in start.queues {
-            shard.insert(entry, queue, true);
+            shard.insert(entry, queue);
         }
+        shard.slots.values_mut().for_each(|slot| slot.is_stored = true);
         shard
     }
 
-    fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue, is_stored: bool) {
+    fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
         let id = entry.id;
         let (pending_gets, written_row) = (VecDeque::new(), Vec::new());
         let slot = Slot {
@@ -166,7 +167,7 @@ impl Shard {
             warnings: reports::Warnings::default(),
             pending_gets,
             written_row,
-            is_stored,
+            is_stored: false,
         };
         self.slots.insert(id, slot);
         self.update_slot(id);

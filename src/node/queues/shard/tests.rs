@@ -69,7 +69,7 @@ impl TestShard {
         let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
         let id = entry.id;
         let queue = Queue::new(queue_options(&entry), NOW_MS);
-        self.shard.insert(entry, queue, false);
+        self.shard.insert(entry, queue);
         id
     }
 
