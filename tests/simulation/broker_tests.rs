@@ -43,6 +43,8 @@ enum Variant {
     ChangingMembers,
     /// The queues have message groups, tenants and producer sequences.
     Keyed,
+    /// Only the first queue has consumers. The messages of the others expire and move there.
+    Expiring,
 }
 
 fn simulate(seed: u64, bug: InjectedBug) -> Outcome {
@@ -64,8 +66,14 @@ fn simulate_with(seed: u64, bug: InjectedBug, variant: Variant) -> (Outcome, u64
         lag_bytes_max: random.skewed(2_000, 1 << 20),
         bug,
     };
-    let groups = setup.groups;
     let mut workload = Workload::new(&mut random);
+    if variant == Variant::Expiring {
+        let ttl_ms = Some(random.between(20, 300) as u32);
+        setup.queues = vec![QueueKind::default()];
+        setup.queues.resize(4, QueueKind { ttl_ms, ..QueueKind::default() });
+        (setup.groups, workload.consumed_queues, workload.get_clients) = (3, 1, 0);
+    }
+    let groups = setup.groups;
     if variant == Variant::Keyed {
         setup.queues.fill(QueueKind { is_keyed: true, ..QueueKind::default() });
         // Purges would hide violations of the order.
@@ -214,6 +222,14 @@ fn confirmed_messages_survive_all_faults() {
 fn message_groups_keep_their_order_and_repeated_messages_are_stored_once() {
     for seed in super::seeds(SEEDS) {
         let problems = simulate_with(seed, InjectedBug::None, Variant::Keyed).0.problems.join("\n");
+        assert!(problems.is_empty(), "seed {seed} (WARREN_SIMULATION_SEED={seed}):\n{problems}");
+    }
+}
+
+#[test]
+fn repeated_and_late_dead_letters_are_marked() {
+    for seed in super::seeds(SEEDS) {
+        let problems = simulate_with(seed, InjectedBug::None, Variant::Expiring).0.problems.join("\n");
         assert!(problems.is_empty(), "seed {seed} (WARREN_SIMULATION_SEED={seed}):\n{problems}");
     }
 }

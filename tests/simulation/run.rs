@@ -47,6 +47,8 @@ pub(super) struct Outcome {
 pub(super) struct Workload {
     pub(super) publishers: u32,
     pub(super) consumers: u32,
+    /// Only this number of queues has consumers.
+    pub(super) consumed_queues: usize,
     pub(super) get_clients: u32,
     pub(super) faults_until_us: u64,
     /// All queues have message groups, tenants and producer sequences.
@@ -58,6 +60,7 @@ impl Workload {
         Self {
             publishers: random.between(1, 4) as u32,
             consumers: random.between(1, 3) as u32,
+            consumed_queues: usize::MAX,
             get_clients: random.below(3) as u32,
             faults_until_us: random.between(2_000_000, 25_000_000),
             is_keyed: false,
@@ -102,7 +105,7 @@ pub(super) fn run<P: Broker>(
     for number in 1..=workload.publishers {
         clients.push(Box::new(Publisher::new(number, cluster.random.fork())));
     }
-    for queue in &queues {
+    for queue in queues.iter().take(workload.consumed_queues) {
         for _ in 0..workload.consumers {
             clients.push(Box::new(Consumer::new(*queue, cluster.random.fork())));
         }
