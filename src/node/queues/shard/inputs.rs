@@ -274,17 +274,19 @@ impl Shard {
                 reserved.push(Vec::new());
                 continue;
             };
-            let Some(batches) = slot.queue.reserve(batch, *body_bytes) else {
+            let batches = slot.queue.reserve(batch, *body_bytes).ok_or_else(|| {
                 let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
                 let text = format!("cannot commit: {queue} is full and rejects publishes");
-                self.release_reserved(publishes, &reserved, now_ms);
-                return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
-            };
-            reserved.push(batches);
-            if slot.entry.settings.features().tenants.is_some() {
-                // Logs the lanes that tenants have just taken. A crash may follow the commit at once.
+                AmqpError::channel(ReplyCode::PreconditionFailed, text)
+            });
+            let features = slot.entry.settings.features();
+            if features.tenants.is_some() || features.producers.is_some() {
+                // Logs the lanes that tenants have just taken, and the producers that were seen or forgotten. A crash
+                // may follow the commit at once.
                 self.apply(*id, QueueCommand::Tick, now_ms);
             }
+            let batches = batches.inspect_err(|_| self.release_reserved(publishes, &reserved, now_ms))?;
+            reserved.push(batches);
         }
         Ok(reserved)
     }

@@ -34,7 +34,7 @@ pub(super) enum Change<'a> {
     Offset(String, Option<StoredOffset>),
     /// Starts to track producers, or forgets them all.
     TrackProducers(bool),
-    /// Numbers of a producer have arrived at a time.
+    /// A producer was seen at a time, with these new numbers.
     Sequences(Cow<'a, [u8]>, Cow<'a, [SeqRange]>, u64),
     ForgetProducer(Vec<u8>),
     /// Message numbers contain their lane from now on.

@@ -17,7 +17,7 @@ use super::states::MessageStates;
 use super::tables::{Change, QueueTables};
 use super::{Effect, Notice, Options, SeqRange};
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::maps::Set;
+use crate::broker::maps::{Map, Set};
 use crate::protocol::{properties, table};
 use numbers::Producer;
 
@@ -67,6 +67,13 @@ pub struct ProducerStats {
     pub refused: u64,
     /// Reason for the last refusal.
     pub refused_reason: Option<String>,
+}
+
+impl ProducerStats {
+    fn count_refusal(&mut self, reason: &str, count: u64) {
+        self.refused += count;
+        reason.clone_into(self.refused_reason.get_or_insert_default());
+    }
 }
 
 impl SequenceChecker {
@@ -156,7 +163,7 @@ pub(super) struct AcceptedRun<'b> {
     pub(super) batch: Batch,
     /// Position of the first message in the original batch.
     pub(super) position: u32,
-    /// Their producer, and when it was last seen before; 0 if it is new.
+    /// Their producer, and when its previous new number arrived; 0 if it is new.
     producer: Option<(&'b [u8], u64)>,
 }
 
@@ -224,11 +231,11 @@ impl Sequences<'_> {
                     sequence_of(message)
                         .is_ok_and(|(other, number)| other == name && known.has_received(number))
                 });
-                self.count_duplicates(name, run.count.into());
+                self.count_duplicates(name, run.count.into(), now_ms);
                 effects.push(Effect::DuplicatesDropped);
                 continue;
             }
-            let previous_ms = self.producer(name).map(Producer::last_seen_ms);
+            let previous_ms = self.producer(name).map(Producer::last_new_ms);
             let producer = Some((name, previous_ms.unwrap_or(0)));
             match self.split_accepted(rest, name, previous_ms.is_some(), now_ms) {
                 Ok(batch) => return Some(AcceptedRun { batch, position, producer }),
@@ -236,6 +243,7 @@ impl Sequences<'_> {
                     let mut is_first = true;
                     let run = rest.split_while(|_| std::mem::take(&mut is_first));
                     effects.push(Effect::PublishRejected { position, count: 1, records: run.records });
+                    self.mark_seen(name, now_ms);
                     self.report_refusal(name, reason, now_ms, effects);
                 }
             }
@@ -273,6 +281,7 @@ impl Sequences<'_> {
         if self.checker().run.take().is_some() && self.options.deduplication.is_some() {
             self.record_dropped(name, &run.batch, &effects[before..], now_ms);
         }
+        self.mark_seen(name, now_ms);
         let is_shared =
             |producer: &mut Producer| producer.set_connection(run.batch.publisher, previous_ms, now_ms);
         if self.producer_mut(name).is_some_and(is_shared) {
@@ -316,7 +325,19 @@ impl Sequences<'_> {
         }
     }
 
-    fn count_duplicates(&mut self, name: &[u8], count: u64) {
+    /// Keeps a known producer from being forgotten while it sends no number that is accepted.
+    fn mark_seen(&mut self, name: &[u8], now_ms: u64) {
+        if self.producer(name).is_some_and(|known| known.last_seen_ms() < now_ms) {
+            self.tables.change(
+                self.states,
+                self.options,
+                Change::Sequences(name.into(), (&[]).into(), now_ms),
+            );
+        }
+    }
+
+    fn count_duplicates(&mut self, name: &[u8], count: u64, now_ms: u64) {
+        self.mark_seen(name, now_ms);
         self.checker().stats.duplicates += count;
         if let Some(producer) = self.producer_mut(name) {
             producer.count_duplicates(count);
@@ -325,19 +346,42 @@ impl Sequences<'_> {
 
     /// Whether a transaction must fail because of a limit for producers.
     pub(super) fn refuses(&mut self, batch: &Batch) -> bool {
-        let Some((producers, (first, _))) = self.tables.producers().zip(batch::read(&batch.records)) else {
+        let Some((first, _)) = self.tables.producers().and_then(|_| batch::read(&batch.records)) else {
             return false;
         };
         // The messages of a transaction arrive with its commit.
-        let (now_ms, mut new) = (first.enqueued_ms, Set::default());
-        for (_, name, number) in sequences(0, &batch.records) {
-            match producers.get(name) {
-                Some(known) if known.free_ranges(now_ms) == 0 && known.opens_range(number) => return true,
-                Some(_) => {}
-                None => drop(new.insert(name)),
-            }
+        let now_ms = first.enqueued_ms;
+        let names = || sequences(0, &batch.records).map(|(_, name, _)| name);
+        let new: Set<_> = names().filter(|name| self.producer(name).is_none()).collect();
+        let has_too_many_gaps = self.opens_too_many_ranges(batch, now_ms);
+        if has_too_many_gaps || !new.is_empty() {
+            // None of them may be forgotten for a new producer of the same transaction.
+            names().for_each(|name| self.mark_seen(name, now_ms));
         }
-        !new.is_empty() && !self.make_room_for_producers(new.len() as u64, now_ms)
+        let reason = if has_too_many_gaps {
+            TOO_MANY_GAPS
+        } else if !self.make_room_for_producers(new.len() as u64, now_ms) {
+            TOO_MANY_PRODUCERS
+        } else {
+            return false;
+        };
+        self.checker().stats.count_refusal(reason, batch.count.into());
+        true
+    }
+
+    /// Adds the numbers to copies of those producers that could reach the limit.
+    fn opens_too_many_ranges(&self, batch: &Batch, now_ms: u64) -> bool {
+        let (new, mut copies) = (Producer::default(), Map::default());
+        sequences(0, &batch.records).any(|(_, name, number)| {
+            let known = self.producer(name).unwrap_or(&new);
+            if known.free_ranges(now_ms) >= batch.count as usize {
+                return false;
+            }
+            let copy = copies.entry(name).or_insert_with(|| known.clone());
+            let is_refused = copy.free_ranges(now_ms) == 0 && copy.opens_range(number);
+            copy.record(number, number + 1, now_ms);
+            is_refused
+        })
     }
 
     /// Records the numbers in a transaction. Returns the message numbers of duplicates.
@@ -349,7 +393,7 @@ impl Sequences<'_> {
         for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
             match sequence_of(&message) {
                 Ok((name, number)) if self.producer(name).is_some_and(|known| known.has_received(number)) => {
-                    self.count_duplicates(name, 1);
+                    self.count_duplicates(name, 1, now_ms);
                     duplicates.push(seq);
                 }
                 Ok((name, number)) => self.record_numbers(name, &[(number, 1)], now_ms),
@@ -397,8 +441,7 @@ impl Sequences<'_> {
 
     fn report_refusal(&mut self, name: &[u8], reason: &'static str, now_ms: u64, effects: &mut Vec<Effect>) {
         let checker = self.checker();
-        checker.stats.refused += 1;
-        reason.clone_into(checker.stats.refused_reason.get_or_insert_default());
+        checker.stats.count_refusal(reason, 1);
         if now_ms >= checker.report_at_ms {
             checker.report_at_ms = now_ms + REFUSAL_REPORT_INTERVAL_MS;
             effects.push(Effect::Notify(Box::new(Notice::ProducerRefused(

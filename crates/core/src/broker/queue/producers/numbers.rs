@@ -21,7 +21,7 @@ const SHARING_MS: u64 = 10_000;
 pub(in crate::broker::queue) struct Producers(Map<Box<[u8]>, Box<Producer>>);
 
 /// All numbers in `lowest..end` were received, except the missing ones. Times are Unix milliseconds.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Producer {
     lowest: u64,
     end: u64,
@@ -30,15 +30,19 @@ pub(super) struct Producer {
     received: u64,
     /// Saved in checkpoints only.
     duplicates: u64,
+    /// Time of the last message, which may have been a duplicate or refused.
     last_seen_ms: u64,
     missing: Option<Box<Missing>>,
+    /// Time of the last new number.
+    #[serde(skip)]
+    last_new_ms: u64,
     #[serde(skip)]
     connection: u32,
     #[serde(skip)]
     shared_until_ms: u64,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Missing {
     /// By first number: the end of the range, and since when it is missing.
     ranges: BTreeMap<u64, (u64, u64)>,
@@ -69,6 +73,10 @@ impl Producer {
         self.last_seen_ms
     }
 
+    pub(super) fn last_new_ms(&self) -> u64 {
+        self.last_new_ms
+    }
+
     fn missing_range(&self, number: u64) -> Option<(u64, u64, u64)> {
         let (from, (to, since_ms)) = self.missing.as_ref()?.ranges.range(..=number).next_back()?;
         (number < *to).then_some((*from, *to, *since_ms))
@@ -93,7 +101,7 @@ impl Producer {
     }
 
     /// Adds the new numbers `from..to`. Below the highest one they are added one by one.
-    fn record(&mut self, from: u64, to: u64, now_ms: u64) {
+    pub(super) fn record(&mut self, from: u64, to: u64, now_ms: u64) {
         if self.received == 0 {
             (self.lowest, self.end, self.first) = (from, from, from);
         }
@@ -104,7 +112,7 @@ impl Producer {
         }
         self.received += to.saturating_sub(from.max(self.end));
         self.end = self.end.max(to);
-        self.last_seen_ms = self.last_seen_ms.max(now_ms);
+        self.last_new_ms = now_ms;
         while let Some(missing) = self.missing.as_mut().filter(|missing| missing.can_forget(now_ms)) {
             missing.ranges.pop_first();
         }
@@ -181,12 +189,13 @@ impl Producers {
         self.0.iter().map(|(name, producer)| (&**name, &**producer))
     }
 
-    /// Adds numbers. Those that were received before are ignored.
+    /// Notes that a producer was seen, and adds its numbers. Those that were received before are ignored.
     pub(in crate::broker::queue) fn record(&mut self, name: &[u8], ranges: &[SeqRange], now_ms: u64) {
         let producer = match self.0.get_mut(name) {
             Some(producer) => producer,
             None => self.0.entry(name.into()).or_default(),
         };
+        producer.last_seen_ms = producer.last_seen_ms.max(now_ms);
         ranges
             .iter()
             .for_each(|(first, count)| producer.record(*first, first.saturating_add(*count), now_ms));
@@ -227,7 +236,7 @@ impl Producers {
             duplicates: producer.duplicates,
             missing: producer.gaps().map(|(from, to, _)| (from, to)).collect(),
             missing_count: if detects_gaps { producer.missing_count() } else { 0 },
-            connections: u8::from(now_ms < producer.last_seen_ms + SHARING_MS)
+            connections: u8::from(now_ms < producer.last_new_ms + SHARING_MS)
                 + u8::from(now_ms < producer.shared_until_ms),
             last_seen_ms: to_unix_ms(producer.last_seen_ms),
         })

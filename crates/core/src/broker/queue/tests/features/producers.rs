@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings};
-use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options};
+use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo};
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
     let producers = Some(ProducerSettings { detects_gaps: true, producers_max });
@@ -20,6 +20,12 @@ fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
 fn message(number: u64) -> Numbered {
     let sequence = AMQPValue::LongLongInt((number % 1000).cast_signed());
     Numbered::new(number).with_text("x-producer-name", number / 1000).with("x-sequence-number", &sequence)
+}
+
+fn only_producer(stored: &mut StoredQueue) -> ProducerInfo {
+    let OperationResult::Producers(mut all) = stored.inspect(Operation::Producers(2)) else { panic!() };
+    assert_eq!(all.len(), 1);
+    all.remove(0)
 }
 
 fn batch() -> impl Strategy<Value = Vec<u64>> {
@@ -82,6 +88,54 @@ fn a_new_producer_replaces_only_one_that_was_unseen_for_a_day() {
     stored.wait(2 * 3_600_000);
     assert_eq!(stored.publish([2001, 3001, 2].map(message)), [1]);
     assert_eq!(stored.queue.counts().ready, 4);
+}
+
+#[test]
+fn a_producer_is_seen_when_it_sends_duplicates_or_is_refused() {
+    let ways: [fn(&mut StoredQueue); 3] = [
+        |stored| assert!(stored.publish([message(1)]).is_empty()),
+        |stored| assert!(stored.commit([message(1)])),
+        |stored| assert_eq!(stored.publish([message(2), message(3)]), [0, 1]),
+    ];
+    for (send, max_length) in ways.into_iter().zip([None, None, Some(1)]) {
+        let mut stored = queue(1, max_length);
+        stored.publish([message(1)]);
+        stored.wait(23 * 3_600_000);
+        send(&mut stored);
+        let seen_ms = stored.now_ms;
+        assert_eq!(only_producer(&mut stored).connections, 0);
+        stored.undergo(Incident::Crash);
+        stored.wait(2 * 3_600_000);
+        assert_eq!(stored.publish([message(1001)]), [0]);
+        assert_eq!(only_producer(&mut stored).last_seen_ms, seen_ms);
+    }
+}
+
+#[test]
+fn a_transaction_does_not_replace_one_of_its_own_producers() {
+    let mut stored = queue(1, None);
+    stored.publish([message(1)]);
+    stored.wait(25 * 3_600_000);
+    assert!(!stored.commit([1001, 1].map(message)));
+    assert_eq!(only_producer(&mut stored).name, "0");
+}
+
+#[test]
+fn a_transaction_cannot_exceed_the_limit_of_missing_ranges() {
+    let message = |number: i64| {
+        Numbered::new(0)
+            .with_text("x-producer-name", 0)
+            .with("x-sequence-number", &AMQPValue::LongLongInt(number))
+    };
+    let mut stored = queue(1, None);
+    assert!(!stored.commit((0..=10_001).map(|number| message(number * 4))));
+    assert!(stored.commit((0..10_000).map(|number| message(number * 4))));
+    assert!(!stored.commit([40_000, 2].map(message)));
+    let stats = stored.stats().producers.unwrap();
+    assert_eq!(stats.refused_reason.as_deref(), Some("too many ranges of its numbers are missing"));
+    // Duplicates and the next number open no range, and a closed one makes room for another.
+    assert!(stored.commit([40_000, 40_000, 40_001, 1, 2, 3, 6].map(message)));
+    assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
 }
 
 #[test]

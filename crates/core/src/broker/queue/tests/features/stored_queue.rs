@@ -119,14 +119,26 @@ impl StoredQueue {
 
     /// Publishes one batch. Returns the positions of rejected messages.
     pub(super) fn publish(&mut self, messages: impl IntoIterator<Item = Numbered>) -> Vec<u32> {
-        let (mut records, before) = (Vec::new(), self.other_effects.len());
-        messages.into_iter().for_each(|message| message.encode(self.now_ms, &mut records));
-        self.apply(QueueCommand::Enqueue(Batch::parse(records.into()).unwrap()));
+        let before = self.other_effects.len();
+        self.apply(QueueCommand::Enqueue(self.batch(messages)));
         let rejected = self.other_effects[before..].iter().flat_map(|effect| match effect {
             Effect::PublishRejected { position, count, .. } => *position..position + count,
             _ => 0..0,
         });
         rejected.collect()
+    }
+
+    /// Commits a transaction without logging its messages. Returns whether the queue accepts it.
+    pub(super) fn commit(&mut self, messages: impl IntoIterator<Item = Numbered>) -> bool {
+        let Some(parts) = self.queue.reserve(&self.batch(messages), 0) else { return false };
+        parts.into_iter().for_each(|(first, part)| self.apply(QueueCommand::FillReservation(first, part)));
+        true
+    }
+
+    fn batch(&self, messages: impl IntoIterator<Item = Numbered>) -> Batch {
+        let mut records = Vec::new();
+        messages.into_iter().for_each(|message| message.encode(self.now_ms, &mut records));
+        Batch::parse(records.into()).unwrap()
     }
 
     pub(super) fn consume(&mut self, id: ConsumerId, prefetch: u16, stream: Option<StreamConsumer>) {
