@@ -206,9 +206,11 @@ impl KeyedDelivery {
                 Some(seq) => {
                     (queue.states.messages.position(seq), seq, queue.states.requeued().contains(seq))
                 }
-                None if is_stalled(queue.states, queue.options) => return Err(NoChoice::Empty),
                 None => {
                     let (at, seq) = queue.states.messages.next_undelivered(lane).ok_or(NoChoice::Empty)?;
+                    if is_stalled(queue.states, queue.options) && self.stalls_at(queue, base) {
+                        return Err(NoChoice::Empty);
+                    }
                     read_ahead(queue.states, at, effects);
                     (Some(at), seq, !queue.states.withheld().contains(&seq))
                 }
@@ -235,6 +237,25 @@ impl KeyedDelivery {
         }
         self.has_more = true;
         Err(NoChoice::NotYet)
+    }
+
+    /// Whether a stalled queue examines no new message of the lane with this base.
+    ///
+    /// A lane that comes first then ends the round, because its other messages may precede any later one of their
+    /// groups. The ready messages of later lanes wait for it, so they do not count. A new leader may have many.
+    #[cold]
+    fn stalls_at(&mut self, queue: &Dispatcher<'_>, base: u64) -> bool {
+        if self.takes_turns(base) {
+            return true;
+        }
+        let (requeued, lanes) = (queue.states.requeued(), queue.states.lanes());
+        let later = self.round.iter().map(|lane| lanes.get(*lane));
+        let later: usize = later.map(|lane| requeued.count_in_lane(lane)).sum();
+        let is_stalled = requeued.len() - later >= PARKED_MAX;
+        if is_stalled {
+            self.round.clear();
+        }
+        is_stalled
     }
 
     /// `holder` is `None` if the message needs no acknowledgement.

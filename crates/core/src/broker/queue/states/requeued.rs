@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::broker::queue::lanes::Lane;
+
 /// Message numbers that differ only in this number of low bits share a block.
 const BLOCK_BITS: u32 = 13;
 
@@ -49,6 +51,12 @@ impl Requeued {
     #[inline]
     pub(in crate::broker::queue) fn has_any_in(&self, from: u64, to: u64) -> bool {
         self.first_from(from).is_some_and(|seq| seq < to)
+    }
+
+    /// Needs no search within blocks, because lanes share none.
+    pub(in crate::broker::queue) fn count_in_lane(&self, lane: &Lane) -> usize {
+        let keys = lane.base >> BLOCK_BITS..=lane.cursor >> BLOCK_BITS;
+        self.blocks.range(keys).map(|(_, block)| block.len()).sum()
     }
 
     /// Returns the numbers in ascending order.

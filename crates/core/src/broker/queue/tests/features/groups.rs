@@ -201,6 +201,29 @@ fn after_a_policy_for_tenants_new_messages_wait_for_the_backlog_of_their_group()
     }
 }
 
+/// The new leader counts the new messages before a delivered one as parked, before it has examined the old ones.
+#[test]
+fn a_new_leader_keeps_the_order_of_groups_that_are_stalled_behind_a_policy_for_tenants() {
+    let message = |number: u64| Numbered::new(number).with_text("group", number / 1000);
+    for priorities in [None, Some(Priorities::QUORUM)] {
+        // The queue is stalled by old and new messages together, by the new ones, or by the old ones.
+        for (old, new) in [(300, 310), (3, 600), (600, 3)] {
+            let mut stored = StoredQueue::new(Options { priorities, replicated: true, ..with_groups() });
+            stored.publish((1000..1000 + old).chain([2000]).map(message));
+            add_tenants(&mut stored, 0);
+            stored.publish((2001..2001 + new).chain([3000]).map(message));
+            // Only the last message is still delivered.
+            let lane = stored.queue.states.lanes().iter().find(|lane| lane.alive == new + 1).unwrap();
+            stored.received.push_back(Received { consumer: 1, seq: lane.next_seq - 1, number: 3000 });
+            stored.fail_over(1);
+            let mut numbers = stored.drain();
+            numbers.sort_by_key(|number| number / 1000);
+            let published: Vec<_> = (1000..1000 + old).chain(2000..2001 + new).chain([3000]).collect();
+            assert_eq!(numbers, published, "{old} old and {new} new messages");
+        }
+    }
+}
+
 #[test]
 fn a_claimed_message_blocks_its_group_until_it_is_released_or_settled() {
     let mut stored = StoredQueue::new(with_groups());

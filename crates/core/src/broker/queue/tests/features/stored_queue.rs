@@ -226,6 +226,17 @@ impl StoredQueue {
         }
     }
 
+    /// A new leader takes over, and the consumer keeps its deliveries.
+    pub(super) fn fail_over(&mut self, id: ConsumerId) {
+        let held = std::mem::take(&mut self.received);
+        self.crash();
+        self.queue.begin_delivery_recovery();
+        self.consume(id, 0, None);
+        self.apply(QueueCommand::RecoverDeliveries(id, held.iter().map(|held| (held.seq, 1)).collect()));
+        self.received = held;
+        self.apply(QueueCommand::DeliveriesRecovered);
+    }
+
     fn crash(&mut self) {
         let options = std::mem::take(&mut self.queue).options;
         let queue = &mut self.queue;
