@@ -5,14 +5,14 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
-use std::collections::hash_map::Entry;
 use std::hash::BuildHasher;
 
 use serde::{Deserialize, Serialize};
 
+use super::slots::{Slot, Slots};
 use super::tenants::is_tenant_lane;
 use crate::broker::arguments::KeySettings;
-use crate::broker::maps::{Map, Set};
+use crate::broker::maps::{HashState, Map, Set};
 use crate::broker::queue::delivery::Dispatcher;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::operations::first_by_key;
@@ -26,25 +26,30 @@ type GroupId = u64;
 pub(in crate::broker::queue) struct Groups {
     settings: KeySettings,
     has_tenants: bool,
-    groups: Map<GroupId, Group>,
-    unacked: Map<u64, GroupId>,
+    hasher: HashState,
+    /// By their ID. Everything else names a group by its slot.
+    groups: Slots<Group>,
+    waiting: Slots<Waiting>,
+    /// Groups with a returned message. No new one is delivered until the later ones are settled or returned too.
+    draining: Slots<()>,
+    /// The group of each unacknowledged message.
+    unacked: Slots<Slot>,
     /// The first waiting message of each group.
-    heads: Map<u64, GroupId>,
+    heads: Slots<Slot>,
     /// Messages that wait only until the consumer of their group has capacity.
     deferred: Map<ConsumerId, Set<u64>>,
     /// Time of the current command.
     now_ms: u64,
 }
 
-#[derive(Debug, Default)]
+/// Without padding, a group and its unacknowledged message take at most 64 bytes.
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(C, packed(4))]
 struct Group {
     unacked: u32,
     /// The consumer with the unacknowledged messages, and since when it has some, Unix milliseconds.
     consumer: ConsumerId,
     since_ms: u64,
-    /// A message was returned. No new one is delivered until the later ones are settled or returned too.
-    is_draining: bool,
-    waiting: Option<Box<Waiting>>,
 }
 
 /// Messages of a group that are parked, returned, in a retry delay or claimed.
@@ -53,13 +58,15 @@ struct Waiting {
     /// Sorted by [`rank`]. Those after the first one may have left.
     seqs: VecDeque<u64>,
     /// The key for operators.
-    name: Vec<u8>,
+    name: Box<[u8]>,
 }
 
 /// Permission to deliver a message.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Admission {
     group: Option<GroupId>,
+    /// Present if the group is known.
+    slot: Option<Slot>,
     consumer: Option<ConsumerId>,
 }
 
@@ -98,55 +105,6 @@ fn rank(seq: u64, has_tenants: bool) -> (bool, u64) {
     (has_tenants && is_tenant_lane(seq), seq)
 }
 
-impl Group {
-    fn head(&self) -> Option<u64> {
-        self.waiting.as_ref()?.seqs.front().copied()
-    }
-
-    /// Adds a waiting message, and updates `heads`.
-    fn add_waiting(
-        &mut self,
-        id: GroupId,
-        seq: u64,
-        has_tenants: bool,
-        states: &MessageStates,
-        heads: &mut Map<u64, GroupId>,
-    ) -> &mut Waiting {
-        let waiting = self.waiting.get_or_insert_default();
-        let seqs = &mut waiting.seqs;
-        if seqs.len() == seqs.capacity()
-            && let Some(head) = seqs.front().copied()
-        {
-            seqs.retain(|seq| *seq == head || states.messages.is_alive(*seq));
-            // Doubling would take up to 16 bytes for each message.
-            seqs.reserve_exact(seqs.len() / 3 + 4);
-        }
-        let rank = |seq: &u64| rank(*seq, has_tenants);
-        let place = if seqs.back().is_none_or(|last| rank(last) < rank(&seq)) {
-            Err(seqs.len())
-        } else {
-            seqs.binary_search_by_key(&rank(&seq), rank)
-        };
-        if let Err(at) = place {
-            seqs.insert(at, seq);
-        }
-        if place == Err(0) {
-            heads.insert(seq, id);
-            if let Some(old) = seqs.get(1) {
-                heads.remove(old);
-            }
-        }
-        waiting
-    }
-
-    fn add_unacked(&mut self, consumer: ConsumerId, now_ms: u64) {
-        if self.unacked == 0 {
-            (self.consumer, self.since_ms) = (consumer, now_ms);
-        }
-        self.unacked += 1;
-    }
-}
-
 impl Groups {
     /// Keeps the groups unless the key has changed. The caller must make all waiting messages candidates.
     pub(super) fn configure(
@@ -158,15 +116,61 @@ impl Groups {
         if let Some(mut old) = old.filter(|old| old.settings.key == settings.key) {
             if old.has_tenants != has_tenants {
                 // The ranks change, so the waiting messages are sorted again when they are examined.
-                old.heads.clear();
-                old.groups.values_mut().for_each(|group| group.waiting = None);
-                old.groups.retain(|_, group| group.unacked > 0);
+                (old.heads, old.waiting) = Default::default();
+                for slot in old.groups.iter().collect::<Vec<_>>() {
+                    old.advance(states, slot);
+                }
             }
             return Self { settings, has_tenants, ..old };
         }
         states.watch.reset_changed(true);
-        let (groups, unacked, heads, deferred) = Default::default();
-        Self { settings, has_tenants, groups, unacked, heads, deferred, now_ms: 0 }
+        let (hasher, groups, waiting, draining, unacked, heads, deferred) = Default::default();
+        Self { settings, has_tenants, hasher, groups, waiting, draining, unacked, heads, deferred, now_ms: 0 }
+    }
+
+    fn head(&self, slot: Slot) -> Option<u64> {
+        self.waiting.get(slot.into())?.seqs.front().copied()
+    }
+
+    fn is_draining(&self, slot: Slot) -> bool {
+        self.draining.find(slot.into()).is_some()
+    }
+
+    fn add_waiting(&mut self, slot: Slot, seq: u64, states: &MessageStates) -> &mut Waiting {
+        let waiting = self.waiting.get_or_default(slot.into());
+        let seqs = &mut waiting.seqs;
+        if seqs.len() == seqs.capacity() {
+            let head = seqs.front().copied();
+            seqs.retain(|seq| Some(*seq) == head || states.messages.is_alive(*seq));
+            // Doubling would take up to 16 bytes for each message.
+            seqs.reserve_exact(seqs.len() / 3 + 2);
+        }
+        let rank = |seq: &u64| rank(*seq, self.has_tenants);
+        let place = if seqs.back().is_none_or(|last| rank(last) < rank(&seq)) {
+            Err(seqs.len())
+        } else {
+            seqs.binary_search_by_key(&rank(&seq), rank)
+        };
+        if let Err(at) = place {
+            seqs.insert(at, seq);
+        }
+        if place == Err(0) {
+            *self.heads.get_or_default(seq) = slot;
+            if let Some(old) = seqs.get(1) {
+                self.heads.remove(*old);
+            }
+        }
+        waiting
+    }
+
+    #[inline]
+    fn add_unacked(&mut self, slot: Slot, seq: u64, consumer: ConsumerId) {
+        let group = &mut self.groups[slot];
+        if group.unacked == 0 {
+            (group.consumer, group.since_ms) = (consumer, self.now_ms);
+        }
+        group.unacked += 1;
+        *self.unacked.get_or_default(seq) = slot;
     }
 
     /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
@@ -179,39 +183,40 @@ impl Groups {
     ) -> Option<Admission> {
         let message = queue.states.messages.get(at)?.message(seq)?;
         let Some(key) = self.settings.key.value(&message) else { return is_ready.then(Admission::default) };
-        let id = self.groups.hasher().hash_one(key);
-        let group = match self.groups.entry(id) {
-            Entry::Vacant(_) if is_ready => return Some(Admission { group: Some(id), consumer: None }),
-            entry => entry.or_default(),
+        let id = self.hasher.hash_one(key);
+        let slot = match self.groups.find(id) {
+            Some(slot) => slot,
+            None if is_ready => return Some(Admission { group: Some(id), ..Admission::default() }),
+            None => self.groups.add(id),
         };
         if !is_ready && queue.states.is_unacked(seq) {
             // The previous leader has delivered it. No consumer gets more of the group until it is settled.
-            if self.unacked.insert(seq, id).is_none() {
-                group.add_unacked(BASIC_GET_CONSUMER, self.now_ms);
+            if self.unacked.find(seq).is_none() {
+                self.add_unacked(slot, seq, BASIC_GET_CONSUMER);
             }
             return None;
         }
-        let rank = |seq| rank(seq, self.has_tenants);
-        let is_next = is_ready && group.head().is_none_or(|head| rank(seq) <= rank(head));
+        let (group, rank) = (self.groups[slot], |seq| rank(seq, self.has_tenants));
+        let is_next = is_ready && self.head(slot).is_none_or(|head| rank(seq) <= rank(head));
         if is_next
             && group.unacked < self.settings.unacked_max
-            && (!group.is_draining || queue.states.was_returned(seq))
+            && (!self.is_draining(slot) || queue.states.was_returned(seq))
         {
             let consumer = (group.unacked > 0).then_some(group.consumer);
             if consumer.is_none_or(|consumer| !is_get && queue.consumers.can_receive(consumer) == Some(true))
             {
-                return Some(Admission { group: Some(id), consumer });
+                return Some(Admission { group: Some(id), slot: Some(slot), consumer });
             }
             self.deferred.entry(group.consumer).or_default().insert(seq);
         }
-        let waiting = group.add_waiting(id, seq, self.has_tenants, queue.states, &mut self.heads);
-        if waiting.name.is_empty() {
-            waiting.name = self.settings.key.name(&message).into_owned();
+        if self.add_waiting(slot, seq, queue.states).name.is_empty() {
+            self.waiting.get_or_default(slot.into()).name = self.settings.key.name(&message).into();
         }
         None
     }
 
-    /// `holder` is `None` if the message needs no acknowledgement.
+    /// Must follow the admission at once. `holder` is `None` if the message needs no acknowledgement.
+    #[inline]
     pub(super) fn delivered(
         &mut self,
         states: &mut MessageStates,
@@ -220,18 +225,15 @@ impl Groups {
         holder: Option<ConsumerId>,
     ) {
         let Some(id) = admission.group else { return };
-        let group = self.groups.entry(id).or_default();
         if let Some(consumer) = holder {
-            group.add_unacked(consumer, self.now_ms);
-            self.unacked.insert(seq, id);
+            let slot = admission.slot.unwrap_or_else(|| self.groups.add(id));
+            self.add_unacked(slot, seq, consumer);
         }
-        if let Some(waiting) = group.waiting.as_mut().filter(|waiting| waiting.seqs.front() == Some(&seq)) {
-            waiting.seqs.pop_front();
-            self.heads.remove(&seq);
+        let Some(slot) = admission.slot else { return };
+        if self.heads.remove(seq).is_some() {
+            self.waiting.get_or_default(slot.into()).seqs.pop_front();
         }
-        if group.waiting.is_some() || group.unacked == 0 {
-            self.advance(states, id);
-        }
+        self.advance(states, slot);
     }
 
     pub(super) fn set_time(&mut self, now_ms: u64) {
@@ -239,7 +241,7 @@ impl Groups {
     }
 
     pub(super) fn all_states_changed(&self, states: &mut MessageStates) {
-        self.heads.keys().for_each(|seq| states.watch.state_changed(*seq));
+        self.heads.iter().for_each(|head| states.watch.state_changed(self.heads.key(head)));
     }
 
     /// Follows the changed states of messages. Returns whether there were any.
@@ -251,38 +253,44 @@ impl Groups {
             if !has_left && states.is_unacked(seq) {
                 continue;
             }
-            if let Some(id) = self.unacked.remove(&seq) {
-                let group = self.groups.entry(id).or_default();
-                group.unacked = group.unacked.saturating_sub(1);
-                group.is_draining = group.unacked > 0 && (group.is_draining || !has_left);
-                if !has_left {
-                    group.add_waiting(id, seq, self.has_tenants, states, &mut self.heads);
+            if let Some(slot) = self.unacked.remove(seq) {
+                self.groups[slot].unacked -= 1;
+                if self.groups[slot].unacked == 0 {
+                    self.draining.remove(slot.into());
+                } else if !has_left {
+                    self.draining.get_or_default(slot.into());
                 }
-                self.advance(states, id);
-            } else if let Some(id) = self.heads.get(&seq).copied() {
-                self.advance(states, id);
+                if !has_left {
+                    self.add_waiting(slot, seq, states);
+                }
+                self.advance(states, slot);
+            } else if let Some(slot) = self.heads.get(seq).copied() {
+                self.advance(states, slot);
             }
         }
         has_changes
     }
 
     /// Makes the first waiting message of a group a candidate if it may have its turn. Forgets an idle group.
-    fn advance(&mut self, states: &mut MessageStates, id: GroupId) {
-        let Entry::Occupied(mut entry) = self.groups.entry(id) else { return };
-        let group = entry.get_mut();
-        while let Some(head) = group.head().filter(|head| states.has_left(*head)) {
-            self.heads.remove(&head);
-            group.waiting.as_mut().and_then(|waiting| waiting.seqs.pop_front());
-        }
-        match group.head() {
-            Some(head) => {
-                self.heads.insert(head, id);
-                if group.unacked < self.settings.unacked_max {
-                    states.watch.examine(head);
+    #[inline]
+    fn advance(&mut self, states: &mut MessageStates, slot: Slot) {
+        let unacked = self.groups[slot].unacked;
+        if let Some(waiting) = self.waiting.get_mut(slot.into()) {
+            while let Some(head) = waiting.seqs.front().copied() {
+                if !states.has_left(head) {
+                    *self.heads.get_or_default(head) = slot;
+                    if unacked < self.settings.unacked_max {
+                        states.watch.examine(head);
+                    }
+                    return;
                 }
+                self.heads.remove(head);
+                waiting.seqs.pop_front();
             }
-            None if group.unacked == 0 => drop(entry.remove()),
-            None => group.waiting = None,
+            self.waiting.remove(slot.into());
+        }
+        if unacked == 0 {
+            self.groups.remove(self.groups.key(slot));
         }
     }
 
@@ -302,8 +310,9 @@ impl Groups {
         count: usize,
         to_unix_ms: &dyn Fn(u64) -> u64,
     ) -> Vec<GroupInfo> {
-        let waiting = self.groups.values().filter_map(|group| Some((group, group.waiting.as_deref()?)));
-        let describe = |(group, waiting): (&Group, &Waiting)| GroupInfo {
+        let waiting =
+            self.groups.iter().filter_map(|slot| Some((self.groups[slot], self.waiting.get(slot.into())?)));
+        let describe = |(group, waiting): (Group, &Waiting)| GroupInfo {
             group: String::from_utf8_lossy(&waiting.name).into_owned(),
             parked: waiting.seqs.len() as u64,
             consumer: (group.unacked > 0).then_some(group.consumer),
@@ -317,18 +326,24 @@ impl Groups {
 
     #[cfg(test)]
     pub(in crate::broker::queue) fn waiting_bytes(&self) -> usize {
-        let waiting = self.groups.values().filter_map(|group| group.waiting.as_ref());
-        waiting.map(|waiting| waiting.seqs.capacity() * size_of::<u64>()).sum()
+        self.waiting.iter().map(|slot| self.waiting[slot].seqs.capacity() * size_of::<u64>()).sum()
+    }
+
+    /// Returns the memory without [`Self::waiting_bytes`] and the keys.
+    #[cfg(test)]
+    pub(in crate::broker::queue) fn group_bytes(&self) -> usize {
+        let of_waiting = self.waiting.memory_bytes() + self.heads.memory_bytes();
+        self.groups.memory_bytes() + self.unacked.memory_bytes() + self.draining.memory_bytes() + of_waiting
     }
 
     pub(in crate::broker::queue) fn stats(&self, states: &MessageStates, stalled: bool) -> GroupStats {
-        let is_blocked = |group: &&Group| {
-            group.unacked >= self.settings.unacked_max
-                || group.is_draining
-                || group.head().is_some_and(|head| states.withheld().contains(&head))
+        let is_blocked = |slot: &Slot| {
+            self.groups[*slot].unacked >= self.settings.unacked_max
+                || self.is_draining(*slot)
+                || self.head(*slot).is_some_and(|head| states.withheld().contains(&head))
         };
         GroupStats {
-            blocked: self.groups.values().filter(is_blocked).count() as u64,
+            blocked: self.groups.iter().filter(is_blocked).count() as u64,
             parked: states.requeued().len() as u64,
             stalled,
             stalled_by: stalled.then(|| self.list(1, &|at_ms| at_ms).pop()).flatten().map(|info| info.group),

@@ -5,9 +5,11 @@
 //! limits, purges and claims therefore need not know about groups.
 //!
 //! - `groups`: the order within each group
+//! - `slots`: the tables of the groups
 //! - `tenants`: the lane of each tenant
 
 mod groups;
+mod slots;
 mod tenants;
 
 use std::collections::VecDeque;

@@ -281,3 +281,21 @@ fn a_parked_message_takes_at_most_16_bytes() {
         }
     }
 }
+
+#[test]
+fn a_blocked_group_takes_at_most_64_bytes() {
+    let mut stored = StoredQueue::new(with_groups());
+    stored.consume(1, 0, None);
+    for count in 1..=4000 {
+        stored.publish([message(count * 10)]);
+        let bytes = stored.queue.features.groups().unwrap().group_bytes() as u64;
+        assert!(count < 100 || bytes <= 64 * count, "{bytes} bytes for {count} groups");
+    }
+    let before = stored.queue.features.groups().unwrap().group_bytes();
+    for count in 4001..=12_000 {
+        stored.ack_next();
+        stored.publish([message(count * 10)]);
+    }
+    assert_eq!(stored.stats().groups.unwrap().blocked, 4000);
+    assert_eq!(stored.queue.features.groups().unwrap().group_bytes(), before);
+}
