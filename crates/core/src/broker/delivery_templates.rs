@@ -5,8 +5,8 @@ use crate::protocol::wire::strip_prefix;
 
 /// Publishers tend to cycle through a few routing keys.
 const TEMPLATES_MAX: usize = 16;
-/// After this number of consecutive misses the cache is not used any more.
-const MISSES_MAX: usize = 32;
+/// After more consecutive misses the cache is not used any more. A longer cycle of records would never hit it.
+const MISSES_MAX: usize = TEMPLATES_MAX;
 
 /// Recent record templates, each with the value that was derived from it.
 #[derive(Debug)]

@@ -472,6 +472,15 @@ impl QueueConsumers {
         })
     }
 
+    /// Estimates how many of `count` messages a consumer receives in one delivery, including one that is assigned.
+    pub(super) fn share_of(&self, id: ConsumerId, count: u64) -> usize {
+        let consumer = self.by_id.get(&id).and_then(|slot| self.slots.get(*slot)?.as_ref());
+        let more = consumer
+            .filter(|_| !self.has_shared_channel())
+            .map_or(0, |consumer| consumer.prefetch_left().min(count.saturating_sub(1) / self.len() as u64));
+        usize::try_from(more + 1).unwrap_or(1)
+    }
+
     pub(super) fn is_no_ack(&self, slot: usize) -> bool {
         matches!(self.slots.get(slot), Some(Some(consumer)) if consumer.spec.no_ack)
     }

@@ -102,10 +102,11 @@ impl Queue {
             }
             _ => return command,
         };
-        if self.features.keyed.is_some() || self.options.settings().is_traced {
+        let is_counted = self.features.tenants().is_some() || self.options.settings().is_traced;
+        if is_counted || self.features.keyed.is_some() {
             for seq in self.states.messages.delivered_seqs(ranges) {
                 self.states.watch.state_changed(seq);
-                if self.states.is_unacked(seq) {
+                if is_counted && self.states.is_unacked(seq) {
                     self.features.end_delivery(seq);
                     self.states.messages.trace(&self.options, event, seq, effects);
                 }

@@ -37,6 +37,8 @@ const MESSAGES_PER_STEP: u32 = if crate::HAS_SMALL_LIMITS { 100 } else { 8192 };
 const PARKED_MAX: usize = if crate::HAS_SMALL_LIMITS { 500 } else { 1_000_000 };
 /// Smaller records are copied into one delivery per consumer, because they come from many segments.
 const SHARED_RECORD_BYTES: u32 = 4096;
+/// A delivery begins with room for the expected records, up to this size.
+const RESERVED_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct KeyedDelivery {
@@ -320,7 +322,11 @@ impl Deliveries {
         if queue.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
             self.finish(effects);
         }
-        let (data, entries) = self.0.entry(consumer).or_default();
+        let (data, entries) = self.0.entry(consumer).or_insert_with(|| {
+            let new = queue.states.ready().saturating_sub(queue.states.requeued().len() as u64);
+            let count = queue.consumers.share_of(consumer, new).min(RESERVED_BYTES_MAX / record.len());
+            (Vec::with_capacity(count * record.len()), Vec::with_capacity(count))
+        });
         let shared =
             (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
         let (offset, requeues) = (to_u32(data.len()), segment.entry_requeues(seq));
@@ -351,7 +357,12 @@ impl Deliveries {
     }
 
     fn finish(&mut self, effects: &mut Vec<Effect>) {
-        for (consumer, (data, entries)) in self.0.drain().filter(|(_, (_, entries))| !entries.is_empty()) {
+        for (consumer, (mut data, mut entries)) in
+            self.0.drain().filter(|(_, (_, entries))| !entries.is_empty())
+        {
+            // A slow consumer may keep many deliveries waiting.
+            data.shrink_to(2 * data.len());
+            entries.shrink_to(2 * entries.len());
             effects.push(Effect::Deliver(Delivery { consumer, data: data.into(), entries }));
         }
     }
