@@ -5,9 +5,11 @@
 //! limits, purges and claims therefore need not know about groups.
 //!
 //! - `groups`: the order within each group
+//! - `slots`: the tables of the groups
 //! - `tenants`: the lane of each tenant
 
 mod groups;
+mod slots;
 mod tenants;
 
 use std::collections::VecDeque;
@@ -35,6 +37,8 @@ const MESSAGES_PER_STEP: u32 = if crate::HAS_SMALL_LIMITS { 100 } else { 8192 };
 const PARKED_MAX: usize = if crate::HAS_SMALL_LIMITS { 500 } else { 1_000_000 };
 /// Smaller records are copied into one delivery per consumer, because they come from many segments.
 const SHARED_RECORD_BYTES: u32 = 4096;
+/// A delivery begins with room for the expected records, up to this size.
+const RESERVED_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct KeyedDelivery {
@@ -206,9 +210,11 @@ impl KeyedDelivery {
                 Some(seq) => {
                     (queue.states.messages.position(seq), seq, queue.states.requeued().contains(seq))
                 }
-                None if is_stalled(queue.states, queue.options) => return Err(NoChoice::Empty),
                 None => {
                     let (at, seq) = queue.states.messages.next_undelivered(lane).ok_or(NoChoice::Empty)?;
+                    if is_stalled(queue.states, queue.options) && self.stalls_at(queue, base) {
+                        return Err(NoChoice::Empty);
+                    }
                     read_ahead(queue.states, at, effects);
                     (Some(at), seq, !queue.states.withheld().contains(&seq))
                 }
@@ -235,6 +241,25 @@ impl KeyedDelivery {
         }
         self.has_more = true;
         Err(NoChoice::NotYet)
+    }
+
+    /// Whether a stalled queue examines no new message of the lane with this base.
+    ///
+    /// A lane that comes first then ends the round, because its other messages may precede any later one of their
+    /// groups. The ready messages of later lanes wait for it, so they do not count. A new leader may have many.
+    #[cold]
+    fn stalls_at(&mut self, queue: &Dispatcher<'_>, base: u64) -> bool {
+        if self.takes_turns(base) {
+            return true;
+        }
+        let (requeued, lanes) = (queue.states.requeued(), queue.states.lanes());
+        let later = self.round.iter().map(|lane| lanes.get(*lane));
+        let later: usize = later.map(|lane| requeued.count_in_lane(lane)).sum();
+        let is_stalled = requeued.len() - later >= PARKED_MAX;
+        if is_stalled {
+            self.round.clear();
+        }
+        is_stalled
     }
 
     /// `holder` is `None` if the message needs no acknowledgement.
@@ -297,7 +322,11 @@ impl Deliveries {
         if queue.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
             self.finish(effects);
         }
-        let (data, entries) = self.0.entry(consumer).or_default();
+        let (data, entries) = self.0.entry(consumer).or_insert_with(|| {
+            let new = queue.states.ready().saturating_sub(queue.states.requeued().len() as u64);
+            let count = queue.consumers.share_of(consumer, new).min(RESERVED_BYTES_MAX / record.len());
+            (Vec::with_capacity(count * record.len()), Vec::with_capacity(count))
+        });
         let shared =
             (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
         let (offset, requeues) = (to_u32(data.len()), segment.entry_requeues(seq));
@@ -328,7 +357,12 @@ impl Deliveries {
     }
 
     fn finish(&mut self, effects: &mut Vec<Effect>) {
-        for (consumer, (data, entries)) in self.0.drain().filter(|(_, (_, entries))| !entries.is_empty()) {
+        for (consumer, (mut data, mut entries)) in
+            self.0.drain().filter(|(_, (_, entries))| !entries.is_empty())
+        {
+            // A slow consumer may keep many deliveries waiting.
+            data.shrink_to(2 * data.len());
+            entries.shrink_to(2 * entries.len());
             effects.push(Effect::Deliver(Delivery { consumer, data: data.into(), entries }));
         }
     }
