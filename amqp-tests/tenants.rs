@@ -429,7 +429,7 @@ fn large_consumers(Tenant { ch, .. }: Tenant<'_>) -> Box<dyn Fn(Tenant<'_>)> {
     ch.queue_declare("q").ok();
     let note = "v".repeat(100_000);
     create_until_refused(ch, 5000, |index| {
-        ch.consume("q", &format!("c{index}")).arg("x-note", &note).nowait().send()
+        ch.consume("q", &format!("c{index}")).arg("x-note", &note).nowait().send();
     })
 }
 

@@ -60,6 +60,7 @@ pub(super) struct Setup {
     pub(super) voters: Vec<NodeId>,
     /// Whether nodes join and leave during the run.
     pub(super) changes_members: bool,
+    pub(super) has_synchronized_clocks: bool,
     pub(super) queues: Vec<QueueKind>,
     pub(super) memory_bytes: u64,
     pub(super) lag_bytes_max: u64,
@@ -228,6 +229,10 @@ impl NodeProcess for BrokerNode {
             checkpoint: None,
             failure,
         })
+    }
+
+    fn has_synchronized_clocks(setup: &Setup) -> bool {
+        setup.has_synchronized_clocks
     }
 
     fn is_datagram(message: &PeerMessage) -> bool {

@@ -61,6 +61,8 @@ fn simulate_with(seed: u64, bug: InjectedBug, variant: Variant) -> (Outcome, u64
         groups: random.between(1, 3) as GroupId,
         voters: (1..=nodes).collect(),
         changes_members,
+        // A new leader recognises repeated dead letters by their due times.
+        has_synchronized_clocks: variant == Variant::Expiring,
         queues: random_queue_kinds(&mut random),
         memory_bytes: random.skewed(16 << 10, 1 << 20),
         lag_bytes_max: random.skewed(2_000, 1 << 20),

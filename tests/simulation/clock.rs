@@ -11,6 +11,8 @@ const BEGIN_MS: u64 = 1_767_225_600_000;
 const OFFSET_MS_MAX: u64 = 5_000;
 /// Maximum drift in parts per million.
 const DRIFT_MAX: u64 = 20_000;
+/// Reduces offset and drift, so that clocks differ by less than a second.
+const SYNCHRONIZED_DIVISOR: u64 = 20;
 
 #[derive(Clone, Debug)]
 pub(super) struct NodeClock {
@@ -21,10 +23,11 @@ pub(super) struct NodeClock {
 }
 
 impl NodeClock {
-    pub(super) fn new(random: &mut Random) -> Self {
+    pub(super) fn new(random: &mut Random, is_synchronized: bool) -> Self {
+        let divisor = if is_synchronized { SYNCHRONIZED_DIVISOR } else { 1 };
         let shown_ms: &'static AtomicU64 = Box::leak(Box::default());
-        let rate = 1_000_000 - DRIFT_MAX + random.below(2 * DRIFT_MAX + 1);
-        let clock = Self { offset_ms: random.below(OFFSET_MS_MAX), rate, shown_ms };
+        let rate = 1_000_000 - DRIFT_MAX / divisor + random.below(2 * DRIFT_MAX + 1) / divisor;
+        let clock = Self { offset_ms: random.below(OFFSET_MS_MAX) / divisor, rate, shown_ms };
         clock.advance(0);
         clock
     }
@@ -55,7 +58,7 @@ impl NodeClock {
 
 #[test]
 fn simulated_and_clock_time_convert_both_ways() {
-    let clock = NodeClock::new(&mut Random::new(7));
+    let clock = NodeClock::new(&mut Random::new(7), false);
     for now_us in [0, 1, 999, 1_000_000, 77_777_777] {
         let shown_ms = clock.advance(now_us);
         assert_eq!(clock.of_node().now_ms(), shown_ms);

@@ -35,6 +35,9 @@ pub(super) trait NodeProcess: Sized {
 
     /// Starts from the data on disk.
     fn start(setup: &Self::Setup, host: &Host) -> Result<Self, StorageError>;
+    fn has_synchronized_clocks(_: &Self::Setup) -> bool {
+        false
+    }
     /// Returns whether the network may lose or duplicate the message.
     fn is_datagram(message: &Self::Message) -> bool;
     fn deliver(&mut self, from: NodeId, message: Self::Message);
@@ -200,7 +203,7 @@ impl<P: NodeProcess> SimulatedCluster<P> {
             dir: self.dir.join(format!("node{node}")),
             disk: SimulatedDisk::default(),
             cold_files: Arc::default(),
-            clock: NodeClock::new(&mut self.random),
+            clock: NodeClock::new(&mut self.random, P::has_synchronized_clocks(&self.setup)),
             run: 0,
             seed: self.random.next(),
         };
