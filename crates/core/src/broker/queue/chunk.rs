@@ -138,9 +138,9 @@ impl Segment {
         let mut out = Vec::with_capacity(4 + count * 4);
         out.extend_from_slice(&to_u32(count).to_le_bytes());
         if self.positions.is_empty() {
-            (0..to_u32(count)).for_each(|position| out.extend_from_slice(&position.to_le_bytes()));
+            out.extend((0..to_u32(count)).flat_map(u32::to_le_bytes));
         } else {
-            self.positions.iter().for_each(|position| out.extend_from_slice(&position.to_le_bytes()));
+            out.extend(self.positions.iter().copied().flat_map(u32::to_le_bytes));
         }
         ChunkData { index: out, records: self.share(0, to_u32(self.bytes().len())) }
     }
@@ -311,10 +311,7 @@ fn is_in_parts(count: [u8; 4]) -> bool {
 }
 
 fn read_positions(bytes: &[u8], span: u32) -> Option<Vec<u32>> {
-    let positions: Vec<u32> = bytes
-        .chunks_exact(4)
-        .filter_map(|position| position.try_into().ok().map(u32::from_le_bytes))
-        .collect();
+    let positions: Vec<u32> = bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
     let ascending = positions.is_sorted_by(|one, other| one < other);
     (ascending && positions.last().is_none_or(|last| *last < span)).then_some(positions)
 }

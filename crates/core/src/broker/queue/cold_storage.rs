@@ -234,10 +234,9 @@ impl ColdStorage<'_> {
         !self.may_spill_everything() && (self.has_receiver() || !is_large)
     }
 
-    /// Whether even the next messages may leave memory, because no consumer can receive them and memory is
-    /// short.
+    /// Whether even the next messages may leave memory, because memory is short and no consumer will remove them.
     fn may_spill_everything(&self) -> bool {
-        self.memory_pressure == MemoryPressure::High && !self.has_receiver()
+        self.memory_pressure == MemoryPressure::High && (self.options.is_stream() || !self.has_receiver())
     }
 
     /// Whether a segment contains the next messages.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::lanes::{Lane, Lanes, SegmentPosition};
 use super::named::NameIndex;
-use super::segment::{ADOPT_BYTES, ADOPT_TIMED_BYTES, SEGMENT_BYTES_MAX, Segment, StoreState};
+use super::segment::{ADOPT_BYTES, ADOPT_TIMED_BYTES, SEGMENT_BYTES_MAX, Segment, SegmentData, StoreState};
 use super::{Effect, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
 use crate::broker::trace::Event;
@@ -12,6 +12,9 @@ use crate::broker::trace::Event;
 /// Batches of at least this size are not copied if they will be delivered at once. For smaller ones a copy is
 /// cheaper than a separate segment.
 const PASS_THROUGH_BYTES: usize = 2 * 1024;
+/// A stream copies smaller batches into full segments. All its segments become chunks, and four small chunks cost more
+/// to write and to read than one copy.
+const ADOPT_STREAM_BYTES: usize = SEGMENT_BYTES_MAX / 2;
 
 /// All unsettled messages of a queue.
 #[derive(Debug, Default)]
@@ -26,6 +29,7 @@ pub(super) struct Messages {
     pub(super) settled: Vec<SeqRange>,
     /// Finds the messages of an exchange by their IDs.
     pub(super) names: Option<Box<NameIndex>>,
+    pub(super) is_stream: bool,
 }
 
 impl Messages {
@@ -66,7 +70,11 @@ impl Messages {
         let length = batch.records.len();
         self.count_alive(lane, batch.count);
         let is_timed = batch::summarize(&batch.records).is_some_and(|record| record.has_due_time);
-        let adopt_bytes = if is_timed { ADOPT_TIMED_BYTES } else { ADOPT_BYTES };
+        let adopt_bytes = match (is_timed, self.is_stream) {
+            (true, _) => ADOPT_TIMED_BYTES,
+            (false, true) => ADOPT_STREAM_BYTES,
+            (false, false) => ADOPT_BYTES,
+        };
         if length >= adopt_bytes && !batch.has_excess_capacity
             || delivered_at_once && length >= PASS_THROUGH_BYTES
         {
@@ -75,8 +83,12 @@ impl Messages {
         } else {
             let last = self.lane(lane).segments.back();
             if !last.is_some_and(|last| last.has_room_for(length) && last.end() == first) {
+                // After a full segment the next one will probably be filled too, and growing would copy it.
+                let is_filling = self.is_stream && last.is_some_and(Segment::is_open);
+                let data =
+                    SegmentData::Open(Vec::with_capacity(if is_filling { SEGMENT_BYTES_MAX } else { 0 }));
                 self.seal_last(lane);
-                self.lanes.get_mut(lane).segments.push_back(Segment::open(first));
+                self.add(lane, Segment { data, ..Segment::open(first) });
             }
             let index = self.lane(lane).segments.len() - 1;
             self.change(SegmentPosition { lane, index }, |segment| segment.append(&batch.records));

@@ -79,6 +79,7 @@ impl Stream {
         let stored = queue.tables.offsets().into_iter().flatten().map(|(_, stored)| stored.offset);
         let floor = stored.fold(initial_offset, u64::max);
         queue.states.messages.lanes.raise_floor(floor);
+        queue.states.messages.is_stream = true;
         self.retention.check_now();
     }
 

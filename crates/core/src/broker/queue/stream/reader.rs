@@ -137,16 +137,17 @@ impl Reader {
                 begins_waiting: !std::mem::replace(&mut self.is_waiting, true),
             };
         };
-        // Only once per segment: while memory is short, the next chunks would be loaded again in each turn.
-        if queue.states.messages.get(at).is_some_and(|segment| range.start <= segment.first) {
+        let reached = self.deliver(queue, at, range.clone(), requeued.is_some(), effects);
+        let examined = reached - range.start;
+        // Only for fast consumers. The next chunks of many slow ones would displace those that are in use.
+        if queue.states.messages.get(at).is_some_and(|segment| examined * 2 >= segment.span.into()) {
             queue.states.messages.read_ahead(at, effects);
         }
-        let reached = self.deliver(queue, at, range.clone(), requeued.is_some(), effects);
         match requeued {
             Some(_) => self.requeued.remove(range.start, reached, drop),
             None => self.cursor = reached,
         }
-        Turn { examined: reached - range.start, missed, begins_waiting: false }
+        Turn { examined, missed, begins_waiting: false }
     }
 
     /// Moves to the oldest retained message. Returns the number of messages that a named consumer has missed.

@@ -126,3 +126,43 @@ fn offsets_are_deleted_after_thirty_days_without_a_consumer() {
     assert!(has_offset_after(&mut stored, 29));
     assert!(!has_offset_after(&mut stored, 2));
 }
+
+/// Publishes batches of one message, of which four fill a segment.
+fn publish_quarters(stored: &mut StoredQueue, count: u64) {
+    (0..count)
+        .for_each(|number| drop(stored.publish([Numbered { padding: 60_000, ..Numbered::new(number) }])));
+}
+
+fn hot_segments(stored: &StoredQueue) -> usize {
+    stored.queue.states.messages.segments().filter(|segment| segment.is_hot()).count()
+}
+
+#[test]
+fn batches_fill_whole_segments() {
+    let mut stored = stream(None, None);
+    publish_quarters(&mut stored, 40);
+    assert_eq!(stored.stats().stream.unwrap().segments, 10);
+}
+
+#[test]
+fn a_waiting_consumer_keeps_no_messages_in_memory() {
+    let mut stored = stream(None, None);
+    stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
+    stored.publish([Numbered { padding: 5000, ..Numbered::new(0) }]);
+    publish_quarters(&mut stored, 2);
+    assert_eq!(stored.drain().len(), 3);
+    stored.undergo(Incident::Spill);
+    assert_eq!(hot_segments(&stored), 0);
+}
+
+#[test]
+fn chunks_are_read_ahead_only_for_fast_consumers() {
+    for (prefetch, loaded) in [(1, 1), (3, 3)] {
+        let mut stored = stream(None, None);
+        publish_quarters(&mut stored, 40);
+        stored.undergo(Incident::Spill);
+        stored.consume(1, prefetch, Some(from(StreamStart::Offset(0))));
+        stored.wait(0);
+        assert_eq!((stored.received.len(), hot_segments(&stored)), (prefetch.into(), loaded));
+    }
+}
