@@ -53,7 +53,7 @@ impl Consumers {
             .then(|| channel.unacked.source(DeliverySource { target, consumer: id, timeout_ms }));
         channel.unacked.set_time(context.now_ms);
         let initial_timeout_ms = Some(consumer.initial_timeout_ms).filter(|_| !consumer.no_ack);
-        let queued_before = context.output.frames.length();
+        let queued_before = context.output.begin_deliveries();
         let (mut bytes, mut redelivered) = (0, 0);
         let mut templates = DeliveryTemplates::default();
         let mut stream_header = Vec::new();

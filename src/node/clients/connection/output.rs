@@ -30,6 +30,8 @@ pub(super) struct Output {
     pub(super) frames: Outbound,
     /// Written bytes of the first part of `frames`.
     written: usize,
+    /// Length of the last buffer that was too large to keep, until the next deliveries.
+    dropped_bytes: usize,
     /// Total bytes written to the socket.
     sent_bytes: u64,
     queued_bytes_max: usize,
@@ -66,6 +68,7 @@ impl Output {
         Self {
             frames: Outbound::new(config.limits.frame_max_bytes),
             written: 0,
+            dropped_bytes: 0,
             sent_bytes: 0,
             queued_bytes_max: QUEUED_OUTBOXES_MAX * outbox_bytes,
             queued_delivery_bytes: 0,
@@ -81,6 +84,15 @@ impl Output {
     /// Holds output written from now on until the log of the topology is synced up to `index`.
     pub(super) fn hold_until_synced(&mut self, index: u64) {
         self.barriers.push_back((self.output_end(), index));
+    }
+
+    /// Returns the length for [`Self::mark_deliveries`]. A busy consumer gets a large buffer at once, because growing
+    /// it would copy each delivery again.
+    pub(super) fn begin_deliveries(&mut self) -> usize {
+        if self.dropped_bytes > 0 {
+            self.frames.buf.reserve(std::mem::take(&mut self.dropped_bytes).next_power_of_two());
+        }
+        self.frames.length()
     }
 
     /// Notes that the frames after this length are deliveries.
@@ -246,6 +258,9 @@ impl Output {
             return;
         }
         if self.written == self.frames.buf.len() {
+            if self.frames.buf.capacity() > *KEPT_BUFFER_BYTES.end() {
+                self.dropped_bytes = self.written;
+            }
             self.written = 0;
             self.frames.buf.clear();
             if !KEPT_BUFFER_BYTES.contains(&self.frames.buf.capacity()) {
