@@ -5,24 +5,29 @@ import collections
 import os
 
 import pika
+import pytest
 
 from conftest import eventually
 
 MESSAGES = int(os.environ.get("WARREN_TEST_MESSAGES", "1000000"))
 KILLS = 10
 PREFETCH = 1000
+# A busy classic queue keeps up to this many acknowledgements in memory (`queue_index_max_journal_entries`), also
+# committed ones. A quorum queue frees prefetch only for acknowledgements that are on disk.
+UNWRITTEN_ACKS_MAX = {"classic": 32768, "quorum": 0}
+ARGUMENTS = {"classic": {"x-queue-mode": "lazy"}, "quorum": {"x-queue-type": "quorum"}}
 
 
-def fill(broker):
-    persistent = pika.BasicProperties(delivery_mode=2)
+def fill(broker, kind):
     with broker.connect() as connection:
         channel = connection.channel()
-        channel.queue_declare("q", durable=True, arguments={"x-queue-mode": "lazy"})
+        channel.queue_declare("q", durable=True, arguments=ARGUMENTS[kind])
         for number in range(MESSAGES):
             # The confirm of the last message shows that all are on disk.
             if number == MESSAGES - 1:
                 channel.confirm_delivery()
-            channel.basic_publish("", "q", str(number), persistent)
+            headers = {"x-producer-name": "p", "x-sequence-number": number}
+            channel.basic_publish("", "q", str(number), pika.BasicProperties(delivery_mode=2, headers=headers))
 
 
 def drain(broker):
@@ -30,35 +35,39 @@ def drain(broker):
     count = broker.ready_messages("q")
     with broker.connect() as connection:
         for _, (_, properties, body) in zip(range(count), connection.channel().consume("q", auto_ack=True)):
-            yield int(body), "x-shovel-redelivered" in (properties.headers or {})
+            yield int(body), "x-shovel-redelivered" in properties.headers
 
 
-def test_kills_lose_no_message(rabbitmq, warren):
-    fill(rabbitmq)
-    shovel = {"src-uri": rabbitmq.uri, "src-queue": "q", "dest-uri": "amqp://", "dest-queue": "q", "src-prefetch-count": PREFETCH}
+@pytest.mark.parametrize("kind", ARGUMENTS)
+def test_kills_lose_no_message_and_repeat_a_limited_number(rabbitmq, warren, kind):
+    fill(rabbitmq, kind)
+    with warren.connect() as connection, connection.channel() as channel:
+        for queue, arguments in {"q": {}, "unique": {"x-producer-sequences": "deduplicate"}}.items():
+            channel.queue_declare(queue, durable=True, arguments=arguments)
+            channel.queue_bind(queue, "amq.direct", "q")
+    shovel = {"src-uri": rabbitmq.uri, "src-queue": "q", "dest-uri": "amqp://", "dest-exchange": "amq.direct", "src-prefetch-count": PREFETCH}
     warren.api("PUT", "parameters/shovel/%2F/s", {"value": shovel})
     # Positions in the destination queue. A kill of Warren may cut off unconfirmed messages before its position.
     kills = []
     for kill in range(1, KILLS + 1):
-        position = max([MESSAGES * kill // (KILLS + 2), *(last + 3 * PREFETCH for last in kills)])
-        eventually(lambda: warren.ready_messages("q") > position)
+        # New messages show that the repetition after the previous kill is over.
+        moved = max(MESSAGES * kill // (KILLS + 2), warren.ready_messages("unique") + 5 * PREFETCH)
+        eventually(lambda: warren.ready_messages("unique") > moved)
         kills.append(warren.ready_messages("q"))
         victim = (warren, rabbitmq)[kill % 2]
         victim.kill()
         victim.start()
     eventually(lambda: rabbitmq.ready_messages("q") == 0 and rabbitmq.api("GET", "queues/%2F/q")["messages"] == 0)
-    expected, previous, duplicates = 0, -1, collections.Counter()
+    seen, highest, duplicates = set(), -1, collections.Counter()
     for position, (number, is_marked) in enumerate(drain(warren)):
-        if number == expected:
-            expected += 1
-        else:
-            assert number < expected, "a message is lost or overtaken"
-            assert is_marked
-        # The step back counts, because the repetition after one kill may last beyond the next.
-        if number <= previous:
-            duplicates[bisect.bisect(kills, position + PREFETCH)] += previous - number + 1
-        previous = number
-    print("duplicates by kill (odd: RabbitMQ, even: Warren):", dict(duplicates))
-    assert expected == MESSAGES
-    # A killed source also repeats messages whose acknowledgements were not on its disk, which no shovel can prevent.
-    assert all(duplicates[kill] <= PREFETCH for kill in range(2, KILLS + 1, 2))
+        assert number > highest or is_marked
+        # After a restart, a quorum queue may deliver new messages before it requeues those of its lost consumer.
+        assert number <= highest + 1 or kind == "quorum", "a message is lost or overtaken"
+        if number in seen:
+            duplicates[bisect.bisect(kills, position + PREFETCH)] += 1
+        seen.add(number)
+        highest = max(highest, number)
+    print(kind, "queue, duplicates by kill (odd: RabbitMQ, even: Warren):", dict(duplicates))
+    assert len(seen) == warren.ready_messages("unique") == MESSAGES
+    for kill, count in duplicates.items():
+        assert count <= PREFETCH + (UNWRITTEN_ACKS_MAX[kind] if kill % 2 else 0)
