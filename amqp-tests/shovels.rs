@@ -158,6 +158,22 @@ fn restarts_of_a_busy_shovel_cause_no_duplicates() {
 }
 
 #[test]
+fn a_named_consumer_of_a_stream_continues_after_a_restart() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("from").durable().arg("x-queue-type", "stream").ok();
+    ch.put("from", "before");
+    let arguments = json!({"x-stream-offset": "first", "x-stream-consumer-name": "s"});
+    shovel(&broker, &json!({"src-consumer-args": arguments}));
+    await_status(&broker, "forwarded", 1);
+    assert_eq!(HttpApi::of(&broker).delete(&format!("{STATUS}/restart")).0, 204);
+    await_status(&broker, "forwarded", 0);
+    ch.put("from", "after");
+    assert_eq!([(); 2].map(|()| ch.pull_soon("to").text()), ["before", "after"]);
+}
+
+#[test]
 fn a_full_or_deleted_destination_queue_loses_nothing() {
     let Some(broker) = Broker::own() else { return };
     fill(&broker, "from", 0..4);
