@@ -6,7 +6,7 @@ use amq_protocol::types::AMQPValue;
 use super::arguments::{ArgumentCheck, unacceptable};
 use super::batch::{Message, Role};
 use crate::protocol::properties;
-use crate::protocol::table;
+use crate::protocol::table::{self, Field};
 
 const DELAY_ID: &[u8] = b"x-delay-id";
 pub(super) const DELAY_REPLACE: &[u8] = b"x-delay-replace";
@@ -80,11 +80,11 @@ pub fn is_action(name: &[u8]) -> bool {
 /// # Errors
 /// If the action is unknown, or the ID is missing or invalid.
 pub fn transaction_role(headers: &[u8]) -> Result<Role, InvalidHeader> {
-    let role = match table::find(headers, ACTION).map(|action| action.as_str()) {
-        None | Some(Some("check")) => return Ok(Role::Message),
-        Some(Some("prepare")) => Role::Half,
-        Some(Some("commit")) => Role::Commit,
-        Some(Some("rollback")) => Role::Rollback,
+    let role = match table::find(headers, ACTION).map(|action| long_string(&action)) {
+        None | Some(Some(b"check")) => return Ok(Role::Message),
+        Some(Some(b"prepare")) => Role::Half,
+        Some(Some(b"commit")) => Role::Commit,
+        Some(Some(b"rollback")) => Role::Rollback,
         Some(_) => {
             return Err(InvalidHeader { name: ACTION, reason: "invalid_transaction_action".to_owned() });
         }
@@ -106,8 +106,17 @@ fn flag(headers: &[u8], name: &'static [u8]) -> Result<bool, InvalidHeader> {
     }
 }
 
+fn long_string<'a>(field: &Field<'a>) -> Option<&'a [u8]> {
+    field.as_bytes().filter(|_| field.kind == b'S')
+}
+
 fn check_id(headers: &[u8], name: &'static [u8]) -> Result<(), InvalidHeader> {
-    let reason = match table::find(headers, name).and_then(|field| field.to_value()) {
+    let id = table::find(headers, name);
+    // Only the text of an error needs the decoded value.
+    if id.as_ref().and_then(long_string).is_some_and(|id| matches!(u8::try_from(id.len()), Ok(1..))) {
+        return Ok(());
+    }
+    let reason = match id.and_then(|field| field.to_value()) {
         Some(id) => ArgumentCheck::Identifier.error(&id, &Default::default()),
         None => Some("missing".to_owned()),
     };

@@ -229,16 +229,28 @@ pub fn with_integer_header(
     value: u64,
     out: &mut Vec<u8>,
 ) -> Option<usize> {
+    rewrite_headers(header_payload, out, |headers, out| {
+        table::put_without(out, headers, name);
+        put_short_str(out, name);
+        out.push(b'l');
+        put_u64(out, value);
+    })
+}
+
+/// Writes a content header payload to `out` with the headers that `put` appends; it gets the old ones. Returns the
+/// number of bytes after the headers.
+fn rewrite_headers(
+    header_payload: &[u8],
+    out: &mut Vec<u8>,
+    put: impl FnOnce(&[u8], &mut Vec<u8>),
+) -> Option<usize> {
     let (before, headers, after) = split_at_headers(header_payload)?;
     out.clear();
     out.extend_from_slice(before);
     *out.get_mut(HEADER_MIN - 2)? |= HEADERS.to_be_bytes()[0];
     out.extend_from_slice(&[0; 4]);
     let start = out.len();
-    table::put_without(out, headers, name);
-    put_short_str(out, name);
-    out.push(b'l');
-    put_u64(out, value);
+    put(headers, out);
     let length = u32::try_from(out.len() - start).ok()?;
     out.get_mut(before.len()..start)?.copy_from_slice(&length.to_be_bytes());
     out.extend_from_slice(after);
@@ -252,11 +264,13 @@ pub fn replace_headers(
     is_dropped: impl Fn(&[u8]) -> bool,
     added: &[u8],
 ) -> Option<Vec<u8>> {
-    let mut kept = Vec::with_capacity(header_payload.len() + added.len());
-    let fields = table::fields(headers(header_payload)).flatten();
-    fields.filter(|field| !is_dropped(field.name)).for_each(|field| table::put_raw(&mut kept, &field));
-    kept.extend_from_slice(added);
-    rewrite(header_payload, &Edit { headers: Some(&kept), ..Edit::default() }).ok()
+    let mut out = Vec::with_capacity(header_payload.len() + added.len());
+    rewrite_headers(header_payload, &mut out, |headers, out| {
+        let kept = table::fields(headers).flatten().filter(|field| !is_dropped(field.name));
+        kept.for_each(|field| table::put_raw(out, &field));
+        out.extend_from_slice(added);
+    })?;
+    Some(out)
 }
 
 /// Returns the body size in a content header payload, in bytes; `None` if it is truncated.

@@ -82,12 +82,14 @@ struct Level {
 }
 
 /// Iterates over the fields of a raw table. Ends after the first error.
+#[inline]
 #[must_use]
 pub fn fields(raw: &[u8]) -> Fields<'_> {
     Fields { reader: Reader::new(raw) }
 }
 
 /// Returns the first field with this name. Returns `None` if the table is malformed before it.
+#[inline]
 #[must_use]
 pub fn find<'a>(raw: &'a [u8], name: &[u8]) -> Option<Field<'a>> {
     fields(raw).map_while(Result::ok).find(|field| field.name == name)
@@ -155,6 +157,7 @@ pub struct Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<Field<'a>, TableError>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.reader.is_empty() {
             return None;
@@ -168,6 +171,7 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
+    #[inline]
     fn field(&mut self) -> Result<Field<'a>, TableError> {
         let name = self.reader.short_str().ok_or(TableError::Truncated)?;
         let (kind, value) = item(&mut self.reader)?;
@@ -189,6 +193,7 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
+#[inline]
 fn item<'a>(reader: &mut Reader<'a>) -> Result<(u8, &'a [u8]), TableError> {
     let kind = reader.u8().ok_or(TableError::Truncated)?;
     let length = value_length(kind, reader.rest())?;
@@ -196,6 +201,7 @@ fn item<'a>(reader: &mut Reader<'a>) -> Result<(u8, &'a [u8]), TableError> {
 }
 
 /// Returns the length of a value of this type at the beginning of `rest`, including its own length field.
+#[inline]
 fn value_length(kind: u8, rest: &[u8]) -> Result<usize, TableError> {
     Ok(match kind {
         b'V' => 0,
