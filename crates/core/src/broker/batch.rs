@@ -401,6 +401,23 @@ impl Batch {
         Self { publisher: self.publisher, ..Self::new(records, self.count, self.count) }
     }
 
+    /// Makes ordinary messages of those with [`Role::Committed`]. Copies the records only if they are shared.
+    #[must_use]
+    pub fn into_arrived(self, now_ms: u64) -> Self {
+        let mut records = Vec::from(self.records);
+        let mut at = 0;
+        while let Some(record) = records.get_mut(at..)
+            && let Some(summary) = summarize(record)
+            && let Some(head) = record.first_chunk_mut::<FIXED_LENGTH>()
+        {
+            head[8..16].copy_from_slice(&now_ms.to_le_bytes());
+            head[17] = Role::Message as u8;
+            set_copies(head, 0);
+            at += summary.length;
+        }
+        Self::new(records, self.count, self.persistent)
+    }
+
     /// Removes and returns the messages before the first one that `belongs` does not accept.
     #[must_use]
     pub fn split_while(&mut self, mut belongs: impl FnMut(&Message<'_>) -> bool) -> Self {

@@ -212,9 +212,7 @@ impl Queue {
                 self.dead_letters.resend(&self.states, seq, reason, effects);
             }
             QueueCommand::ResumeDeadLetters => self.dead_letters.resume(),
-            QueueCommand::DeadLettered(seqs) => {
-                seqs.into_iter().for_each(|seq| self.states.dead_lettered(seq));
-            }
+            QueueCommand::DeadLettered(seqs) => self.states.dead_lettered(seqs),
             QueueCommand::SettleClaimed(seqs) => self.states.settle_claimed(&seqs),
             QueueCommand::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
             QueueCommand::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),

@@ -6,10 +6,11 @@
 use super::keyed::OVERFLOW_LANE;
 use super::migration::MIGRATED_LANE;
 use super::priorities::{split, split_by_priority, summarize_priorities};
+use super::segment::to_usize;
 use super::states::MessageStates;
 use super::tables::Change;
 use super::{Effect, MIGRATED_PRIORITY_MAX, MigrationState, Priorities, Queue};
-use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::batch::{self, Batch, Role};
 use crate::broker::maps::Set;
 
 impl Queue {
@@ -28,9 +29,10 @@ impl Queue {
     /// Enqueues the messages of a batch, and executes its requests.
     fn enqueue_named(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         self.tables.forget_old_outcomes(now_ms);
-        let (count, mut in_run) = (rest.count, Set::default());
+        let (count, hashes, mut in_run) = (rest.count, self.named().hashes(&rest), Set::default());
         loop {
-            let run = self.named().split_messages(&mut rest, &mut in_run);
+            let of_rest = hashes.get(to_usize(count - rest.count)..).unwrap_or_default();
+            let run = self.named().split_messages(&mut rest, of_rest, &mut in_run);
             if run.count > 0 {
                 self.enqueue_all(&run, now_ms, effects);
             }
@@ -40,7 +42,8 @@ impl Queue {
             if request.count == 0 {
                 return;
             }
-            if self.named().execute(&request, position, now_ms, effects) {
+            let hash = hashes.get(to_usize(position)).copied().flatten();
+            if self.named().execute(&request, hash, position, now_ms, effects) {
                 self.enqueue_all(&request, now_ms, effects);
             }
             // The confirm of a repeated request waits for the first one.
@@ -86,7 +89,7 @@ impl Queue {
         let count = rest.count;
         loop {
             let committed = rest.split_while(|message| message.role == Role::Committed);
-            self.enqueue_committed(&committed, now_ms, effects);
+            self.enqueue_committed(committed, now_ms, effects);
             let position = count - rest.count;
             let batch = rest.split_while(|message| message.role != Role::Committed);
             if batch.count == 0 {
@@ -104,38 +107,38 @@ impl Queue {
 
     /// Enqueues committed messages, unless they have arrived before. A full queue cannot reject them, because the
     /// producer's transaction is final.
-    fn enqueue_committed(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        if batch.count == 0 {
+    fn enqueue_committed(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        if rest.count == 0 {
             return;
         }
+        self.tables.prefetch_committed(batch::messages(&rest.records).map(|message| message.enqueued_ms));
         // A key must be in the same log record as its message, and each lane has its own records.
         let has_lanes = self.options.lane_priorities().is_some() || self.options.settings().tenants.is_some();
-        let (mut together, mut count, mut persistent) = (Vec::with_capacity(batch.records.len()), 0, 0);
-        for message in batch::messages(&batch.records) {
-            let key = message.enqueued_ms;
-            if self.tables.has_committed(key) {
-                continue;
-            }
-            // A transient message may be lost while its key is not.
-            if message.persistent || !self.options.durable {
-                self.tables.change(&mut self.states, &self.options, Change::Committed(key, now_ms));
-            }
-            let message = Message { enqueued_ms: now_ms, role: Role::Message, ..message };
-            if self.options.is_delay_queue {
-                let delayed = self.named().delay_committed(message);
-                self.enqueue_all(&delayed, now_ms, effects);
-            } else if has_lanes {
-                self.enqueue_all(&Batch::of([message]), now_ms, effects);
-            } else {
-                message.encode(&mut together);
+        let run_max = if has_lanes || self.options.is_delay_queue { 1 } else { rest.count };
+        loop {
+            drop(rest.split_while(|message| self.tables.has_committed(message.enqueued_ms)));
+            let mut count = 0;
+            let run = rest.split_while(|message| {
+                let key = message.enqueued_ms;
                 count += 1;
-                persistent += u32::from(message.persistent);
+                let is_new = count <= run_max && !self.tables.has_committed(key);
+                // A transient message may be lost while its key is not.
+                if is_new && (message.persistent || !self.options.durable) {
+                    self.tables.change(&mut self.states, &self.options, Change::Committed(key, now_ms));
+                }
+                is_new
+            });
+            if run.count == 0 {
+                return effects.extend([Effect::DuplicatesDropped, Effect::SyncNow]);
             }
+            let mut run = run.into_arrived(now_ms);
+            if self.options.is_delay_queue
+                && let Some((message, _)) = batch::read(&run.records)
+            {
+                run = self.named().delay_committed(message);
+            }
+            self.enqueue_all(&run, now_ms, effects);
         }
-        if count > 0 {
-            self.enqueue_all(&Batch::new(together, count, persistent), now_ms, effects);
-        }
-        effects.extend([Effect::DuplicatesDropped, Effect::SyncNow]);
     }
 
     /// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt::{self, Debug};
 use std::hash::{BuildHasher, Hash};
+use std::hint::black_box;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,8 @@ use super::segment::{to_u32, to_usize};
 use crate::broker::maps::HashState;
 
 const REMEMBERED_S: u32 = 24 * 3600;
+/// Few buckets have more entries.
+const PREFETCHED_LINKS: usize = 3;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(from = "VecDeque<RecentEntry<K, V>>")]
@@ -67,6 +70,21 @@ impl<K: Eq + Hash, V> Recent<K, V> {
             }
             number = entry.previous;
         }
+    }
+
+    /// Loads the entries for these keys into the processor's cache. The reads overlap, whereas [`Self::get`] waits for
+    /// one after the other.
+    pub(super) fn prefetch(&self, keys: impl Iterator<Item = K>) {
+        let buckets: Vec<_> = keys.map(|key| self.bucket(&key)).collect();
+        let mut numbers: Vec<_> =
+            buckets.into_iter().filter_map(|at| self.buckets.get(at).copied()).collect();
+        for _ in 0..PREFETCHED_LINKS {
+            numbers.retain_mut(|number| {
+                let entry = self.entries.get(to_usize(number.wrapping_sub(self.first)));
+                entry.inspect(|entry| *number = entry.previous).is_some()
+            });
+        }
+        black_box(numbers);
     }
 
     /// Keeps fewer than `count_max` entries.

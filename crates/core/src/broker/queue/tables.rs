@@ -116,6 +116,18 @@ impl QueueTables {
         self.0.as_ref()?.outcomes.get(hash).copied().map(Role::from_number)
     }
 
+    pub(super) fn prefetch_outcomes(&self, hashes: impl Iterator<Item = [u8; 11]>) {
+        if let Some(tables) = &self.0 {
+            tables.outcomes.prefetch(hashes);
+        }
+    }
+
+    pub(super) fn prefetch_committed(&self, keys: impl Iterator<Item = u64>) {
+        if let Some(tables) = &self.0 {
+            tables.committed.prefetch(keys);
+        }
+    }
+
     /// Needs no log record, because a replay forgets them with the next outcome.
     pub(super) fn forget_old_outcomes(&mut self, now_ms: u64) {
         self.0.iter_mut().for_each(|tables| tables.outcomes.forget_old(now_ms, usize::MAX));

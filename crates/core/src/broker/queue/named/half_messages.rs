@@ -44,12 +44,8 @@ impl NamedMessages<'_> {
     }
 
     /// `new` collects the IDs of messages that are not in the index yet.
-    pub(super) fn is_repeated_half_message(&self, message: &Message<'_>, new: &mut Set<NameHash>) -> bool {
-        NameHash::of(message).is_some_and(|hash| {
-            self.outcome(hash).is_some()
-                || self.states.messages.named(hash).next().is_some()
-                || !new.insert(hash)
-        })
+    pub(super) fn is_repeated_half_message(&self, hash: NameHash, new: &mut Set<NameHash>) -> bool {
+        self.outcome(hash).is_some() || self.states.messages.named(hash).next().is_some() || !new.insert(hash)
     }
 
     /// Returns the numbers of the repeated half messages in an AMQP transaction.
@@ -58,7 +54,9 @@ impl NamedMessages<'_> {
         let halves =
             (first..).zip(batch::messages(&batch.records)).filter(|(_, message)| message.role == Role::Half);
         halves
-            .filter(|(_, message)| self.is_repeated_half_message(message, &mut new))
+            .filter(|(_, message)| {
+                NameHash::of(message).is_some_and(|hash| self.is_repeated_half_message(hash, &mut new))
+            })
             .map(|(seq, _)| seq)
             .collect()
     }

@@ -18,13 +18,13 @@ pub use half_messages::commit_key;
 pub(super) use index::{NameEntry, NameIndex, SegmentNames};
 
 use super::dead_letters::DeadLetters;
-use super::segment::Segment;
+use super::segment::{Segment, to_usize};
 use super::states::MessageStates;
 use super::tables::{Change, QueueTables};
 use super::{DeathReason, Effect, OperationResult, Options};
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::maps::Set;
-use crate::broker::named::{self, Failure};
+use crate::broker::named::Failure;
 use index::NameHash;
 
 /// Reason why a request has no effect.
@@ -75,14 +75,32 @@ pub(super) struct NamedMessages<'q> {
 }
 
 impl NamedMessages<'_> {
-    /// Removes the messages from the start of `rest`, up to a request or a repeated half message. `in_run` is a reused
-    /// buffer.
-    pub(super) fn split_messages(&self, rest: &mut Batch, in_run: &mut Set<NameHash>) -> Batch {
+    /// Returns the hash of each record's ID, if the record may be a request or a repeated half message.
+    pub(super) fn hashes(&self, batch: &Batch) -> Vec<Option<NameHash>> {
+        let mut hashes = Vec::with_capacity(to_usize(batch.count));
+        hashes.extend(batch::messages(&batch.records).map(|message| match message.role {
+            Role::Message | Role::Named => None,
+            _ => NameHash::of(&message),
+        }));
+        if self.options.settings().transactions.is_some() {
+            self.tables.prefetch_outcomes(hashes.iter().flatten().map(|hash| hash.0));
+        }
+        hashes
+    }
+
+    /// Removes the messages from the start of `rest`, up to a request or a repeated half message. `hashes` are those of
+    /// `rest`. `in_run` is a reused buffer.
+    pub(super) fn split_messages(
+        &self,
+        rest: &mut Batch,
+        hashes: &[Option<NameHash>],
+        in_run: &mut Set<NameHash>,
+    ) -> Batch {
         in_run.clear();
-        rest.split_while(|message| match message.role {
-            Role::Message | Role::Named => true,
-            Role::Half => !self.is_repeated_half_message(message, in_run),
-            _ => false,
+        let mut hashes = hashes.iter().copied();
+        rest.split_while(|message| match (message.role, hashes.next().flatten()) {
+            (Role::Half, Some(hash)) => !self.is_repeated_half_message(hash, in_run),
+            (role, _) => matches!(role, Role::Message | Role::Named | Role::Half),
         })
     }
 
@@ -91,13 +109,22 @@ impl NamedMessages<'_> {
     pub(super) fn execute(
         &mut self,
         request: &Batch,
+        hash: Option<NameHash>,
         position: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let Some((message, _)) = batch::read(&request.records) else { return false };
+        let Some(((message, _), hash)) = batch::read(&request.records).zip(hash) else { return false };
         let has_reasons = request.count > 1;
-        let result = self.execute_request(&message, has_reasons, now_ms, effects);
+        let result = match message.role {
+            Role::Cancel => self.cancel(hash, has_reasons),
+            Role::Replacement => {
+                self.removable(hash).map(|seqs| seqs.into_iter().for_each(|seq| self.remove_waiting(seq)))
+            }
+            Role::Commit | Role::Rollback => self.resolve(hash, message.role, now_ms, effects),
+            // A half message that is repeated.
+            _ => Ok(()),
+        };
         self.verify_leadership(result, effects);
         let rejected = match result {
             Ok(()) => None,
@@ -111,7 +138,7 @@ impl NamedMessages<'_> {
             count: 1,
             records: Bytes::new(),
         }));
-        result.is_ok() && message.role == Role::Replacement && named::id_of(&message).is_some()
+        result.is_ok() && message.role == Role::Replacement
     }
 
     /// A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
@@ -119,26 +146,6 @@ impl NamedMessages<'_> {
     fn verify_leadership(&self, result: Result<(), Refusal>, effects: &mut Vec<Effect>) {
         if self.options.replicated && result == Err(Refusal::Failed(Failure::NotFound)) {
             effects.push(Effect::LogIds(Vec::new()));
-        }
-    }
-
-    fn execute_request(
-        &mut self,
-        message: &Message<'_>,
-        has_reasons: bool,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<(), Refusal> {
-        let Some(hash) = NameHash::of(message) else { return Ok(()) };
-        match message.role {
-            Role::Cancel => self.cancel(hash, has_reasons),
-            Role::Replacement => {
-                self.removable(hash)?.into_iter().for_each(|seq| self.remove_waiting(seq));
-                Ok(())
-            }
-            Role::Commit | Role::Rollback => self.resolve(hash, message.role, now_ms, effects),
-            // A half message that is repeated.
-            _ => Ok(()),
         }
     }
 

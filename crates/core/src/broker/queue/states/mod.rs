@@ -261,10 +261,12 @@ impl MessageStates {
         self.ready -= self.messages.settle(from, end);
     }
 
-    /// Settles a dead letter that its targets have stored.
-    pub(super) fn dead_lettered(&mut self, seq: u64) {
-        if self.withheld.remove(&seq) {
-            self.messages.settle(seq, seq + 1);
+    /// Settles dead letters that their targets have stored.
+    pub(super) fn dead_lettered(&mut self, mut seqs: Vec<u64>) {
+        seqs.retain(|seq| self.withheld.remove(seq));
+        // Together, so that a segment does not compact the rest of them first. Lanes have no adjacent numbers.
+        for run in seqs.chunk_by(|seq, next| seq + 1 == *next) {
+            self.messages.settle(run[0], run[0] + run.len() as u64);
         }
     }
 

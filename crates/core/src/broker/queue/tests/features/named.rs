@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSettings};
-use crate::broker::batch::Role;
+use crate::broker::batch::{Batch, Role};
 use crate::broker::named::Failure;
 use crate::broker::queue::{Effect, Operation, OperationResult, Options, QueueCommand};
 
@@ -90,6 +90,46 @@ proptest! {
         prop_assert_eq!(stored.stats().waiting.unwrap().in_doubt, with(None).count() as u64);
         prop_assert_eq!(stored.queue.states.messages.alive, with(None).count() as u64);
     }
+}
+
+#[test]
+fn half_messages_and_resolutions_of_one_batch_take_effect_in_order() {
+    use Role::{Commit, Half, Rollback};
+    let mut stored = transactional_exchange();
+    let steps = [
+        (Half, 1),
+        (Half, 2),
+        (Half, 1),
+        (Commit, 3),
+        (Half, 3),
+        (Commit, 3),
+        (Rollback, 2),
+        (Half, 2),
+        (Commit, 2),
+        (Commit, 1),
+    ];
+    let messages = (0..).zip(steps).map(|(number, (role, id))| message(role, id, number, 100));
+    assert_eq!(stored.publish(messages), [3, 8]);
+    assert_eq!(stored.sent, [4, 0]);
+}
+
+#[test]
+fn a_target_stores_each_committed_message_once_with_its_arrival_time() {
+    let mut stored = StoredQueue::new(options(Features::default()));
+    let first_ms = stored.now_ms;
+    for keys in [&[1, 2][..], &[2, 3, 3, 4, 1, 5]] {
+        let mut records = Vec::new();
+        for key in keys.iter().copied() {
+            Numbered { role: Role::Committed, ..Numbered::new(key) }.encode(key, &mut records);
+        }
+        stored.apply(QueueCommand::EnqueueDeadLetters(Batch::parse(records.into()).unwrap()));
+        let first =
+            stored.queue.states.messages.segments().find_map(|segment| segment.message(segment.first));
+        assert_eq!(first.map(|first| (first.role, first.enqueued_ms)), Some((Role::Message, first_ms)));
+        stored.undergo(Incident::Crash);
+    }
+    stored.consume(1, 0, None);
+    assert_eq!(stored.drain(), [1, 2, 3, 4, 5]);
 }
 
 #[test]
