@@ -116,6 +116,8 @@ pub(crate) struct TransferBatches {
     batches: Vec<TransferBatch>,
     /// By target: position of the batch that takes the next message.
     open: Map<QueueId, usize>,
+    /// Capacity for the first batch, so that it is not copied while it grows: a little more than the last one needed.
+    expected_bytes: usize,
 }
 
 pub(crate) struct TransferBatch {
@@ -152,7 +154,9 @@ impl TransferBatches {
             let fits = |at: &usize| shared_record.is_none() && self.batches[*at].takes_more(source);
             let at = self.open.get(&target.id).copied().filter(fits).unwrap_or(self.batches.len());
             if at == self.batches.len() {
-                let (records, tickets, shared_record) = (Vec::new(), Vec::new(), shared_record.clone());
+                let capacity = std::mem::take(&mut self.expected_bytes).max(message.length());
+                let records = Vec::with_capacity(if shared_record.is_some() { 0 } else { capacity });
+                let (tickets, shared_record) = (Vec::new(), shared_record.clone());
                 self.batches.push(TransferBatch {
                     target: *target,
                     source,
@@ -178,6 +182,9 @@ impl TransferBatches {
 
     pub(crate) fn take(&mut self) -> Vec<TransferBatch> {
         self.open.clear();
+        if let Some(first) = self.batches.first() {
+            self.expected_bytes = first.records.len().min(BATCH_BYTES) / 8 * 9;
+        }
         std::mem::take(&mut self.batches)
     }
 }

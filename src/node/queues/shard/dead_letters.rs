@@ -12,6 +12,7 @@ use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::{Shard, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
+use crate::broker::channel::routes::RouteCache;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
@@ -54,6 +55,8 @@ pub(super) struct Transfers {
     /// Queues of half messages that wait before their next checks, with their check queues.
     pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
     targets: Vec<TargetQueue>,
+    /// Routes of committed messages, by their source queue and routing key.
+    pub(super) commit_routes: RouteCache,
 }
 
 /// Messages sent to a shard of this node although it was full. Shards always accept dead letters, and a full
@@ -247,25 +250,29 @@ impl Shard {
         targets.clear();
         let transfer =
             self.transfers.prepare_transfer(&self.shared, source, *reason, record, now_ms, &mut targets);
-        let delay_queues = transfer.iter().flat_map(|transfer| transfer.delay_queues());
-        let all: Vec<_> = targets.iter().chain(delay_queues).copied().collect();
-        self.transfers.round_work += TRANSFER_WORK + all.len() * (1 + record.len() / BYTES_PER_UNIT);
+        let delay_queues = transfer.as_ref().map_or(&[][..], |transfer| transfer.delay_queues());
+        let count = targets.len() + delay_queues.len();
+        self.transfers.round_work += TRANSFER_WORK + count * (1 + record.len() / BYTES_PER_UNIT);
         let blocked_by = || {
             if transfer.is_some() && !self.shared.is_up_to_date(now_ms) {
                 // A binding may be missing. The message stays in its queue until this node knows all declarations.
                 return Some(source.target());
             }
-            all.iter().copied().find(|target| !may_transfer(&self.shared, source, *target))
+            targets
+                .iter()
+                .chain(delay_queues)
+                .copied()
+                .find(|target| !may_transfer(&self.shared, source, *target))
         };
         if let Some(target) = is_in_queue.then(blocked_by).flatten() {
             self.transfers.blocked.insert(source.id, target);
             self.transfers.targets = targets;
             return self.return_to_queue(pending);
         }
-        let copies = self.copies_after(&pending, all.len(), is_overloaded);
+        let copies = self.copies_after(&pending, count, is_overloaded);
         match (transfer, copies) {
-            (Some(transfer), Ok(copies)) if !all.is_empty() => {
-                ticket.iter().for_each(|ticket| ticket.split_target(all.len()));
+            (Some(transfer), Ok(copies)) if count > 0 => {
+                ticket.iter().for_each(|ticket| ticket.split_target(count));
                 transfer.add_to(&mut self.transfers, &targets, copies, ticket.as_ref(), now_ms);
             }
             (_, copies) => {

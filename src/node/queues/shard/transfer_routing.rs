@@ -151,7 +151,16 @@ impl Transfers {
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
     ) -> Vec<TargetQueue> {
+        let is_cached = message.role.is_transactional() && !has_more_keys(message);
+        let (version, source) = (shared.topology_version(), entry.id.0.to_le_bytes());
+        if is_cached && let Some(index) = self.commit_routes.find(version, &source, message.routing_key) {
+            targets.extend(self.commit_routes.get(index).into_iter().flat_map(|route| route.iter()));
+            return Vec::new();
+        }
         let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
+        if is_cached && routed.as_ref().is_ok_and(|routed| routed.is_cacheable) {
+            self.commit_routes.insert(targets.as_slice().into());
+        }
         let steps = routed.as_ref().map_or(shared.config.limits.routing_steps_max, |routed| routed.steps);
         self.count_routing_steps(steps);
         if routed == Err(RouteError::TooManySteps) {
@@ -160,6 +169,13 @@ impl Transfers {
         // If the exchange is missing, there are no targets.
         routed.unwrap_or_default().delay_queues
     }
+}
+
+/// Headers with more routing keys.
+const KEY_LISTS: [&[u8]; 2] = [b"CC", b"BCC"];
+
+fn has_more_keys(message: &Message<'_>) -> bool {
+    table::fields(properties::headers(message.header)).flatten().any(|field| KEY_LISTS.contains(&field.name))
 }
 
 /// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
@@ -173,7 +189,7 @@ pub(super) fn route(
 ) -> Result<RouteInfo, RouteError> {
     let properties = Properties::parse(message.header).unwrap_or_default();
     let mut keys = vec![std::str::from_utf8(message.routing_key).unwrap_or_default()];
-    let lists = [&b"CC"[..], b"BCC"].map(|name| table::find(properties.headers?, name));
+    let lists = KEY_LISTS.map(|name| table::find(properties.headers?, name));
     for (kind, item) in lists.iter().flatten().flat_map(|list| list.items()) {
         keys.extend(item.get(4..).filter(|_| kind == b'S').and_then(|key| std::str::from_utf8(key).ok()));
     }
