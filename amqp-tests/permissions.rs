@@ -2,6 +2,7 @@
 
 use serde_json::{Value as Json, json};
 
+use crate::support::waiting::{acked, confirming, transactional};
 use crate::support::wire::*;
 
 /// A broker with the user `u`.
@@ -263,4 +264,20 @@ fn users_and_permissions_survive_a_kill() {
     ch.queue_declare("r").expect_close(403, (50, 10), &refused("configure", "queue", "r"));
     let (status, topics) = user.api.get("/topic-permissions");
     assert_eq!((status, &topics[0]["write"]), (200, &json!("^a")));
+}
+
+#[test]
+fn the_routing_key_of_a_resolution_needs_and_gives_no_permission() {
+    let Some(user) = TestUser::new([".*", ".*", ".*"]) else { return };
+    user.set_topic_permissions("amq.topic", "^key$", ".*");
+    let definition = json!({"transaction-check-queue": "checks"});
+    user.put(
+        "/policies/%2F/p",
+        &json!({"pattern": "topic", "apply-to": "exchanges", "definition": definition}),
+    );
+    let conn = user.dial().open();
+    let ch = confirming(&conn, 1);
+    acked(ch, transactional(ch.publish("amq.topic", "key", ""), "prepare", "a"));
+    acked(ch, transactional(ch.publish("amq.topic", "other", ""), "commit", "a"));
+    ch.publish("amq.topic", "other", "").expect_close(403, &key_refused("write", "other"));
 }

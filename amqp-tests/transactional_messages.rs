@@ -63,6 +63,34 @@ fn a_commit_routes_the_message_as_if_it_were_published_then() {
 }
 
 #[test]
+fn repeated_transactions_follow_changes_of_bindings_and_exchanges() {
+    let Some((_broker, conn, _)) = start(HOUR_MS, HOUR_MS) else { return };
+    let ch = confirming(&conn, 1);
+    let send = |half, id| {
+        acked(ch, half);
+        acked(ch, resolve(ch, "commit", id));
+    };
+    ch.queue_declare("new").ok();
+    ch.queue_bind("new", "shop", "copy").ok();
+    send(prepare(ch, "a", "first"), "a");
+    send(prepare(ch, "b", "copied").header("CC", vec![Value::from("copy")]), "b");
+    send(prepare(ch, "c", "third"), "c");
+    ch.queue_bind("new", "shop", "key").ok();
+    send(prepare(ch, "d", "bound"), "d");
+    assert_eq!(ch.pull_all("q"), ["first", "copied", "third", "bound"]);
+    assert_eq!(ch.pull_all("new"), ["copied", "bound"]);
+    for _ in 0..2 {
+        let unroutable = transactional(ch.publish("shop", "nowhere", ""), "prepare", "e");
+        assert_eq!(response(ch, unroutable.mandatory()), "NO_ROUTE ack");
+    }
+    ch.exchange_delete("shop").ok();
+    shop(ch, "topic", HOUR_MS, HOUR_MS).ok();
+    ch.queue_bind("q", "shop", "key").ok();
+    send(prepare(ch, "a", "again"), "a");
+    assert_eq!(ch.pull_all("q"), ["again"]);
+}
+
+#[test]
 fn a_half_message_is_recognised_among_similar_publishes() {
     let Some((_broker, conn, api)) = start(HOUR_MS, HOUR_MS) else { return };
     all_acked(&conn, 10..100, |ch, id| {
@@ -320,6 +348,8 @@ fn a_policy_enables_and_disables_transactions() {
     }
     assert_eq!(api.delete("/policies/%2F/p").0, 204);
     assert_eq!(api.post("/exchanges/%2F/after/transactions/a/check", &json!({})).0, 409);
+    transactional(ch.publish("after", "key", ""), "prepare", "b")
+        .expect_close(406, "...has no transaction-check-queue");
     broker.kill();
     broker.restart();
     let conn = broker.connect();

@@ -160,6 +160,7 @@ impl Vhost {
             routes_changed |= exchange.set_effective_policy(policy);
             half_queues.extend(exchange.update_half_queue(queues));
         }
+        routes_changed |= !half_queues.is_empty();
         let mut changed = update.queues;
         changed.sort_unstable_by_key(|queue| queue.id);
         changed.retain(|queue| {

@@ -18,8 +18,8 @@ pub(super) struct RoutingHeaders<'a> {
 }
 
 impl RoutingHeaders<'_> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.cc.is_empty() && self.bcc.is_empty() && !self.has_action
+    pub(super) fn has_keys(&self) -> bool {
+        !self.cc.is_empty() || !self.bcc.is_empty()
     }
 }
 

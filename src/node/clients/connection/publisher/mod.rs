@@ -30,7 +30,7 @@ use self::backpressure::{FullReceiver, FullReceivers};
 use self::cache::PublishCache;
 use self::headers::{due_at_ms, rewrite_header, routing_headers};
 use self::large::PreparedPublish;
-use self::named::{MandatoryRequests, REQUEST_CHANNEL};
+use self::named::{MandatoryRequests, REQUEST_CHANNEL, Waiting};
 use self::routing::{PublishRoute, RouteParts, Router};
 use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
@@ -226,14 +226,12 @@ impl Publisher {
         {
             self.trace_published(context, &message);
         }
-        let prepared = if let PublishRoute::Uncached(uncached) = &route
-            && !uncached.delay_queues.is_empty()
-        {
+        let prepared = if let Some(waiting) = route.waiting() {
             // The delay queue needs the BCC keys for routing after the delay.
             let delayed_header = rewrite_header(publish.header, &properties, false, reply_name.as_deref())?;
             let header = delayed_header.as_deref().unwrap_or(publish.header);
-            let delayed = uncached.waiting.record(&Message { header, ..message });
-            let header = uncached.waiting.routed_header(message.header);
+            let delayed = waiting.record(&Message { header, ..message });
+            let header = waiting.routed_header(message.header);
             let message = Message { header: header.as_deref().unwrap_or(message.header), ..message };
             self.send_or_deduplicate(context, publish, &message, &delayed, &route, false)?
         } else {
@@ -251,7 +249,7 @@ impl Publisher {
             PublishRoute::Uncached(route) if self.is_traced => {
                 self.trace_publish(context, publish.channel, &message, &route.targets);
             }
-            PublishRoute::Cached(_) | PublishRoute::Uncached(_) => {}
+            _ => {}
         }
         Ok(prepared)
     }
@@ -289,9 +287,7 @@ impl Publisher {
                     self.publish_deduplicated(context, publish, message, delayed, uncached).map(|()| None)
                 }
             }
-            PublishRoute::Uncached(_) | PublishRoute::Cached(_) => {
-                self.send_publish(context, publish, message, delayed, route, is_large)
-            }
+            _ => self.send_publish(context, publish, message, delayed, route, is_large),
         }
     }
 
@@ -330,7 +326,9 @@ impl Publisher {
         let mut prepared = None;
         if is_large && message.header.as_ptr() == publish.header.as_ptr() {
             prepared = Some(Box::new(PreparedPublish::of(message, channel_epoch, targets, number)));
-        } else if let ([target], true) = (delay_queues, publish.mandatory && route.is_only_request()) {
+        } else if let ([target], true) =
+            (delay_queues, publish.mandatory && route.waiting().is_some_and(Waiting::is_only_request))
+        {
             let request = self.mandatory_requests.begin(*target, delayed, channel_epoch, number);
             self.send_batches(context);
             send_batch(context, &mut self.full_receivers, request);

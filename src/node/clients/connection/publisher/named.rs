@@ -48,6 +48,7 @@ impl Waiting {
         properties: &Properties<'_>,
         has_action: bool,
         routed: &RouteInfo,
+        half_queue: &mut LastHalfQueue,
     ) -> Result<Self, AmqpError> {
         let headers = properties.headers.unwrap_or_default();
         let exchange = || describe_object("exchange", text(publish.exchange), context.access.vhost());
@@ -74,7 +75,11 @@ impl Waiting {
         }
         if role.is_transactional() {
             let missing = || precondition_failed(format!("{} has no transaction-check-queue", exchange()));
-            return Self::transactional(context, text(publish.exchange), role).ok_or_else(missing);
+            return match half_queue.find(context, publish.exchange) {
+                Some((queue, _)) if role.is_request() => Ok(Self::Request(queue, role)),
+                Some((queue, Some(timeout_ms))) => Ok(Self::Half(queue, timeout_ms)),
+                _ => Err(missing()),
+            };
         }
         versions::require(context.shared.topology().cluster_version(), versions::QUEUE_TABLES, "x-delay-id")?;
         Ok(match (role, routed.own_delay_queue) {
@@ -82,16 +87,6 @@ impl Waiting {
             (Role::Replacement, _) if routed.delay_queues.is_empty() => Self::UndelayedReplacement,
             _ => Self::Delayed(role),
         })
-    }
-
-    fn transactional(context: &Context, exchange: &str, role: Role) -> Option<Self> {
-        let topology = context.shared.topology();
-        let queue = topology.exchange(context.access.vhost(), exchange)?.half_queue.as_ref()?;
-        if role.is_request() {
-            return Some(Self::Request(queue.target(), role));
-        }
-        let settings = queue.settings.features().transactions.as_ref()?;
-        settings.check_queue.is_some().then(|| Self::Half(queue.target(), settings.timeout_ms))
     }
 
     /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.
@@ -131,6 +126,34 @@ impl Waiting {
     /// Returns the content header payload for the other queues, if it changes.
     pub(super) fn routed_header(self, header: &[u8]) -> Option<Vec<u8>> {
         (self == Self::UndelayedReplacement).then(|| named::undelayed_header(header)).flatten()
+    }
+}
+
+/// The queue for the half messages of the exchange that a connection has used last.
+#[derive(Default)]
+pub(super) struct LastHalfQueue {
+    /// Version of the topology.
+    version: Option<u64>,
+    exchange: Vec<u8>,
+    found: Option<(TargetQueue, Option<u64>)>,
+}
+
+impl LastHalfQueue {
+    /// Returns the queue, and the time until a first check if it accepts new half messages.
+    fn find(&mut self, context: &Context, exchange: &[u8]) -> Option<(TargetQueue, Option<u64>)> {
+        let version = Some(context.shared.topology_version());
+        if self.version != version || self.exchange != exchange {
+            let topology = context.shared.topology();
+            let entry = topology.exchange(context.access.vhost(), text(exchange));
+            self.found = entry.and_then(|entry| entry.half_queue.as_ref()).map(|queue| {
+                let settings = queue.settings.features().transactions.as_ref();
+                let enabled = settings.filter(|settings| settings.check_queue.is_some());
+                (queue.target(), enabled.map(|settings| settings.timeout_ms))
+            });
+            self.version = version;
+            exchange.clone_into(&mut self.exchange);
+        }
+        self.found
     }
 }
 

@@ -1,7 +1,7 @@
 //! Finds the targets of a publish, and checks the permissions for them.
 
 use super::headers::RoutingHeaders;
-use super::named::Waiting;
+use super::named::{LastHalfQueue, Waiting};
 use super::text;
 use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
 use crate::broker::ids::TargetQueue;
@@ -20,6 +20,8 @@ use std::sync::Arc;
 pub(super) enum PublishRoute {
     /// Position in the channel's route cache. Valid for all publishes with this exchange and routing key.
     Cached(RouteIndex),
+    /// A half message or a resolution, which goes to one queue of its exchange and needs nothing else.
+    Transactional(TargetQueue, Waiting),
     /// Route of this publish only. Boxed, because it is rare and large.
     Uncached(Box<UncachedRoute>),
 }
@@ -37,8 +39,23 @@ pub(super) struct RouteParts<'a> {
 }
 
 impl PublishRoute {
-    pub(super) fn is_only_request(&self) -> bool {
-        matches!(self, Self::Uncached(route) if route.waiting.is_only_request())
+    /// Returns the route of a publish for which an ordinary one would take this cached route.
+    fn instead_of(index: RouteIndex, waiting: Waiting, is_returned: bool) -> Self {
+        match waiting {
+            Waiting::Half(queue, _) if !is_returned => Self::Transactional(queue, waiting),
+            Waiting::Request(queue, _) => Self::Transactional(queue, waiting),
+            _ => Self::Cached(index),
+        }
+    }
+
+    /// Returns the meaning of the publish for the internal queues of exchanges, if it goes to any.
+    #[inline]
+    pub(super) fn waiting(&self) -> Option<Waiting> {
+        match self {
+            Self::Cached(_) => None,
+            Self::Transactional(_, waiting) => Some(*waiting),
+            Self::Uncached(route) => (!route.delay_queues.is_empty()).then_some(route.waiting),
+        }
     }
 
     pub(super) fn parts<'a>(&'a self, routes: &'a RouteCache) -> RouteParts<'a> {
@@ -47,6 +64,12 @@ impl PublishRoute {
                 let targets = self.route(routes).map_or(&[][..], |route| route);
                 RouteParts { targets, replies: &[], delay_queues: &[], is_unroutable: targets.is_empty() }
             }
+            Self::Transactional(queue, _) => RouteParts {
+                targets: &[],
+                replies: &[],
+                delay_queues: std::slice::from_ref(queue),
+                is_unroutable: false,
+            },
             Self::Uncached(route) => RouteParts {
                 targets: &route.targets,
                 replies: &route.replies,
@@ -59,6 +82,7 @@ impl PublishRoute {
     pub(super) fn route<'a>(&'a self, routes: &'a RouteCache) -> Option<&'a Route> {
         match self {
             Self::Cached(index) => routes.get(*index),
+            Self::Transactional(..) => None,
             Self::Uncached(route) => Some(&route.targets),
         }
     }
@@ -95,6 +119,7 @@ pub(super) struct Router {
     targets: Vec<TargetQueue>,
     /// Steps for routing messages since other tasks last had their turn.
     steps: usize,
+    half_queue: LastHalfQueue,
 }
 
 impl Router {
@@ -114,29 +139,32 @@ impl Router {
         properties: &Properties<'_>,
         extra_keys: &RoutingHeaders<'_>,
     ) -> Result<PublishRoute, AmqpError> {
-        if !extra_keys.is_empty() {
-            let (route, _) = self.find_route(context, publish, properties, extra_keys)?;
-            return Ok(PublishRoute::Uncached(Box::new(route)));
+        if extra_keys.has_keys() {
+            return self.find_route(context, false, publish, properties, extra_keys);
         }
         let version = context.shared.topology_version();
         let routes = &mut context.channel(publish.channel)?.routes;
-        if let Some(index) = routes.find(version, publish.exchange, publish.routing_key) {
+        let Some(index) = routes.find(version, publish.exchange, publish.routing_key) else {
+            return self.find_route(context, may_cache, publish, properties, extra_keys);
+        };
+        if !extra_keys.has_action {
             return Ok(PublishRoute::Cached(index));
         }
-        let (route, cacheable) = self.find_route(context, publish, properties, extra_keys)?;
-        if !cacheable || !may_cache {
-            return Ok(PublishRoute::Uncached(Box::new(route)));
-        }
-        Ok(PublishRoute::Cached(context.channel(publish.channel)?.routes.insert(route.targets)))
+        let is_returned = publish.mandatory && routes.get(index).is_none_or(|route| route.is_empty());
+        // The routes of delayed exchanges are never cached.
+        let routed = topology::RouteInfo::default();
+        let waiting = Waiting::of(context, publish, properties, true, &routed, &mut self.half_queue)?;
+        Ok(PublishRoute::instead_of(index, waiting, is_returned))
     }
 
     fn find_route(
         &mut self,
         context: &mut Context,
+        may_cache: bool,
         publish: &Publish<'_>,
         properties: &Properties<'_>,
         extra_keys: &RoutingHeaders<'_>,
-    ) -> Result<(UncachedRoute, bool), AmqpError> {
+    ) -> Result<PublishRoute, AmqpError> {
         let mut keys = vec![text(publish.routing_key)];
         keys.extend(extra_keys.cc.iter().chain(&extra_keys.bcc));
         remove_repeated_keys(&mut keys);
@@ -154,35 +182,34 @@ impl Router {
         let routed = context.shared.topology().route(&query, &mut self.targets);
         self.steps += routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
         let mut routed = routed.map_err(|error| route_error(context, error, query.exchange))?;
-        let waiting = Waiting::of(context, publish, properties, extra_keys.has_action, &routed)?;
-        for key in keys.iter().filter(|_| !waiting.is_only_request()) {
-            context.access.check_write_key(query.exchange, key)?;
-        }
+        let (has_action, half_queue) = (extra_keys.has_action, &mut self.half_queue);
+        let waiting = Waiting::of(context, publish, properties, has_action, &routed, half_queue)?;
+        // A request needs no permission for its keys, but other publishes would use its cached route.
+        let is_permitted =
+            match keys.iter().try_for_each(|key| context.access.check_write_key(query.exchange, key)) {
+                Err(error) if !waiting.is_only_request() => return Err(error),
+                checked => checked.is_ok(),
+            };
         let is_returned = publish.mandatory
             && self.targets.len() == routed.history_targets
             && !self.would_be_routed(context, &query, &routed);
-        waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
-        let mut replies = Vec::new();
-        let mut cacheable = routed.is_cacheable;
-        if publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key)) {
-            replies = context.reply_routes(&keys);
-            // The reply consumer may disappear without a change of the topology.
-            cacheable = false;
+        // The reply consumer may disappear without a change of the topology.
+        let is_reply = publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key));
+        if may_cache && routed.is_cacheable && is_permitted && !is_reply {
+            let index = context.channel(publish.channel)?.routes.insert(Arc::from(self.targets.as_slice()));
+            return Ok(PublishRoute::instead_of(index, waiting, is_returned));
         }
-        let targets = Arc::from(self.targets.as_slice());
+        waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
         let topology::RouteInfo { delay_queues, history_targets, dedup_check, is_traced, .. } = routed;
-        Ok((
-            UncachedRoute {
-                targets,
-                replies,
-                delay_queues,
-                history_queues: history_targets,
-                dedup_check,
-                waiting,
-                is_traced,
-            },
-            cacheable,
-        ))
+        Ok(PublishRoute::Uncached(Box::new(UncachedRoute {
+            targets: Arc::from(self.targets.as_slice()),
+            replies: if is_reply { context.reply_routes(&keys) } else { Vec::new() },
+            delay_queues,
+            history_queues: history_targets,
+            dedup_check,
+            waiting,
+            is_traced,
+        })))
     }
 
     /// Whether a delayed mandatory message would reach a queue if it were routed now. The publisher cannot be
