@@ -99,9 +99,13 @@ impl QueueClient {
     fn queue_full_error(&self, queue: QueueId) -> AmqpError {
         let topology = self.shared.topology();
         let queue = topology.queue_by_id(queue);
+        // The leader does not say why it has rejected a message.
+        let has_producers = queue.is_some_and(|queue| queue.settings.features().producers.is_some());
+        let reason =
+            if has_producers { "is full or refuses a producer" } else { "is full and rejects publishes" };
         let queue =
             queue.map_or_else(String::new, |queue| describe_object("queue", &queue.name, &queue.vhost));
-        let text = format!("cannot commit: {queue} is full and rejects publishes");
+        let text = format!("cannot commit: {queue} {reason}");
         AmqpError::channel(ReplyCode::PreconditionFailed, text)
     }
 

@@ -274,15 +274,15 @@ impl Shard {
                 reserved.push(Vec::new());
                 continue;
             };
-            let batches = slot.queue.reserve(batch, *body_bytes).ok_or_else(|| {
+            let batches = slot.queue.reserve(batch, *body_bytes).map_err(|reason| {
                 let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
-                let text = format!("cannot commit: {queue} is full and rejects publishes");
+                let text = format!("cannot commit: {queue} {reason}");
                 AmqpError::channel(ReplyCode::PreconditionFailed, text)
             });
             let features = slot.entry.settings.features();
             if features.tenants.is_some() || features.producers.is_some() {
-                // Logs the lanes that tenants have just taken, and the producers that were seen or forgotten. A crash
-                // may follow the commit at once.
+                // Logs the lanes that tenants have just taken, and the producers that were seen, forgotten or
+                // refused. A crash may follow the commit at once.
                 self.apply(*id, QueueCommand::Tick, now_ms);
             }
             let batches = batches.inspect_err(|_| self.release_reserved(publishes, &reserved, now_ms))?;

@@ -121,6 +121,7 @@ impl Queue {
         if let Some(keyed) = &mut self.features.keyed {
             keyed.update(&mut self.states);
         }
+        self.sequences().report_refusal(effects);
         self.sequences().report_gaps(now_ms, effects);
         self.tables.log_changes(effects);
     }

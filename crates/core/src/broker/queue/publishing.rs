@@ -265,15 +265,19 @@ impl Queue {
     }
 
     /// Reserves numbers for the messages of a transaction. Returns batches with their first numbers, in the
-    /// order in which they must be filled. Returns `None` if the queue rejects messages because it is full.
-    pub fn reserve(&mut self, batch: &Batch, body_bytes: u64) -> Option<Vec<(u64, Batch)>> {
+    /// order in which they must be filled. The caller of a queue with tenants or producers sends a tick afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the queue refuses the messages, as a text that follows its name.
+    pub fn reserve(&mut self, batch: &Batch, body_bytes: u64) -> Result<Vec<(u64, Batch)>, String> {
         let (ready, bytes) = self.states.usage_with_reservations();
         let (ready, bytes) = (ready.saturating_add(batch.count.into()), bytes.saturating_add(body_bytes));
         if self.states.limits().may_reject() && self.states.limits().exceeded_by(ready, bytes) {
-            return None;
+            return Err("is full and rejects publishes".to_owned());
         }
-        if self.sequences().refuses(batch) {
-            return None;
+        if let Some(reason) = self.sequences().refuse_transaction(batch) {
+            return Err(format!("refuses a producer: {reason}"));
         }
         let batch = self.adapt_batch(batch.clone());
         let parts = if self.options.settings().tenants.is_some() {
@@ -293,7 +297,7 @@ impl Queue {
         reservations.record_bytes(body_bytes);
         // The lanes are created again, with higher numbers, when the messages arrive.
         messages.drop_idle_lanes();
-        Some(numbered)
+        Ok(numbered)
     }
 
     /// Enqueues messages at their reserved numbers. The caller has logged them.

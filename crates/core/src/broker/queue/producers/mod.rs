@@ -45,6 +45,8 @@ pub(super) struct SequenceChecker {
     /// There are no others before this time.
     search_at_ms: u64,
     report_at_ms: u64,
+    /// A refusal for the log. It waits for the end of a command, because a reservation has no effects.
+    refusal: Option<Notice>,
     stats: ProducerStats,
 }
 
@@ -69,14 +71,16 @@ pub struct ProducerStats {
     pub refused_reason: Option<String>,
 }
 
-impl ProducerStats {
-    fn count_refusal(&mut self, reason: &str, count: u64) {
-        self.refused += count;
-        reason.clone_into(self.refused_reason.get_or_insert_default());
-    }
-}
-
 impl SequenceChecker {
+    fn count_refusal(&mut self, name: &[u8], reason: &'static str, count: u64, now_ms: u64) {
+        self.stats.refused += count;
+        reason.clone_into(self.stats.refused_reason.get_or_insert_default());
+        if now_ms >= self.report_at_ms {
+            self.report_at_ms = now_ms + REFUSAL_REPORT_INTERVAL_MS;
+            self.refusal = Some(Notice::ProducerRefused(String::from_utf8_lossy(name).into_owned(), reason));
+        }
+    }
+
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         (!self.with_new_gaps.is_empty()).then_some(self.gaps_checked_ms + GAP_CHECK_INTERVAL_MS)
     }
@@ -244,7 +248,7 @@ impl Sequences<'_> {
                     let run = rest.split_while(|_| std::mem::take(&mut is_first));
                     effects.push(Effect::PublishRejected { position, count: 1, records: run.records });
                     self.mark_seen(name, now_ms);
-                    self.report_refusal(name, reason, now_ms, effects);
+                    self.checker().count_refusal(name, reason, 1, now_ms);
                 }
             }
         }
@@ -344,43 +348,39 @@ impl Sequences<'_> {
         }
     }
 
-    /// Whether a transaction must fail because of a limit for producers.
-    pub(super) fn refuses(&mut self, batch: &Batch) -> bool {
-        let Some((first, _)) = self.tables.producers().and_then(|_| batch::read(&batch.records)) else {
-            return false;
-        };
+    /// Returns the reason if a transaction must fail because of a limit for producers.
+    pub(super) fn refuse_transaction(&mut self, batch: &Batch) -> Option<&'static str> {
+        let (first, _) = self.tables.producers().and_then(|_| batch::read(&batch.records))?;
         // The messages of a transaction arrive with its commit.
         let now_ms = first.enqueued_ms;
         let names = || sequences(0, &batch.records).map(|(_, name, _)| name);
         let new: Set<_> = names().filter(|name| self.producer(name).is_none()).collect();
-        let has_too_many_gaps = self.opens_too_many_ranges(batch, now_ms);
-        if has_too_many_gaps || !new.is_empty() {
+        let with_gaps = self.producer_with_too_many_ranges(batch, now_ms);
+        if with_gaps.is_some() || !new.is_empty() {
             // None of them may be forgotten for a new producer of the same transaction.
             names().for_each(|name| self.mark_seen(name, now_ms));
         }
-        let reason = if has_too_many_gaps {
-            TOO_MANY_GAPS
-        } else if !self.make_room_for_producers(new.len() as u64, now_ms) {
-            TOO_MANY_PRODUCERS
-        } else {
-            return false;
+        let (name, reason) = match with_gaps {
+            Some(name) => (name, TOO_MANY_GAPS),
+            None if self.make_room_for_producers(new.len() as u64, now_ms) => return None,
+            None => (names().find(|name| new.contains(name))?, TOO_MANY_PRODUCERS),
         };
-        self.checker().stats.count_refusal(reason, batch.count.into());
-        true
+        self.checker().count_refusal(name, reason, batch.count.into(), now_ms);
+        Some(reason)
     }
 
     /// Adds the numbers to copies of those producers that could reach the limit.
-    fn opens_too_many_ranges(&self, batch: &Batch, now_ms: u64) -> bool {
+    fn producer_with_too_many_ranges<'b>(&self, batch: &'b Batch, now_ms: u64) -> Option<&'b [u8]> {
         let (new, mut copies) = (Producer::default(), Map::default());
-        sequences(0, &batch.records).any(|(_, name, number)| {
+        sequences(0, &batch.records).find_map(|(_, name, number)| {
             let known = self.producer(name).unwrap_or(&new);
             if known.free_ranges(now_ms) >= batch.count as usize {
-                return false;
+                return None;
             }
             let copy = copies.entry(name).or_insert_with(|| known.clone());
             let is_refused = copy.free_ranges(now_ms) == 0 && copy.opens_range(number);
             copy.record(number, number + 1, now_ms);
-            is_refused
+            is_refused.then_some(name)
         })
     }
 
@@ -439,15 +439,9 @@ impl Sequences<'_> {
         is_known
     }
 
-    fn report_refusal(&mut self, name: &[u8], reason: &'static str, now_ms: u64, effects: &mut Vec<Effect>) {
-        let checker = self.checker();
-        checker.stats.count_refusal(reason, 1);
-        if now_ms >= checker.report_at_ms {
-            checker.report_at_ms = now_ms + REFUSAL_REPORT_INTERVAL_MS;
-            effects.push(Effect::Notify(Box::new(Notice::ProducerRefused(
-                String::from_utf8_lossy(name).into_owned(),
-                reason,
-            ))));
+    pub(super) fn report_refusal(&mut self, effects: &mut Vec<Effect>) {
+        if let Some(notice) = self.state.as_mut().and_then(|checker| checker.refusal.take()) {
+            effects.push(Effect::Notify(Box::new(notice)));
         }
     }
 

@@ -73,7 +73,7 @@ impl TestQueue {
         let bytes = split(&records).iter().map(|record| u64::from(batch::body_length(record))).sum();
         let usage = self.usage_with_reserved();
         let fits = !self.exceeds_limits((usage.0 + count, usage.1 + bytes));
-        let numbered = self.queue.reserve(&Batch::parse(records).unwrap(), bytes);
+        let numbered = self.queue.reserve(&Batch::parse(records).unwrap(), bytes).ok();
         if !self.queue.is_enforcing_limits {
             assert_eq!(numbered.is_some(), fits || self.options.overflow == Overflow::DropHead);
         }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings};
-use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo};
+use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo, QueueCommand};
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
     let producers = Some(ProducerSettings { detects_gaps: true, producers_max });
@@ -136,6 +136,21 @@ fn a_transaction_cannot_exceed_the_limit_of_missing_ranges() {
     // Duplicates and the next number open no range, and a closed one makes room for another.
     assert!(stored.commit([40_000, 40_000, 40_001, 1, 2, 3, 6].map(message)));
     assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
+}
+
+#[test]
+fn a_refused_transaction_gives_its_reason_to_the_client_and_once_a_minute_to_the_log() {
+    let reason = "the queue has reached x-max-producers";
+    let mut stored = queue(1, None);
+    stored.publish([message(1)]);
+    for (wait_ms, is_logged) in [(0, true), (59_000, false), (1000, true)] {
+        stored.wait(wait_ms);
+        let refused = stored.queue.reserve(&stored.batch([2, 7001].map(message)), 0);
+        assert_eq!(refused.err(), Some(format!("refuses a producer: {reason}")));
+        stored.apply(QueueCommand::Tick);
+        let notice = Effect::Notify(Box::new(Notice::ProducerRefused("7".to_owned(), reason)));
+        assert_eq!(std::mem::take(&mut stored.other_effects), Vec::from_iter(is_logged.then_some(notice)));
+    }
 }
 
 #[test]

@@ -130,12 +130,12 @@ impl StoredQueue {
 
     /// Commits a transaction without logging its messages. Returns whether the queue accepts it.
     pub(super) fn commit(&mut self, messages: impl IntoIterator<Item = Numbered>) -> bool {
-        let Some(parts) = self.queue.reserve(&self.batch(messages), 0) else { return false };
+        let Ok(parts) = self.queue.reserve(&self.batch(messages), 0) else { return false };
         parts.into_iter().for_each(|(first, part)| self.apply(QueueCommand::FillReservation(first, part)));
         true
     }
 
-    fn batch(&self, messages: impl IntoIterator<Item = Numbered>) -> Batch {
+    pub(super) fn batch(&self, messages: impl IntoIterator<Item = Numbered>) -> Batch {
         let mut records = Vec::new();
         messages.into_iter().for_each(|message| message.encode(self.now_ms, &mut records));
         Batch::parse(records.into()).unwrap()
