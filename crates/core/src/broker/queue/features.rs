@@ -242,9 +242,10 @@ impl Queue {
             Operation::SetOffset(name, start) => {
                 self.with_stream(|stream, queue| stream.set_offset(queue, name, start, now_ms))
             }
-            Operation::Groups(count) => {
-                self.features.groups().map(|groups| Result::Groups(groups.list(count, to_unix_ms)))
-            }
+            Operation::Groups(count) => self
+                .features
+                .groups()
+                .map(|groups| Result::Groups(groups.list(&self.states, count, to_unix_ms))),
             Operation::Tenants(count) => self
                 .features
                 .tenants()

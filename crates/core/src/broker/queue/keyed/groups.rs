@@ -305,23 +305,25 @@ impl Groups {
         });
     }
 
+    /// Examines every waiting message, because a group learns only of its first one that it has left.
     pub(in crate::broker::queue) fn list(
         &self,
+        states: &MessageStates,
         count: usize,
         to_unix_ms: &dyn Fn(u64) -> u64,
     ) -> Vec<GroupInfo> {
-        let waiting =
-            self.groups.iter().filter_map(|slot| Some((self.groups[slot], self.waiting.get(slot.into())?)));
-        let describe = |(group, waiting): (Group, &Waiting)| GroupInfo {
+        let waiting = self.groups.iter().filter_map(|slot| {
+            let waiting = self.waiting.get(slot.into())?;
+            let parked = waiting.seqs.iter().filter(|seq| !states.has_left(**seq)).count() as u64;
+            Some((self.groups[slot], waiting, parked))
+        });
+        let describe = |(group, waiting, parked): (Group, &Waiting, u64)| GroupInfo {
             group: String::from_utf8_lossy(&waiting.name).into_owned(),
-            parked: waiting.seqs.len() as u64,
+            parked,
             consumer: (group.unacked > 0).then_some(group.consumer),
             unacked_since_ms: (group.unacked > 0).then(|| to_unix_ms(group.since_ms)),
         };
-        first_by_key(waiting, count, |(_, waiting)| Reverse(waiting.seqs.len()))
-            .into_iter()
-            .map(describe)
-            .collect()
+        first_by_key(waiting, count, |(.., parked)| Reverse(*parked)).into_iter().map(describe).collect()
     }
 
     #[cfg(test)]
@@ -342,11 +344,17 @@ impl Groups {
                 || self.is_draining(*slot)
                 || self.head(*slot).is_some_and(|head| states.withheld().contains(&head))
         };
+        // Statistics are too frequent to examine a million messages, so those that have left count here.
+        let largest =
+            || self.waiting.iter().map(|slot| &self.waiting[slot]).max_by_key(|waiting| waiting.seqs.len());
         GroupStats {
             blocked: self.groups.iter().filter(is_blocked).count() as u64,
             parked: states.requeued().len() as u64,
             stalled,
-            stalled_by: stalled.then(|| self.list(1, &|at_ms| at_ms).pop()).flatten().map(|info| info.group),
+            stalled_by: stalled
+                .then(largest)
+                .flatten()
+                .map(|waiting| String::from_utf8_lossy(&waiting.name).into_owned()),
         }
     }
 }

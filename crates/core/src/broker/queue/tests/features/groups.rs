@@ -8,7 +8,9 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType};
-use crate::broker::queue::{ConsumerId, Options, Priorities, Queue, QueueCommand, SeqRange};
+use crate::broker::queue::{
+    ConsumerId, Operation, OperationResult, Options, Priorities, Queue, QueueCommand, SeqRange,
+};
 
 type Settle = fn(ConsumerId, Vec<SeqRange>) -> QueueCommand;
 
@@ -264,6 +266,20 @@ fn a_queue_with_too_many_parked_messages_names_the_group_and_recovers() {
     assert_eq!(stored.stats().groups.unwrap().stalled_by.as_deref(), Some("7"));
     assert_eq!(stored.drain().len(), 601);
     assert!(!stored.stats().groups.unwrap().stalled);
+}
+
+#[test]
+fn expired_messages_do_not_count_as_parked_in_their_group() {
+    let mut stored = StoredQueue::new(with_groups());
+    stored.consume(1, 0, None);
+    stored.publish([10, 11, 20, 21, 22].map(message));
+    stored.publish([12, 13].map(|number| Numbered { delay_ms: Some(100), ..message(number) }));
+    for (wait_ms, expected) in [(0, [("1", 3), ("2", 2)]), (1000, [("2", 2), ("1", 1)])] {
+        stored.wait(wait_ms);
+        let OperationResult::Groups(groups) = stored.inspect(Operation::Groups(9)) else { panic!() };
+        let parked: Vec<_> = groups.iter().map(|info| (info.group.as_str(), info.parked)).collect();
+        assert_eq!(parked, expected);
+    }
 }
 
 #[test]
