@@ -121,6 +121,7 @@ impl Queue {
         if let Some(keyed) = &mut self.features.keyed {
             keyed.update(&mut self.states);
         }
+        self.sequences().report_refusal(effects);
         self.sequences().report_gaps(now_ms, effects);
         self.tables.log_changes(effects);
     }
@@ -241,9 +242,10 @@ impl Queue {
             Operation::SetOffset(name, start) => {
                 self.with_stream(|stream, queue| stream.set_offset(queue, name, start, now_ms))
             }
-            Operation::Groups(count) => {
-                self.features.groups().map(|groups| Result::Groups(groups.list(count, to_unix_ms)))
-            }
+            Operation::Groups(count) => self
+                .features
+                .groups()
+                .map(|groups| Result::Groups(groups.list(&self.states, count, to_unix_ms))),
             Operation::Tenants(count) => self
                 .features
                 .tenants()
