@@ -20,6 +20,8 @@ const MEMBERSHIP_SEEDS: u64 = 40;
 /// Seeds with changing members that once blocked a group: a member never received its snapshot, or a removed
 /// member was still needed for a majority.
 const REGRESSION_SEEDS: [u64; 5] = [488, 662, 1441, 2063, 2199];
+/// With this seed, a former leader sends dead letters after the next one has repeated them.
+const LATE_DEAD_LETTERS_SEED: u64 = 478;
 /// Chance per round of a checkpoint or a leadership transfer.
 const COMMANDS_PER_MILLE: u64 = 4;
 /// Chance per round that replicas are compared.
@@ -230,7 +232,7 @@ fn message_groups_keep_their_order_and_repeated_messages_are_stored_once() {
 
 #[test]
 fn repeated_and_late_dead_letters_are_marked() {
-    for seed in super::seeds(SEEDS) {
+    for seed in super::seeds(SEEDS).into_iter().chain([LATE_DEAD_LETTERS_SEED]) {
         let problems = simulate_with(seed, InjectedBug::None, Variant::Expiring).0.problems.join("\n");
         assert!(problems.is_empty(), "seed {seed} (WARREN_SIMULATION_SEED={seed}):\n{problems}");
     }
