@@ -23,7 +23,7 @@ impl CommitConfirms {
 
     /// Confirms the commits whose messages have been transferred. Their removal need not be synced, because the
     /// targets recognise a message that is sent again.
-    pub(super) fn release(&mut self, slots: &Map<QueueId, Slot>, log: &mut ShardLog) {
+    pub(super) fn release(&mut self, slots: &Map<QueueId, Box<Slot>>, log: &mut ShardLog) {
         let transferred = self.0.extract_if(.., |(id, seqs, ..)| {
             let queue = slots.get(id).map(|slot| &slot.queue);
             while seqs.pop_if(|seq| queue.is_none_or(|queue| !queue.contains(*seq))).is_some() {}

@@ -426,7 +426,7 @@ impl Shard {
         if let Some(slot) = self.slots.remove(&id) {
             slot.retain_counts(&self.shared);
             self.shared.statistics.count_churn(ChurnEvent::QueueDeleted, 1);
-            self.clean_up_deleted(id, slot);
+            self.clean_up_deleted(id, *slot);
         }
         Ok(ready)
     }

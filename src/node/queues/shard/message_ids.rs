@@ -30,7 +30,11 @@ impl MessageIdAccount {
     /// If the node has too many message IDs, the queues with most of them forget the oldest. A shard always keeps
     /// its share of the limit, so that others cannot take it. The total is therefore less than twice the limit.
     /// Returns these queues and the bytes that each may keep.
-    pub(super) fn limits(&mut self, shared: &Shared, slots: &Map<QueueId, Slot>) -> Vec<(QueueId, usize)> {
+    pub(super) fn limits(
+        &mut self,
+        shared: &Shared,
+        slots: &Map<QueueId, Box<Slot>>,
+    ) -> Vec<(QueueId, usize)> {
         let limit_bytes = shared.config.memory.message_ids_bytes;
         let (bytes, node_bytes) = (self.bytes, self.node_bytes.load(Ordering::Relaxed));
         if node_bytes <= limit_bytes || bytes <= shared.share_of(limit_bytes) {

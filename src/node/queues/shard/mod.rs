@@ -90,7 +90,8 @@ pub(crate) struct Shard {
     cold: ColdLink,
     /// Start time of the current round.
     now_ms: u64,
-    slots: Map<QueueId, Slot>,
+    /// Boxed, because a slot is large: a map has unused places, and copies all when it grows.
+    slots: Map<QueueId, Box<Slot>>,
     consumers: Map<ConsumerId, Arc<ClientLink>>,
     timers: BTreeSet<(u64, QueueId)>,
     timer: Timer,
@@ -169,7 +170,7 @@ impl Shard {
             written_row,
             is_stored: false,
         };
-        self.slots.insert(id, slot);
+        self.slots.insert(id, Box::new(slot));
         self.update_slot(id);
     }
 

@@ -10,7 +10,7 @@ use crate::node::inputs::{QueueStatsReplyTo, QueueStatsRequest};
 use crate::node::shared::Shared;
 
 /// Sends statistics of the requested queues. Queues of other shards are omitted.
-pub(super) fn reply(slots: &Map<QueueId, Slot>, clock: &Clock, request: QueueStatsRequest) {
+pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: QueueStatsRequest) {
     let now_ms = clock.now_ms();
     let slots = request.queues.iter().filter_map(|id| slots.get(id));
     match request.reply {
