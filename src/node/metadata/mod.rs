@@ -54,8 +54,9 @@ use crate::storage::{Append, LogHandle};
 /// Limits the delay of all declarations if the store cannot be read.
 const HISTORY_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Rows are written to the cold store in sorted batches, which is cheaper than one by one. Until then they are in the log.
+/// Rows are written to the cold store when they reach this size, because sorted batches are cheaper than single rows.
 const ROW_BATCH_BYTES: usize = 256 * 1024;
+/// Fewer rows are written after this time without an input. Until then they are only in the log.
 const ROW_BATCH_IDLE: Duration = Duration::from_millis(100);
 
 /// Metadata task of a node that is not clustered.

@@ -155,6 +155,7 @@ pub(crate) enum PublishSource {
 }
 
 impl PublishSource {
+    /// Returns the source that decides how a queue treats the messages.
     pub(crate) fn without_leader(self) -> Self {
         match self {
             Self::Leader { are_dead_letters: true, .. } => Self::DeadLetters,

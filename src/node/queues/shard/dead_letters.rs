@@ -333,7 +333,7 @@ impl Shard {
         Ok(after)
     }
 
-    /// For groups: sets the end of the leader lease.
+    /// For groups: sets the term of this leader and the end of its lease.
     pub(crate) fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
         self.transfers.lease = Some((leadership, until_ms));
     }

@@ -90,7 +90,7 @@ pub(crate) struct Shard {
     cold: ColdLink,
     /// Start time of the current round.
     now_ms: u64,
-    /// Boxed, because a slot is large: a map has unused places, and copies all when it grows.
+    /// Boxed, because a slot is large: the map has spare capacity, and copies its entries when it grows.
     slots: Map<QueueId, Box<Slot>>,
     consumers: Map<ConsumerId, Arc<ClientLink>>,
     timers: BTreeSet<(u64, QueueId)>,
