@@ -24,8 +24,6 @@ use crate::node::shovels::status::ShovelStatus;
 
 /// Queues per request, so that a shard or group can do other work in between.
 const QUEUES_PER_REQUEST: usize = 512;
-/// Maximum number of queues whose statistics are in memory while totals are collected.
-const QUEUES_IN_MEMORY_MAX: usize = 4096;
 /// Timeout for local shards and groups. They always answer, but may be slow on a busy machine.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -167,14 +165,18 @@ fn owner_of(shared: &Shared, queue: &QueueEntry) -> Option<QueueOwner> {
     }
 }
 
-/// Returns ID and owner of the queues that this node may lead, sorted by ID. Shards find them faster in this order.
-fn with_owners<'q>(
-    shared: &Shared,
-    queues: impl Iterator<Item = &'q Arc<QueueEntry>>,
-) -> Vec<(QueueId, QueueOwner)> {
-    let mut all: Vec<_> = queues.filter_map(|queue| Some((queue.id, owner_of(shared, queue)?))).collect();
-    all.sort_unstable();
-    all
+type QueuesByOwner = BTreeMap<QueueOwner, Vec<QueueId>>;
+
+/// Returns the queues that this node may lead, sorted by ID. Shards find them faster in this order.
+fn by_owner<'q>(shared: &Shared, queues: impl Iterator<Item = &'q Arc<QueueEntry>>) -> QueuesByOwner {
+    let mut owners = QueuesByOwner::new();
+    for queue in queues {
+        if let Some(owner) = owner_of(shared, queue) {
+            owners.entry(owner).or_default().push(queue.id);
+        }
+    }
+    owners.values_mut().for_each(|ids| ids.sort_unstable());
+    owners
 }
 
 fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
@@ -192,20 +194,18 @@ fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
     }
 }
 
-/// Queries all local shards and groups at the same time, each in several requests. Those that time out or no
-/// longer hold the queues are omitted.
+/// Queries all local shards and groups at the same time, each in several requests, and passes the answers to `visit`.
+/// Those that time out or no longer hold the queues are omitted.
 async fn query_owners<T>(
     shared: &Shared,
-    queues: &[(QueueId, QueueOwner)],
+    owners: &QueuesByOwner,
     with_consumers: bool,
     reply_to: impl Fn(oneshot::Sender<T>) -> QueueStatsReplyTo,
-) -> Vec<T> {
-    let mut owners: BTreeMap<QueueOwner, Vec<QueueId>> = BTreeMap::new();
-    queues.iter().for_each(|(id, owner)| owners.entry(*owner).or_default().push(*id));
+    mut visit: impl FnMut(T),
+) {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let mut remaining: Vec<_> =
         owners.iter().map(|(owner, ids)| (*owner, ids.chunks(QUEUES_PER_REQUEST))).collect();
-    let mut answers = Vec::new();
     while !remaining.is_empty() {
         let mut pending = Vec::new();
         remaining.retain_mut(|(owner, chunks)| {
@@ -219,12 +219,11 @@ async fn query_owners<T>(
         });
         for (owner, answer) in pending {
             match timeout_at(deadline, answer).await {
-                Ok(Ok(answer)) => answers.push(answer),
+                Ok(Ok(answer)) => visit(answer),
                 Ok(Err(_)) | Err(_) => remaining.retain(|(unresponsive, _)| *unresponsive != owner),
             }
         }
     }
-    answers
 }
 
 /// Returns statistics of those `queues` that this node leads.
@@ -233,14 +232,9 @@ pub(crate) async fn own_queue_stats(
     queues: &[Arc<QueueEntry>],
     with_consumers: bool,
 ) -> Vec<QueueStats> {
-    let answers = query_owners(
-        shared,
-        &with_owners(shared, queues.iter()),
-        with_consumers,
-        QueueStatsReplyTo::PerQueue,
-    )
-    .await;
-    let mut stats: Vec<QueueStats> = answers.into_iter().flatten().collect();
+    let (owners, mut stats) = (by_owner(shared, queues.iter()), Vec::new());
+    query_owners(shared, &owners, with_consumers, QueueStatsReplyTo::PerQueue, |more| stats.extend(more))
+        .await;
     shared.statistics.with_histories(|histories| {
         for queue in &mut stats {
             queue.rates = histories.queue_rates(queue.id);
@@ -252,14 +246,13 @@ pub(crate) async fn own_queue_stats(
 /// Returns totals of all queues that this node leads. Passes the statistics of those that have had messages to `visit`,
 /// in batches.
 pub(crate) async fn own_queue_totals(shared: &Shared, mut visit: impl FnMut(&[QueueStats])) -> TotalsByType {
-    let queues = with_owners(shared, shared.topology().named_queues());
+    let owners = by_owner(shared, shared.topology().named_queues());
     let mut totals = TotalsByType::default();
-    for batch in queues.chunks(QUEUES_IN_MEMORY_MAX) {
-        for (sums, used) in query_owners(shared, batch, false, QueueStatsReplyTo::Totals).await {
-            totals.iter_mut().zip(&sums).for_each(|(total, sum)| total.merge(sum));
-            visit(&used);
-        }
-    }
+    let add = |(sums, used): (TotalsByType, Vec<QueueStats>)| {
+        totals.iter_mut().zip(&sums).for_each(|(total, sum)| total.merge(sum));
+        visit(&used);
+    };
+    query_owners(shared, &owners, false, QueueStatsReplyTo::Totals, add).await;
     for (total, deleted) in totals.iter_mut().zip(shared.statistics.deleted_queue_counts()) {
         total.counts.add(&deleted);
     }
