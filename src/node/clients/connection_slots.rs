@@ -122,6 +122,18 @@ impl ConnectionSlot {
         }
     }
 
+    /// Waits until the connection is replaced or protected, and returns whether it was replaced. Protection is noticed
+    /// when the task runs the next time.
+    pub(crate) async fn is_replaced_before_protection(&self) -> bool {
+        let is_protected = || self.state.number.load(Ordering::Relaxed) == PROTECTED;
+        poll_fn(
+            |cx| {
+                if is_protected() { Poll::Ready(false) } else { self.state.poll_replaced(cx).map(|()| true) }
+            },
+        )
+        .await
+    }
+
     /// Serves the connection. Returns `None` if it was replaced.
     pub async fn run<T>(&self, mut serving: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         poll_fn(|cx| match self.state.poll_replaced(cx) {

@@ -44,13 +44,21 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
         };
         let (shared, tls) = (Arc::clone(&shared), tls.clone());
         tokio::spawn(async move {
-            let serving = serve(shared, socket, peer, tls, Arc::clone(&slot));
-            if slot.run(pin!(serving)).await.is_none() {
+            let mut serving = pin!(serve(shared, socket, peer, tls, Arc::clone(&slot)));
+            // `ConnectionSlot::run` would also check the slot after the login, and cause cache misses on each wake-up.
+            let is_replaced = tokio::select! {
+                biased;
+                is_replaced = slot.is_replaced_before_protection() => is_replaced,
+                () = &mut serving => return,
+            };
+            if is_replaced {
                 tracing::info!(
                     %peer,
                     "connection closed before its login, because the limit of listener.connections_max or of open \
                      files is reached"
                 );
+            } else {
+                serving.await;
             }
         });
     }
