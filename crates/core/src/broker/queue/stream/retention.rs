@@ -11,9 +11,11 @@ use crate::broker::queue::states::MessageStates;
 const CHECK_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of segments that one command deletes.
 const SEGMENTS_PER_STEP: usize = 256;
-/// Loaded chunks stay in memory for consumers that are a little behind: this many, and more for each consumer.
-const LOADED_CHUNKS: usize = 32;
+/// Loaded chunks that stay in memory: the one that a consumer reads, and those that are read ahead.
 const LOADED_CHUNKS_PER_CONSUMER: usize = 3;
+/// Further ones for consumers that are a little behind another. A single consumer is faster without them, because
+/// its few buffers stay in the processor's cache.
+const SHARED_CHUNKS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Retention {
@@ -77,7 +79,8 @@ impl Retention {
 
     /// Notes a chunk that is about to be loaded, and drops earlier ones.
     pub(super) fn add_loaded(&mut self, states: &mut MessageStates, first: u64, consumers: usize) {
-        let excess = self.loaded.len().saturating_sub(LOADED_CHUNKS + LOADED_CHUNKS_PER_CONSUMER * consumers);
+        let shared = if consumers > 1 { SHARED_CHUNKS } else { 0 };
+        let excess = self.loaded.len().saturating_sub(shared + LOADED_CHUNKS_PER_CONSUMER * consumers);
         for first in self.loaded.drain(..excess) {
             let is_stored = |at: &SegmentPosition| {
                 states.messages.get(*at).is_some_and(|segment| segment.store_state == StoreState::Stored)
