@@ -117,8 +117,11 @@ fn each_missing_or_damaged_file_is_reported_and_salvage_keeps_the_rest() {
     }
 }
 
+/// A fifth of the body cannot be compressed. Otherwise the chunks would be too small for blob files.
 fn body(number: usize) -> Vec<u8> {
-    [format!("message {number:06} ").into_bytes(), vec![b'x'; 40_000]].concat()
+    let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    let noise = std::iter::successors(Some(number as u64), next).map(|state| state.to_be_bytes()[0]);
+    [format!("message {number:06} ").into_bytes(), noise.take(8000).collect(), vec![b'x'; 32_000]].concat()
 }
 
 fn number_of(content: &[u8]) -> usize {

@@ -51,13 +51,17 @@ impl FormatFile {
         }
     }
 
+    pub(super) fn version(&self) -> ClusterVersion {
+        self.version.load(Ordering::Relaxed)
+    }
+
     /// Records a cluster version durably. Must be called before data of this version is written. Returns whether it
     /// is higher than before.
     ///
     /// # Errors
     /// If the file cannot be written, or this release does not support the version.
     pub fn raise(&self, version: ClusterVersion) -> Result<bool, StorageError> {
-        if version <= self.version.load(Ordering::Relaxed) {
+        if version <= self.version() {
             return Ok(false);
         }
         if version > versions::NEWEST {

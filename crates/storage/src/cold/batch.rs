@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::keys;
 use super::large_chunks::{LargeChunk, is_file};
+use super::{compression, keys};
 
 /// Range that covers all chunks of a queue.
 pub(super) const ALL_SEQS: Range<u64> = 0..u64::MAX;
@@ -139,7 +139,8 @@ impl ColdBatch {
         self.put_part(queue, first_seq, front, records);
     }
 
-    /// Writes a part of a chunk under its own number. Only the first part may be large.
+    /// Writes a part of a chunk under its own number. Only the first part may be large, and none may begin with
+    /// four bytes 0xff.
     pub fn put_part(&mut self, queue: u64, first_seq: u64, front: Vec<u8>, records: Bytes) {
         if is_file(&records) {
             let deletions_before = self.deleted_chunks.len();
@@ -210,6 +211,18 @@ impl ColdBatch {
     /// Writes a row with its stored key.
     pub(super) fn put_row(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.push(ChangeKind::Put, family, key, value);
+    }
+
+    /// Replaces each chunk by its compressed form, if it has one.
+    pub(super) fn compress_chunks(&mut self) {
+        let mut buffer = Vec::new();
+        for change in &mut self.changes {
+            let front = &self.bytes[change.split..change.end];
+            if let Some(compressed) = compression::compress(front, &change.records, &mut buffer) {
+                self.records_bytes = self.records_bytes + compressed.len() - change.records.len();
+                (change.end, change.records) = (change.split, compressed.into());
+            }
+        }
     }
 
     /// Chunks that are stored as files.

@@ -3,6 +3,7 @@
 //! - `keys`: keys of each column family
 //! - `batch`: atomic batches of changes
 //! - `read`: queries
+//! - `compression`: the stored form of chunks
 //! - `large_chunks`: chunks stored as files
 //! - `snapshot`, `restore`: snapshots of queues for other nodes
 //! - `engine`: the key-value store; `rocks`: RocksDB; `simulated`: memory, for tests
@@ -11,6 +12,7 @@
 //! the written batches, each of them complete. The log replays the rest.
 
 mod batch;
+mod compression;
 mod engine;
 mod keys;
 mod large_chunks;
@@ -30,12 +32,15 @@ mod tests;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use warren_core::broker::versions;
+
 pub use batch::ColdBatch;
 pub use restore::SnapshotRestore;
 pub use simulated::MemoryFiles;
 pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};
 
 use super::error::StorageError;
+use super::format_file::FormatFile;
 use batch::Family;
 use engine::Engine;
 use large_chunks::LargeChunks;
@@ -62,6 +67,8 @@ pub struct ColdStore {
     engine: Box<dyn Engine>,
     dir: PathBuf,
     large_chunks: LargeChunks,
+    /// Says which formats may be written. Without it, these are the oldest ones.
+    format: Option<Arc<FormatFile>>,
 }
 
 impl std::fmt::Debug for ColdStore {
@@ -82,14 +89,23 @@ impl ColdStore {
     fn with_engine(engine: impl Engine + 'static, dir: &Path) -> Result<Self, StorageError> {
         let is_listed = |queue, first| Ok(engine.get(Family::Chunks, &keys::chunk(queue, first))?.is_some());
         let large_chunks = LargeChunks::open(dir.join("large"), is_listed)?;
-        Ok(Self { engine: Box::new(engine), dir: dir.to_path_buf(), large_chunks })
+        Ok(Self { engine: Box::new(engine), dir: dir.to_path_buf(), large_chunks, format: None })
+    }
+
+    /// Lets the store write the newest formats that `format` allows, also when its version rises later.
+    #[must_use]
+    pub fn with_format(self, format: Arc<FormatFile>) -> Self {
+        Self { format: Some(format), ..self }
     }
 
     /// Applies all changes of a batch atomically. They are visible to readers when this returns.
     ///
     /// # Errors
     /// When RocksDB fails. All later writes fail too, until the store is opened again.
-    pub fn write(&self, batch: ColdBatch) -> Result<(), StorageError> {
+    pub fn write(&self, mut batch: ColdBatch) -> Result<(), StorageError> {
+        if self.format.as_ref().is_some_and(|format| format.version() >= versions::COMPRESSED_CHUNKS) {
+            batch.compress_chunks();
+        }
         let _lock = self.large_chunks.lock_for_write();
         self.large_chunks.write(batch.large_chunks())?;
         self.engine.write(&batch)?;

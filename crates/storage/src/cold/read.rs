@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::engine::{ColdRow, ColdRows, KeyRange};
-use super::{ColdStore, batch::Family, keys, malformed};
+use super::{ColdStore, batch::Family, compression, keys, malformed};
 use crate::error::StorageError;
 
 impl ColdStore {
@@ -15,7 +15,15 @@ impl ColdStore {
         if let Some(chunk) = self.large_chunks.get(queue, first_seq)? {
             return Ok(Some(chunk));
         }
-        Ok(self.engine.get(Family::Data, &keys::chunk(queue, first_seq))?.map(Bytes::from))
+        let Some(stored) = self.engine.get(Family::Data, &keys::chunk(queue, first_seq))? else {
+            return Ok(None);
+        };
+        let damaged = || StorageError::Corrupt {
+            path: self.dir.clone(),
+            offset: 0,
+            reason: "a chunk cannot be decompressed".to_owned(),
+        };
+        Ok(Some(compression::decompress(stored).ok_or_else(damaged)?.into()))
     }
 
     /// Returns all rows of the topology, ordered by key.

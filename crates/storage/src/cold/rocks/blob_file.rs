@@ -12,6 +12,7 @@ use std::{fs, path::Path};
 
 use crc32c::crc32c;
 
+use crate::cold::compression::decompress_after;
 use crate::error::StorageError;
 
 const MAGIC: u32 = 0x0024_8f37;
@@ -85,23 +86,28 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Decompresses an LZ4 block that follows its uncompressed length.
+/// Decompresses an LZ4 block that follows its uncompressed length. Only files of cluster version 1 have these.
 fn decompress(mut bytes: &[u8]) -> Option<Vec<u8>> {
     let length = prost::decode_length_delimiter(&mut bytes).ok()?;
-    // LZ4 compresses at most 255 times.
-    let length = (length <= bytes.len().saturating_mul(255)).then_some(length)?;
-    lz4_flex::block::decompress(bytes, length).ok().filter(|value| value.len() == length)
+    decompress_after(&[], bytes, length)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cold::{ColdBatch, ColdOptions, ColdStore};
+    use crate::cold::{ColdBatch, ColdOptions, ColdStore, batch::Family, rocks::Rocks};
 
     #[test]
     fn blobs_written_by_rocksdb_are_read_back() {
+        ["kNoCompression", "kLZ4Compression"].into_iter().for_each(write_and_read);
+    }
+
+    fn write_and_read(compression: &str) {
         let dir = tempfile::tempdir().unwrap();
-        let store = ColdStore::open(dir.path(), &ColdOptions::default()).unwrap();
+        let rocks = Rocks::open(dir.path(), &ColdOptions::default()).unwrap();
+        let options = [("blob_compression_type", compression)];
+        rocks.db.set_options_cf(rocks.family(Family::Data).unwrap(), &options).unwrap();
+        let store = ColdStore::with_engine(rocks, dir.path()).unwrap();
         let mut state = 1u64;
         let mut random = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

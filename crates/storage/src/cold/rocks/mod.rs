@@ -148,6 +148,9 @@ impl Engine for Rocks {
                 let family = families[*family as usize];
                 let stored = |key: &[u8]| [prefix, key].concat();
                 match operation {
+                    BatchOperation::Put(key, [whole, []] | [[], whole]) => {
+                        writes.put_cf(family, stored(key), whole)
+                    }
                     BatchOperation::Put(key, parts) => {
                         value.clear();
                         parts.iter().for_each(|part| value.extend_from_slice(part));

@@ -2,10 +2,10 @@
 
 use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options};
 
-use crate::cold::{ColdOptions, batch::Family};
+use crate::cold::{ColdOptions, batch::Family, compression::COMPRESSED_BYTES_MIN};
 
-/// Values of at least this size are stored in blob files.
-const BLOB_BYTES_MIN: u64 = 4 << 10;
+/// Values of at least this size are stored in blob files. They are compressed already, if that is possible.
+const BLOB_BYTES_MIN: u64 = COMPRESSED_BYTES_MIN as u64;
 /// A blob file is deleted when it contains no live value, so small files are deleted sooner.
 const BLOB_FILE_BYTES: u64 = 32 << 20;
 
@@ -66,7 +66,7 @@ fn set_blobs(options: &mut Options) {
     options.set_enable_blob_files(true);
     options.set_min_blob_size(BLOB_BYTES_MIN);
     options.set_blob_file_size(BLOB_FILE_BYTES);
-    options.set_blob_compression_type(DBCompressionType::Lz4);
+
     // Automatic garbage collection would move the oldest part of a long backlog at every compaction. See
     // `compaction`.
     options.set_enable_blob_gc(false);

@@ -18,7 +18,9 @@ use rocksdb::DB;
 
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
 use crate::cold::engine::{ColdRows, Engine, View};
-use crate::cold::{ColdBatch, ColdOptions, ColdStore, batch::Family, keys, malformed};
+use crate::cold::{
+    ColdBatch, ColdOptions, ColdStore, batch::Family, compression::decompress, keys, malformed,
+};
 use crate::{
     error::StorageError,
     lock::{create_dir, sync_dir},
@@ -175,7 +177,8 @@ fn copy_readable(
     let mut other_parts = BTreeSet::new();
     copy_parts(dir, &old, &new, first_parts, &mut |key, part| {
         let Ok((queue, first)) = chunk_key(key) else { return };
-        let others = (1..part_count(part)).map(|number| keys::chunk(queue, first.saturating_add(number)));
+        let others = (1..decompress(part.to_vec()).map_or(1, |part| part_count(&part)))
+            .map(|number| keys::chunk(queue, first.saturating_add(number)));
         other_parts.extend(others.map(Box::<[u8]>::from));
     })?;
     copy_parts(dir, &old, &new, other_parts.into_iter().map(Ok), &mut |_, _| {})?;
@@ -304,7 +307,7 @@ mod tests {
             batch.put_metadata(&keys::queue(queue), b"row");
             batch.put_queue(queue, b"row");
             batch.put_chunk(queue, 1, b"descriptor", b"1 small");
-            batch.put_chunk(queue, 2, b"descriptor", &[b'2'; 50_000]);
+            batch.put_records(queue, 2, b"descriptor", vec![b'2'; 50_000], vec![b'y'; 50_000].into());
             batch.put_part(queue, 3, vec![b'x'; 50_000], Bytes::new());
             if queue == 2 {
                 batch.put_records(queue, 4, b"descriptor", Vec::new(), Bytes::from(vec![b'1'; 5 << 20]));
@@ -313,6 +316,7 @@ mod tests {
                 batch.delete_chunk(1, 1);
                 batch.put_descriptor(2, 1, b"changed");
             }
+            batch.compress_chunks();
             store.write(batch).unwrap();
             store.flush().unwrap();
         }
