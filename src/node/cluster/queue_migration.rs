@@ -6,6 +6,8 @@
 //! is in the predecessor, in the successor or in both, and the order is kept. The successor places
 //! transferred messages before its own and marks them as redelivered.
 //!
+//! A queue that drops duplicates first sends its IDs and producers (`broker::queue`, module `migration`).
+//!
 //! The transfer continues while both queues exist, because a node that learns of the migration late may still
 //! publish to the predecessor.
 
@@ -13,17 +15,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinSet;
 
-use crate::broker::batch::{self};
+use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId};
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
+use crate::broker::queue::{
+    ConsumerId, ConsumerSpec, Delivery, Operation, OperationResult, QueueCounts, SeqRange, wrap_migrated,
+};
 use crate::broker::topology::{Command, QueueEntry};
+use crate::broker::versions;
 use crate::node::admin::events::topology::INTERNAL_USER;
 use crate::node::cluster::handle::Cluster;
-use crate::node::inputs::{ClientInput, ClientLink};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse};
 use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
@@ -47,10 +52,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     let permits = Arc::new(Semaphore::new(MIGRATIONS_MAX));
     let home = Home::Node(cluster.own_node());
-    let needs_task =
-        |queue: &QueueEntry| queue.home == home && (queue.successor.is_some() || queue.needs_migration());
     let (mut tasks, mut started) = (JoinSet::new(), BTreeSet::new());
     loop {
+        let version = shared.topology().cluster_version();
+        let needs_task = |queue: &QueueEntry| {
+            queue.home == home && (queue.successor.is_some() || queue.needs_migration(version))
+        };
         let queues = shared.topology().all_queues();
         for queue in queues.iter().filter(|queue| needs_task(queue)) {
             if started.insert(queue.id) {
@@ -95,7 +102,7 @@ async fn ensure_successor(shared: &Shared, id: QueueId) -> Option<(Arc<QueueEntr
             if let Some(successor) = topology.successor_of(id) {
                 return Some((Arc::clone(predecessor), Arc::clone(successor)));
             }
-            if !predecessor.needs_migration() {
+            if !predecessor.needs_migration(topology.cluster_version()) {
                 return None;
             }
         }
@@ -141,10 +148,14 @@ impl Migration {
     /// initial messages have been transferred.
     async fn run(&self, permit: OwnedSemaphorePermit) -> Option<()> {
         self.consume().await?;
-        let (mut permit, mut idle_periods) = (Some(permit), 0);
+        let (mut permit, mut idle_periods, mut are_ids_sent) = (Some(permit), 0, false);
         loop {
-            if self.successor_entry()?.migration.is_none_or(|migration| migration.is_complete) {
+            let successor = self.successor_entry()?;
+            if successor.migration.is_none_or(|migration| migration.is_complete) {
                 permit = None;
+            } else if successor.drops_duplicates() && !are_ids_sent {
+                are_ids_sent = self.transfer_ids().await?;
+                continue;
             }
             match self.next(permit.is_some()).await? {
                 MigrationInput::Messages(deliveries) => {
@@ -212,15 +223,39 @@ impl Migration {
         Some(MigrationInput::Messages(deliveries))
     }
 
+    /// Seals the predecessor, and sends its IDs and producers to the successor. Returns false if that must be repeated.
+    async fn transfer_ids(&self) -> Option<bool> {
+        // Publishes that are still in flight would be rejected.
+        sleep_unless_stopped(&self.shared, IDLE_BEFORE_COMPLETE).await?;
+        let (reply, result) = oneshot::channel();
+        let seal = ShardInput::Operate(self.predecessor.id, Box::new((Operation::Seal, Vec::new())), reply);
+        self.shared.shard(self.predecessor.target()).push(seal);
+        // The reply waits for the log, so the successor learns no ID of a message that a crash can lose.
+        let OperationResult::Sealed(records) = result.await.ok()?? else { return Some(false) };
+        let targets = [self.successor_entry()?.target()];
+        let mut items = batch::messages(&records).peekable();
+        while items.peek().is_some() {
+            let mut transfers = TaskTransfers::new(PublishSource::DeadLetters);
+            items.by_ref().take(BATCH_MESSAGES.into()).for_each(|item| transfers.add(&targets, &item, 0));
+            if !self.store(transfers).await? {
+                return Some(false);
+            }
+        }
+        Some(true)
+    }
+
     /// Publishes messages to the successor and acknowledges them after its confirm.
     async fn transfer(&self, deliveries: &[Delivery]) -> Option<()> {
         let targets = [self.successor_entry()?.target()];
         let mut transfers = TaskTransfers::new(PublishSource::DeadLetters);
-        let (mut ranges, mut bytes) = (Vec::<SeqRange>::new(), 0);
+        let (mut ranges, mut bytes, mut header) = (Vec::<SeqRange>::new(), 0, Vec::new());
+        let wraps = self.shared.topology().cluster_version() >= versions::FULL_MIGRATION;
         for delivery in deliveries {
             for entry in &delivery.entries {
                 let record = delivery.data.get(entry.offset as usize..)?;
                 let (message, length) = batch::read(record)?;
+                let message =
+                    if wraps { wrap_migrated(entry, &record[..length], &mut header) } else { message };
                 transfers.add(&targets, &message, batch::copies(record));
                 bytes += length;
                 match ranges.last_mut() {
@@ -229,6 +264,15 @@ impl Migration {
                 }
             }
         }
+        let (queue, consumer) = (self.predecessor.target(), self.consumer);
+        let kind = if self.store(transfers).await? { Settlement::Ack } else { Settlement::Requeue };
+        self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
+        self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
+        Some(())
+    }
+
+    /// Sends records, and returns whether the successor has stored them all. A failure is reported after a delay.
+    async fn store(&self, mut transfers: TaskTransfers) -> Option<bool> {
         // Dead letters wait for their group as long as necessary, and a successor refuses none.
         let stored = async {
             transfers.send(&self.shared).await;
@@ -238,15 +282,11 @@ impl Migration {
             () = stored => {}
             () = self.shared.stopped() => return None,
         }
-        let (queue, consumer) = (self.predecessor.target(), self.consumer);
         let is_stored = transfers.outcomes().iter().all(|outcome| *outcome == Some(TransferOutcome::Stored));
         if !is_stored {
             sleep_unless_stopped(&self.shared, RETRY_DELAY).await?;
         }
-        let kind = if is_stored { Settlement::Ack } else { Settlement::Requeue };
-        self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
-        self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
-        Some(())
+        Some(is_stored)
     }
 
     /// Marks the migration as complete, so that the successor delivers its own messages. If that fails, it is

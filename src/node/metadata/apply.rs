@@ -82,7 +82,11 @@ impl MetadataGroup {
     fn apply_new_policies(&mut self, steps: &mut [(MetadataEntry, EntryEffects)]) {
         let policy_commands = steps.iter_mut().filter(|(entry, _)| {
             let MetadataCommand::Topology(command) = &entry.command else { return false };
-            matches!(command, Command::SetPolicy { .. } | Command::ClearPolicy { .. })
+            // In a new cluster version, policies can migrate more queues.
+            matches!(
+                command,
+                Command::SetPolicy { .. } | Command::ClearPolicy { .. } | Command::RaiseClusterVersion { .. }
+            )
         });
         let mut outcomes: Vec<_> = policy_commands.filter_map(|(_, step)| step.outcomes.last_mut()).collect();
         if outcomes.is_empty() {

@@ -58,6 +58,8 @@ pub enum Role {
     /// A committed message between its exchange and a target queue. Instead of an arrival time it has a number by
     /// which the queue recognises a repetition.
     Committed = 9,
+    /// Contains a message, an ID or a producer on the way from a migrated queue to its successor.
+    Migrated = 10,
 }
 
 impl Role {
@@ -73,6 +75,7 @@ impl Role {
             7 => Self::Rollback,
             8 => Self::Reason,
             9 => Self::Committed,
+            10 => Self::Migrated,
             _ => Self::Message,
         }
     }

@@ -26,6 +26,9 @@ pub const REPLICATED_EXCHANGES: ClusterVersion = 2;
 /// Transfers from a group to other queues name the term of its leader.
 pub const NAMED_LEADERS: ClusterVersion = 2;
 
+/// Migrations to replicated queues carry requeue counts, IDs and producers, and any number of priorities.
+pub const FULL_MIGRATION: ClusterVersion = 2;
+
 /// The newest version that this release supports.
 pub const NEWEST: ClusterVersion = 2;
 /// The oldest version that this release supports.

@@ -117,6 +117,11 @@ impl IdCache {
         self.ids.get(id).map(|cached| cached.lifetime)
     }
 
+    /// Returns all IDs, the oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], Lifetime)> {
+        self.by_stamp.values().filter_map(|id| Some((&**id, self.lifetime(id)?)))
+    }
+
     /// Adds an ID. Appends an entry to `log` if the ID must survive a restart.
     pub fn record(&mut self, id: Id, lifetime: Lifetime, is_durable: bool, log: &mut Vec<u8>) {
         let stamp = self.next_stamp;

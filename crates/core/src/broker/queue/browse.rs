@@ -125,5 +125,5 @@ impl BrowsedMessage {
 /// Whether a message existed when the queue returned these [`BrowsePage::ends`].
 #[must_use]
 pub fn is_before_ends(seq: u64, ends: &[u64]) -> bool {
-    ends.iter().find(|end| super::lanes::is_same_lane(**end, seq)).is_some_and(|end| seq < *end)
+    ends.iter().any(|end| super::lanes::is_same_lane(*end, seq) && seq < *end)
 }

@@ -127,7 +127,7 @@ impl Queue {
             self.serve_consumers(effects);
         }
         // Deliver before enforcing the limits, which may be 0.
-        if self.are_deliveries_recovering {
+        if self.are_deliveries_recovering || self.may_have_duplicates() {
             self.is_enforcing_limits = true;
         } else if self.is_enforcing_limits || self.dead_letters.has_many(&self.states) {
             self.enforce_limits(arrived, effects);
@@ -207,7 +207,10 @@ impl Queue {
                 self.ids.clear(&self.options, effects);
             }
             QueueCommand::Touch => self.last_used_ms = now_ms,
-            QueueCommand::SetOptions(options) => self.change_options(*options, now_ms),
+            QueueCommand::SetOptions(options) => {
+                self.change_options(*options, now_ms);
+                self.check_stored_publishes(now_ms, effects);
+            }
             QueueCommand::ResendDeadLetter(seq, reason) => {
                 self.dead_letters.resend(&self.states, seq, reason, effects);
             }
@@ -252,7 +255,7 @@ impl Queue {
         if self.are_deliveries_recovering {
             return None;
         }
-        if self.is_enforcing_limits && self.can_enforce_limits()
+        if self.is_enforcing_limits && self.can_enforce_limits() && !self.may_have_duplicates()
             || self.dead_letters.can_continue(&self.states)
         {
             return Some(0);

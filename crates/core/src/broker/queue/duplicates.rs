@@ -2,21 +2,27 @@
 
 use bytes::Bytes;
 
+use super::migration::MigratedItem;
 use super::states::MessageStates;
-use super::{Effect, Options};
+use super::{Effect, MigrationState, Options};
 use crate::broker::batch::{self, Batch};
 use crate::broker::deduplication::{Deduplication, Id, IdCache, Lifetime};
 use crate::broker::maps::Set;
 use crate::protocol::properties::Properties;
 
+/// Stands for the number of a message that is still in the predecessor of a migrated queue.
+const IN_PREDECESSOR: u64 = u64::MAX;
+
 #[derive(Debug, Default)]
 pub(super) struct MessageIds {
     /// Present if the queue or its exchange uses deduplication.
     cache: Option<Box<IdCache>>,
+    is_migration_complete: bool,
 }
 
 impl MessageIds {
     pub(super) fn resize(&mut self, options: &Options) {
+        self.is_migration_complete = options.migration == MigrationState::Complete;
         let size =
             options.deduplication.as_ref().map(|deduplication| deduplication.size).or(options.id_cache_size);
         match size {
@@ -28,6 +34,7 @@ impl MessageIds {
     pub(super) fn contains(&self, states: &MessageStates, id: &[u8], now_ms: u64) -> bool {
         match self.cache.as_ref().and_then(|id_cache| id_cache.lifetime(id)) {
             Some(Lifetime::UntilMs(at_ms)) => at_ms > now_ms,
+            Some(Lifetime::WhileQueued(IN_PREDECESSOR)) => !self.is_migration_complete,
             // Clients have settled a message that is being dead-lettered. Its successor must not be lost.
             Some(Lifetime::WhileQueued(seq)) => {
                 states.messages.is_alive(seq)
@@ -71,13 +78,14 @@ impl MessageIds {
     }
 
     /// Adds the IDs of enqueued messages, whose numbers start with `first`, to the cache. Returns the entries
-    /// for the log.
+    /// for the log. IDs of migrated messages have arrived before them, and keep their age and expiry.
     pub(super) fn record_batch(
         &mut self,
         states: &MessageStates,
         options: &Options,
         first: u64,
         batch: &Batch,
+        is_migrated: bool,
         now_ms: u64,
     ) -> Bytes {
         let (Some(deduplication), Some(id_cache)) = (&options.deduplication, &mut self.cache) else {
@@ -89,7 +97,10 @@ impl MessageIds {
             let headers = Properties::parse(message.header).ok().and_then(|properties| properties.headers);
             if let Some(id) = deduplication.message_id(headers) {
                 let is_durable = options.durable && message.persistent;
-                id_cache.record(id, deduplication.lifetime(seq, headers, now_ms), is_durable, &mut log);
+                let lifetime = deduplication.lifetime(seq, headers, now_ms);
+                if !is_migrated || lifetime == Lifetime::WhileQueued(seq) {
+                    id_cache.record(id, lifetime, is_durable, &mut log);
+                }
             }
             records = records.get(length..).unwrap_or_default();
             seq += 1;
@@ -101,7 +112,10 @@ impl MessageIds {
     /// Removes IDs of messages that are not in the queue any more.
     pub(super) fn remove_settled(&mut self, states: &MessageStates) {
         if let Some(id_cache) = &mut self.cache {
-            id_cache.remove_settled(|seq| states.messages.is_alive(seq));
+            id_cache.remove_settled(|seq| match seq {
+                IN_PREDECESSOR => !self.is_migration_complete,
+                seq => states.messages.is_alive(seq),
+            });
         }
     }
 
@@ -157,6 +171,23 @@ impl MessageIds {
         log_ids(options, log, effects);
     }
 
+    /// Returns the valid IDs for a successor, the oldest first.
+    pub(super) fn export(&self, states: &MessageStates, now_ms: u64) -> impl Iterator<Item = MigratedItem> {
+        let all = self.cache.iter().flat_map(|id_cache| id_cache.iter());
+        all.filter(move |(id, _)| self.contains(states, id, now_ms)).map(|(id, lifetime)| match lifetime {
+            Lifetime::UntilMs(at_ms) => MigratedItem::Id(id.to_vec(), Some(at_ms)),
+            Lifetime::WhileQueued(_) => MigratedItem::Id(id.to_vec(), None),
+        })
+    }
+
+    /// Adds an ID of the predecessor, and appends an entry to `log`.
+    pub(super) fn import(&mut self, id: Id, expires_at_ms: Option<u64>, log: &mut Vec<u8>) {
+        if let Some(id_cache) = &mut self.cache {
+            let lifetime = expires_at_ms.map_or(Lifetime::WhileQueued(IN_PREDECESSOR), Lifetime::UntilMs);
+            id_cache.record(id, lifetime, true, log);
+        }
+    }
+
     /// Forgets the oldest IDs until the others need at most this much memory.
     pub(super) fn forget(&mut self, options: &Options, bytes_max: usize, effects: &mut Vec<Effect>) {
         let Some(id_cache) = &mut self.cache else { return };
@@ -199,7 +230,7 @@ impl MessageIds {
     }
 }
 
-fn log_ids(options: &Options, log: Vec<u8>, effects: &mut Vec<Effect>) {
+pub(super) fn log_ids(options: &Options, log: Vec<u8>, effects: &mut Vec<Effect>) {
     if options.durable && !log.is_empty() {
         effects.push(Effect::LogIds(log));
     }

@@ -4,9 +4,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::keyed::{GroupStats, KeyedDelivery, TenantStats, is_stalled};
+use super::migration::MigratedItem;
 use super::named::{FailedResolutions, NamedMessages, WaitingStats};
-use super::producers::{ProducerStats, SequenceChecker, Sequences};
+use super::producers::{ProducerStats, Producers, SequenceChecker, Sequences};
 use super::stream::{Stream, StreamQueue, StreamStats, accepts_name, offset_of};
+use super::tables::Change;
 use super::{Effect, Operation, OperationResult, Queue, QueueCommand};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::{self, Batch, Message, Role};
@@ -75,6 +77,7 @@ impl Queue {
             self.configure_features(now_ms);
         }
         self.features.set_time(now_ms);
+        self.check_stored_publishes(now_ms, effects);
         let (event, ranges) = match command {
             QueueCommand::Enqueue(batch) => return QueueCommand::Enqueue(self.adapt_batch(batch)),
             QueueCommand::EnqueueMoved(batch) => return QueueCommand::EnqueueMoved(self.adapt_batch(batch)),
@@ -284,8 +287,23 @@ impl Queue {
                 Some(Result::Done(self.reschedule(&records, delay_ms, now_ms, effects)))
             }
             Operation::Check(_) => Some(self.named().check_now(records, effects)),
+            Operation::Seal => Some(self.seal(now_ms)),
         };
         result.unwrap_or(Result::NotFound)
+    }
+
+    fn seal(&mut self, now_ms: u64) -> OperationResult {
+        self.tables.change(&mut self.states, &self.options, Change::Seal);
+        if self.states.reservations.iter().next().is_some() {
+            return OperationResult::Conflict("a commit is in progress".to_owned());
+        }
+        let producers = self.tables.producers().into_iter().flat_map(Producers::iter);
+        let producers = producers.map(|(name, known)| MigratedItem::Producer(name.to_vec(), known.clone()));
+        let (mut records, mut header) = (Vec::new(), Vec::new());
+        for item in self.ids.export(&self.states, now_ms).chain(producers).chain([MigratedItem::EndOfIds]) {
+            item.to_message(&mut header, &[]).encode(&mut records);
+        }
+        OperationResult::Sealed(records)
     }
 
     /// Returns how many of the messages were still waiting.

@@ -2,14 +2,14 @@
 //!
 //! In a queue with priorities, the upper eight bits of a message number contain the inverted priority.
 //! Ascending numbers are therefore the order of delivery, also for chunks, due times and requeued messages.
-//! Lanes are created on first use.
+//! Lanes are created on first use. A migrated queue with very many priorities uses nine bits, see `migration`.
 
 use std::collections::VecDeque;
 
 use super::segment::{Segment, StoreState};
 
 /// Number of lower bits in a message number that count messages.
-const COUNT_BITS: u32 = 56;
+pub(super) const COUNT_BITS: u32 = 56;
 const COUNT_MAX: u64 = (1 << COUNT_BITS) - 1;
 /// Number of empty lanes that an empty queue keeps for reuse.
 const IDLE_LANES_MAX: usize = if crate::HAS_SMALL_LIMITS { 2 } else { 16 };
@@ -102,6 +102,8 @@ pub(super) struct Lanes {
     others: Vec<Lane>,
     /// Whether message numbers contain the priority.
     is_split: bool,
+    /// Whether each priority has two lanes, with half of its message numbers each.
+    is_halved: bool,
     /// Minimum counter for new lanes, because a dropped lane may have used all lower numbers.
     floor: u64,
     /// Replicated queues keep all lanes. Otherwise the next message number would depend on which lanes a
@@ -120,6 +122,20 @@ impl Lanes {
 
     pub(super) fn is_split(&self) -> bool {
         self.is_split
+    }
+
+    pub(super) fn is_halved(&self) -> bool {
+        self.is_halved
+    }
+
+    /// Must precede [`Self::split`].
+    pub(super) fn set_halved(&mut self, is_halved: bool) {
+        self.is_halved = is_halved;
+    }
+
+    /// Returns the number of lower bits in a message number that count the messages of its lane.
+    pub(super) fn count_bits(&self) -> u32 {
+        COUNT_BITS - u32::from(self.is_halved)
     }
 
     pub(super) fn floor(&self) -> u64 {
@@ -179,7 +195,7 @@ impl Lanes {
     /// Returns the lane for this message number and creates it if necessary. A new lane starts after all
     /// numbers that an earlier one may have used.
     pub(super) fn lane_or_new(&mut self, seq: u64) -> usize {
-        let base = seq >> COUNT_BITS << COUNT_BITS;
+        let base = seq >> self.count_bits() << self.count_bits();
         let lane = self.lane_of(seq);
         if !self.is_split || self.get(lane).base == base {
             return lane;
@@ -269,7 +285,7 @@ impl Lanes {
 }
 
 /// Returns the lowest message number of a priority.
-fn base_of(priority: u8) -> u64 {
+pub(super) fn base_of(priority: u8) -> u64 {
     u64::from(u8::MAX - priority) << COUNT_BITS
 }
 

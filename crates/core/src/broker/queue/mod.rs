@@ -15,7 +15,7 @@
 //!
 //! - `states`: the messages, and which of them are ready, unacknowledged or withheld; length limits
 //! - `messages`, `segment`, `bits`, `requeues`, `body_lengths`: messages in memory and data about each
-//! - `lanes`, `priorities`: one lane per priority; `migration`: lanes for the messages of a predecessor
+//! - `lanes`, `priorities`: one lane per priority; `migration`: messages and IDs of a predecessor
 //! - `reservation`: message numbers for open transactions
 //! - `consumers`, `turns`, `prefetch`: consumer capacity and order
 //! - `delivery`, `settling`: from ready to unacknowledged, and from there on
@@ -91,7 +91,7 @@ pub use effect::Notice;
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, RequeueRun, RetryRun, SeqRange};
 pub use features::FeatureStats;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
-pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState};
+pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState, wrap_migrated};
 pub use named::{WaitingStats, commit_key};
 pub use operations::{Operation, OperationResult};
 pub use options::Options;
@@ -172,6 +172,7 @@ impl Queue {
     /// before the first delivery.
     pub fn set_options(&mut self, options: Options) {
         if options.priorities.is_some() || options.migration != MigrationState::None {
+            self.states.messages.lanes.set_halved(options.has_halved_lanes());
             self.states.messages.lanes.split();
         }
         self.consumers.set_single_active(options.single_active_consumer, options.yields_to_priority);

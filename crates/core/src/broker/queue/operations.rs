@@ -34,6 +34,8 @@ pub enum Operation {
     Reschedule(String, u64),
     /// Send a check for the half message with this ID.
     Check(String),
+    /// Reject all further publishes, and return the IDs and producers for the successor.
+    Seal,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -51,6 +53,8 @@ pub enum OperationResult {
     Groups(Vec<GroupInfo>),
     Tenants(Vec<TenantInfo>),
     Producers(Vec<ProducerInfo>),
+    /// Records to send to the successor as dead letters.
+    Sealed(Vec<u8>),
 }
 
 /// Returns the `count` items with the lowest keys, in order. There may be a million others.

@@ -65,11 +65,6 @@ impl Options {
         self.priorities.filter(|_| self.settings().groups.is_none())
     }
 
-    /// Returns the priority of the lane for published messages of this priority.
-    pub(super) fn lane_priority(&self, priority: u8) -> u8 {
-        if self.migration == MigrationState::None { priority } else { priority.saturating_mul(2) }
-    }
-
     pub(super) fn detects_gaps(&self) -> bool {
         self.settings().producers.is_some_and(|settings| settings.detects_gaps)
     }

@@ -3,14 +3,18 @@
 //! A batch passes these steps, and each may divide it: requests for named messages or producer sequences,
 //! deduplication, length limits, and the choice of lanes.
 
+use bytes::Bytes;
+
+use super::duplicates::log_ids;
 use super::keyed::OVERFLOW_LANE;
-use super::migration::MIGRATED_LANE;
+use super::lanes::base_of;
+use super::migration::{MigratedItem, UNCHECKED_BYTES_MAX};
 use super::priorities::{split, split_by_priority, summarize_priorities};
 use super::segment::to_usize;
 use super::states::MessageStates;
 use super::tables::Change;
-use super::{Effect, MIGRATED_PRIORITY_MAX, MigrationState, Priorities, Queue};
-use crate::broker::batch::{self, Batch, Role};
+use super::{Effect, MigrationState, Priorities, Queue};
+use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::maps::Set;
 
 impl Queue {
@@ -19,6 +23,10 @@ impl Queue {
     pub(super) fn enqueue_published(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         if self.options.is_delay_queue {
             self.enqueue_named(batch, now_ms, effects);
+        } else if self.tables.is_sealed() {
+            effects.push(Effect::PublishRejected { position: 0, count: batch.count, records: batch.records });
+        } else if self.awaits_ids() {
+            self.enqueue_unchecked(batch, now_ms, effects);
         } else if self.options.settings().producers.is_some() {
             self.enqueue_in_sequence(&batch, now_ms, effects);
         } else {
@@ -84,21 +92,81 @@ impl Queue {
         }
     }
 
+    /// Whether the queue lacks IDs or producers of its predecessor to recognise duplicates.
+    #[inline]
+    fn awaits_ids(&self) -> bool {
+        self.options.migration == MigrationState::InProgress
+            && self.drops_duplicates()
+            && !self.tables.migration().is_some_and(|migration| migration.has_ids)
+    }
+
+    /// Whether there are unchecked messages. They must not displace others at a length limit.
+    #[inline]
+    pub(super) fn may_have_duplicates(&self) -> bool {
+        !self.tables.unchecked().is_empty()
+    }
+
+    /// Enqueues publishes, and keeps their headers for [`Self::check_stored_publishes`].
+    fn enqueue_unchecked(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        if self.tables.unchecked().len() > UNCHECKED_BYTES_MAX {
+            return effects.push(Effect::PublishRejected {
+                position: 0,
+                count: batch.count,
+                records: batch.records,
+            });
+        }
+        let (before, mut headers) = (effects.len(), Vec::new());
+        self.enqueue_within_limits(&batch.into_persistent(), 0, now_ms, effects);
+        for effect in &effects[before..] {
+            let Effect::LogEnqueue { first, records, .. } = effect else { continue };
+            for (seq, Message { header, .. }) in (*first..).zip(batch::messages(records)) {
+                Message { header, enqueued_ms: seq, persistent: true, ..Message::default() }
+                    .encode(&mut headers);
+            }
+        }
+        self.tables.change(&mut self.states, &self.options, Change::Unchecked(headers));
+    }
+
+    /// Records the IDs and numbers of unchecked messages and drops the duplicates, as soon as that is possible.
+    pub(super) fn check_stored_publishes(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        if !self.may_have_duplicates() || self.awaits_ids() {
+            return;
+        }
+        let mut rest = Batch::parse(self.tables.unchecked().to_vec().into()).unwrap_or_default();
+        self.tables.change(&mut self.states, &self.options, Change::Checked);
+        while let Some(first) = batch::summarize(&rest.records).map(|record| record.enqueued_ms) {
+            let mut seqs = first..=u64::MAX;
+            let run = rest.split_while(|message| seqs.next() == Some(message.enqueued_ms));
+            let mut duplicates =
+                self.ids.record_transaction(&self.states, &self.options, first, &run, now_ms, effects);
+            duplicates.extend(self.sequences().record_transaction(first, &run, now_ms));
+            for seq in duplicates {
+                if self.states.is_ready(seq) {
+                    self.states.discard_ready(seq);
+                }
+            }
+        }
+    }
+
     /// Enqueues dead letters and messages that have waited in an exchange.
     pub(super) fn enqueue_transferred(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         let count = rest.count;
         loop {
             let committed = rest.split_while(|message| message.role == Role::Committed);
             self.enqueue_committed(committed, now_ms, effects);
+            let migrated = rest.split_while(|message| message.role == Role::Migrated);
+            if migrated.count > 0 {
+                self.receive_migrated(&migrated, now_ms, effects);
+                continue;
+            }
             let position = count - rest.count;
-            let batch = rest.split_while(|message| message.role != Role::Committed);
+            let batch = rest.split_while(|message| !matches!(message.role, Role::Committed | Role::Migrated));
             if batch.count == 0 {
                 return;
             }
             match self.options.migration {
-                MigrationState::InProgress => self.enqueue_migrated(&batch, now_ms, effects),
-                // The predecessor may still send messages. They must not be rejected, because the predecessor
-                // would lose them.
+                MigrationState::InProgress => self.enqueue_migrated(&batch, 0, now_ms, effects),
+                // In cluster version 1 they may be late messages of the predecessor, which would lose rejected ones.
                 MigrationState::Complete => self.enqueue_all(&batch, now_ms, effects),
                 MigrationState::None => self.enqueue_within_limits(&batch, position, now_ms, effects),
             }
@@ -141,19 +209,69 @@ impl Queue {
         }
     }
 
+    /// Adds the messages, IDs and producers that the predecessor has sent. Any of them may be repeated.
+    fn receive_migrated(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        // Consecutive messages with the same requeue count.
+        let mut runs = Vec::<(u16, Vec<u8>)>::new();
+        let (mut seqs, mut ids, awaits_ids) = (Vec::new(), Vec::new(), self.awaits_ids());
+        for Message { header, body, .. } in batch::messages(&batch.records) {
+            let Self { options, states, tables, .. } = self;
+            match MigratedItem::read(header) {
+                Some(MigratedItem::Message { seq, requeues }) => {
+                    if tables.migration().is_some_and(|migration| migration.arrived.get(&seq).is_some()) {
+                        continue;
+                    }
+                    seqs.push(seq);
+                    match runs.last_mut() {
+                        Some((last, records)) if *last == requeues => records.extend_from_slice(body),
+                        _ => runs.push((requeues, body.to_vec())),
+                    }
+                }
+                _ if !awaits_ids => {}
+                Some(MigratedItem::Id(id, expires_at_ms)) => {
+                    self.ids.import(id.into(), expires_at_ms, &mut ids);
+                }
+                Some(MigratedItem::Producer(name, producer)) => {
+                    tables.change(states, options, Change::MigratedProducer(name, producer));
+                }
+                Some(MigratedItem::EndOfIds) => {
+                    tables.change(states, options, Change::MigratedIds);
+                    // The next command follows at once. It finds the new gaps, and checks the stored publishes.
+                    self.reconfigure_features();
+                }
+                None => {}
+            }
+        }
+        log_ids(&self.options, ids, effects);
+        self.counters.messages.publish -= u64::from(batch.count) - seqs.len() as u64;
+        if self.drops_duplicates() {
+            self.tables.change(&mut self.states, &self.options, Change::MigratedMessages(seqs, now_ms));
+        }
+        for (requeues, records) in runs {
+            if let Some(run) = Batch::parse(records.into()) {
+                let run = Batch { has_excess_capacity: true, ..run.into_persistent() };
+                self.enqueue_migrated(&run, requeues, now_ms, effects);
+            }
+        }
+    }
+
     /// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the
     /// predecessor may have delivered them.
-    fn enqueue_migrated(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+    fn enqueue_migrated(&mut self, batch: &Batch, requeues: u16, now_ms: u64, effects: &mut Vec<Effect>) {
         let parts = match self.options.priorities {
             Some(priorities) => split_by_priority(batch, priorities),
             // This selects the first lane, which existing queues on disk use for migrated messages.
-            None => vec![(MIGRATED_PRIORITY_MAX, batch.clone())],
+            None => vec![(u8::MAX, batch.clone())],
         };
         let mut enqueued = Vec::with_capacity(parts.len());
         for (priority, part) in parts {
-            let lane =
-                self.states.messages.lanes.lane_of_priority(priority.saturating_mul(2) | MIGRATED_LANE);
-            enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
+            let lane = self.states.messages.lanes.lane_or_new(self.options.lane_base(priority, true));
+            let (first, count) = (self.store(lane, &part, true, now_ms, effects), u64::from(part.count));
+            if requeues > 0 {
+                self.states.messages.record_requeues(first, first + count, requeues.into());
+                effects.push(Effect::LogRequeues(vec![(first, count, requeues.into())]));
+            }
+            enqueued.push((first, part));
             let lane = self.states.messages.lanes.get_mut(lane);
             lane.redelivered_below = lane.next_seq;
         }
@@ -191,8 +309,8 @@ impl Queue {
 
     fn enqueue_all(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         if self.options.settings().tenants.is_some() {
-            let parts = self.split_by_tenant(batch);
-            self.enqueue_parts(parts, now_ms, effects);
+            let parts = self.split_by_tenant(batch).into_iter().map(|(lane, part)| (base_of(lane), part));
+            self.enqueue_parts(parts.collect(), now_ms, effects);
         } else if let Some(priorities) = self.options.lane_priorities() {
             self.enqueue_by_priority(batch, priorities, now_ms, effects);
         } else {
@@ -215,22 +333,22 @@ impl Queue {
     ) {
         let parts = summarize_priorities(batch, priorities);
         if let [only] = parts.as_slice() {
-            let lane = self.states.messages.lanes.lane_of_priority(self.options.lane_priority(only.priority));
+            let lane = self.states.messages.lanes.lane_or_new(self.options.lane_base(only.priority, false));
             let first = self.enqueue(lane, batch, now_ms, effects);
             self.serve_consumers(effects);
             return self.states.record_due_times(first, batch);
         }
         let parts = split(batch, priorities, &parts)
             .into_iter()
-            .map(|(priority, part)| (self.options.lane_priority(priority), part));
+            .map(|(priority, part)| (self.options.lane_base(priority, false), part));
         self.enqueue_parts(parts.collect(), now_ms, effects);
     }
 
-    /// Enqueues each batch in the lane with its priority.
-    fn enqueue_parts(&mut self, parts: Vec<(u8, Batch)>, now_ms: u64, effects: &mut Vec<Effect>) {
+    /// Enqueues each batch in the lane with its base.
+    fn enqueue_parts(&mut self, parts: Vec<(u64, Batch)>, now_ms: u64, effects: &mut Vec<Effect>) {
         let mut enqueued = Vec::with_capacity(parts.len());
-        for (priority, part) in parts {
-            let lane = self.states.messages.lanes.lane_of_priority(priority);
+        for (base, part) in parts {
+            let lane = self.states.messages.lanes.lane_or_new(base);
             enqueued.push((self.enqueue(lane, &part, now_ms, effects), part));
         }
         self.serve_consumers(effects);
@@ -244,8 +362,24 @@ impl Queue {
     }
 
     fn enqueue(&mut self, lane: usize, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) -> u64 {
+        self.store(lane, batch, false, now_ms, effects)
+    }
+
+    /// Adds messages to a lane and logs them. Returns the number of the first one.
+    fn store(
+        &mut self,
+        lane: usize,
+        batch: &Batch,
+        is_migrated: bool,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> u64 {
         let first = self.states.push(lane, batch, self.has_ready_consumer());
-        let ids = self.ids.record_batch(&self.states, &self.options, first, batch, now_ms);
+        let ids = if self.awaits_ids() {
+            Bytes::new()
+        } else {
+            self.ids.record_batch(&self.states, &self.options, first, batch, is_migrated, now_ms)
+        };
         if self.has_features() {
             self.on_arrival(first, batch, now_ms, effects);
         }
@@ -274,6 +408,9 @@ impl Queue {
     ///
     /// Returns why the queue refuses the messages, as a text that follows its name.
     pub fn reserve(&mut self, batch: &Batch, body_bytes: u64) -> Result<Vec<(u64, Batch)>, String> {
+        if self.tables.is_sealed() {
+            return Err("has just been replaced by a replicated queue".to_owned());
+        }
         let (ready, bytes) = self.states.usage_with_reservations();
         let (ready, bytes) = (ready.saturating_add(batch.count.into()), bytes.saturating_add(body_bytes));
         if self.states.limits().may_reject() && self.states.limits().exceeded_by(ready, bytes) {

@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::migration::{ARRIVED_MAX, MigrationTables};
 use super::named::NameEntry;
-use super::producers::Producers;
+use super::producers::{Producer, Producers};
 use super::recent::Recent;
 use super::states::MessageStates;
 use super::{Effect, Options, SeqRange};
@@ -21,6 +22,7 @@ use crate::broker::codec;
 /// First bytes of a change and of saved tables. Entries of the ID cache, which may follow, begin with lower ones.
 const CHANGE: u8 = 16;
 const SAVED: u8 = 17;
+const SAVED_MIGRATION: u8 = 18;
 
 pub(super) const OUTCOMES_MAX: usize = 1_000_000;
 /// Twice the number of messages that an exchange has in flight.
@@ -49,6 +51,18 @@ pub(super) enum Change<'a> {
     Outcome(NameEntry, u64),
     /// A committed message with this key has arrived at a time.
     Committed(u64, u64),
+    /// The queue has a successor, and rejects publishes from now on.
+    Seal,
+    /// A producer of the predecessor, with its name.
+    MigratedProducer(Vec<u8>, Producer),
+    /// All IDs and producers of the predecessor have arrived.
+    MigratedIds,
+    /// Messages with these numbers in the predecessor have arrived at a time.
+    MigratedMessages(Vec<u64>, u64),
+    /// Adds to [`MigrationTables::unchecked`].
+    Unchecked(Vec<u8>),
+    /// Empties it.
+    Checked,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +86,9 @@ struct Tables {
     released: BTreeSet<u64>,
     outcomes: Recent<[u8; 11], u8>,
     committed: Recent<u64, ()>,
+    /// Saved after the other tables.
+    #[serde(skip)]
+    migration: Option<Box<MigrationTables>>,
     /// Released messages that were still here at the last restart or leader change.
     #[serde(skip)]
     resent: BTreeSet<u64>,
@@ -110,6 +127,22 @@ impl QueueTables {
     /// Present if the queue has ever had tenants.
     pub(super) fn lane_tenants(&self) -> Option<&BTreeMap<u8, Vec<u8>>> {
         self.0.as_ref()?.lane_tenants.as_ref()
+    }
+
+    #[inline]
+    pub(super) fn migration(&self) -> Option<&MigrationTables> {
+        self.0.as_ref()?.migration.as_deref()
+    }
+
+    #[inline]
+    pub(super) fn is_sealed(&self) -> bool {
+        self.migration().is_some_and(|migration| migration.is_sealed)
+    }
+
+    /// Returns [`MigrationTables::unchecked`].
+    #[inline]
+    pub(super) fn unchecked(&self) -> &[u8] {
+        self.migration().map_or(&[], |migration| &migration.unchecked)
     }
 
     pub(super) fn outcome(&self, hash: &[u8; 11]) -> Option<Role> {
@@ -193,6 +226,19 @@ impl QueueTables {
                 tables.outcomes.insert(hash, role, at_ms, OUTCOMES_MAX);
             }
             Change::Committed(key, at_ms) => tables.committed.insert(key, (), at_ms, COMMITTED_MAX),
+            Change::Seal => tables.migration.get_or_insert_default().is_sealed = true,
+            Change::MigratedProducer(name, producer) => {
+                if let Some(producers) = &mut tables.producers {
+                    producers.insert(&name, producer);
+                }
+            }
+            Change::MigratedIds => tables.migration.get_or_insert_default().has_ids = true,
+            Change::MigratedMessages(seqs, at_ms) => {
+                let arrived = &mut tables.migration.get_or_insert_default().arrived;
+                seqs.into_iter().for_each(|seq| arrived.insert(seq, (), at_ms, ARRIVED_MAX));
+            }
+            Change::Unchecked(records) => tables.migration.get_or_insert_default().unchecked.extend(records),
+            Change::Checked => tables.migration.get_or_insert_default().unchecked = Vec::new(),
         }
     }
 
@@ -222,6 +268,7 @@ impl QueueTables {
             tables.released.retain(|seq| states.messages.is_alive(*seq));
             tables.is_unsaved = false;
             codec::append(row, SAVED, tables);
+            tables.migration.iter().for_each(|migration| codec::append(row, SAVED_MIGRATION, migration));
         }
     }
 
@@ -229,6 +276,9 @@ impl QueueTables {
     pub(super) fn replay<'b>(&mut self, states: &mut MessageStates, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
         if bytes.first() == Some(&SAVED) {
             self.0 = Some(codec::decode_first(SAVED, &mut bytes).ok()?);
+        }
+        if bytes.first() == Some(&SAVED_MIGRATION) {
+            self.0.as_mut()?.migration = Some(codec::decode_first(SAVED_MIGRATION, &mut bytes).ok()?);
         }
         while bytes.first() == Some(&CHANGE) {
             let (stamp, change) = codec::decode_first(CHANGE, &mut bytes).ok()?;
@@ -260,15 +310,27 @@ fn the_format_is_unchanged() {
         Change::Release(15),
         Change::Outcome([16; 12], 17_000),
         Change::Committed(18, 19_000),
+        Change::Seal,
+        Change::MigratedProducer(b"m".to_vec(), Producer::default()),
+        Change::MigratedIds,
+        Change::MigratedMessages(vec![20], 21_000),
+        Change::Checked,
+        Change::Unchecked(vec![22]),
     ];
-    let tables = proptest::strategy::LazyJust::new(|| {
+    let tables = || {
         let (mut tables, mut states) = (QueueTables::default(), MessageStates::default());
         changes.iter().for_each(|change| tables.change(&mut states, &Options::default(), change.clone()));
         tables.0.unwrap()
-    });
+    };
+    crate::golden::check(
+        "queue-migration-tables",
+        proptest::strategy::LazyJust::new(|| tables().migration.unwrap()),
+        |migration| codec::encode(SAVED_MIGRATION, migration),
+        |bytes| codec::decode(SAVED_MIGRATION, bytes).ok(),
+    );
     crate::golden::check(
         "queue-tables",
-        tables,
+        proptest::strategy::LazyJust::new(tables),
         |tables| codec::encode(SAVED, tables),
         |bytes| codec::decode(SAVED, bytes).ok(),
     );

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::arguments::QueueSettings;
+use crate::broker::arguments::{Features, QueueSettings};
 use crate::broker::ids::{Home, NodeId, QueueId};
 use crate::broker::queue::MIGRATED_PRIORITY_MAX;
-use crate::broker::versions::ClusterVersion;
+use crate::broker::versions::{self, ClusterVersion};
 
 use super::queues::{Queues, is_replicated};
 use super::{Change, Outcome, QueueEntry};
@@ -28,29 +28,35 @@ pub struct MigrationState {
 }
 
 impl QueueEntry {
-    /// Returns whether a policy asks for replicas of this queue with a single replica, and it can be
-    /// migrated. Queues with deduplication or producer sequences cannot, because their IDs would be lost.
-    /// Queues with very many
-    /// priorities cannot, because the successor needs separate priorities for the migrated messages.
+    /// Returns whether a policy asks for replicas of this queue with a single replica, and nodes of this version
+    /// can migrate it.
     #[must_use]
-    pub fn needs_migration(&self) -> bool {
-        let has_free_priorities = self.settings.max_priority.is_none_or(|max| max <= MIGRATED_PRIORITY_MAX);
+    pub fn needs_migration(&self, cluster_version: ClusterVersion) -> bool {
+        let is_supported = cluster_version >= versions::FULL_MIGRATION
+            || !self.drops_duplicates() && self.settings.max_priority <= Some(MIGRATED_PRIORITY_MAX);
         matches!(self.home, Home::Node(_))
             && self.durable
             && self.delay_queue_of.is_none()
             && self.successor.is_none()
-            && has_free_priorities
-            && self.settings.deduplication.is_none()
-            && self.settings.features().producers.is_none()
+            && is_supported
             && is_replicated(&self.settings, self.durable, self.effective_policy.as_deref())
     }
 
+    /// Returns whether the queue has deduplication or producer sequences.
+    #[must_use]
+    pub fn drops_duplicates(&self) -> bool {
+        self.settings.deduplication.is_some() || self.settings.features().producers.is_some()
+    }
+
     /// Returns the entry of the predecessor, if its node still belongs to the cluster. It keeps only the
-    /// settings that decide when messages expire and where they are dead-lettered.
+    /// settings that decide which messages are duplicates, when they expire and where they are dead-lettered.
     fn predecessor(&self, queues: &Queues) -> Option<Arc<Self>> {
         let (id, node) = self.migration?.predecessor?;
         let home = Home::Node(node);
+        let producers = self.settings.features().producers;
         let settings = QueueSettings {
+            deduplication: self.settings.deduplication.clone(),
+            features: producers.map(|_| Box::new(Features { producers, ..Features::default() })),
             message_ttl_ms: self.settings.message_ttl_ms,
             dead_letter_exchange: self.settings.dead_letter_exchange.clone(),
             dead_letter_routing_key: self.settings.dead_letter_routing_key.clone(),
@@ -89,8 +95,10 @@ impl Queues {
     /// Creates the replicated successor of a queue. No effect if the queue does not exist or has a successor
     /// already.
     pub(super) fn start_migration(&mut self, id: QueueId, cluster_version: ClusterVersion) -> Outcome {
-        let predecessor =
-            self.get(id).filter(|queue| self.is_clustered() && queue.needs_migration()).cloned();
+        let predecessor = self
+            .get(id)
+            .filter(|queue| self.is_clustered() && queue.needs_migration(cluster_version))
+            .cloned();
         let Some(predecessor) = predecessor else { return Outcome::default() };
         let Home::Node(node) = predecessor.home else { return Outcome::default() };
         let mut changes = Vec::new();

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 pub use numbers::ProducerInfo;
-pub(super) use numbers::Producers;
+pub(super) use numbers::{Producer, Producers};
 
 use super::operations::first_by_key;
 use super::states::MessageStates;
@@ -19,7 +19,6 @@ use super::{Effect, Notice, Options, SeqRange};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::{Map, Set};
 use crate::protocol::{properties, table};
-use numbers::Producer;
 
 /// A range is reported when it has been missing for this time.
 const GAP_AGE_MS: u64 = 10_000;

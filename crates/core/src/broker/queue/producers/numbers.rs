@@ -22,7 +22,7 @@ pub(in crate::broker::queue) struct Producers(Map<Box<[u8]>, Box<Producer>>);
 
 /// All numbers in `lowest..end` were received, except the missing ones. Times are Unix milliseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Producer {
+pub(in crate::broker::queue) struct Producer {
     lowest: u64,
     end: u64,
     /// The number that arrived first. Lower ones are not expected.
@@ -101,7 +101,7 @@ impl Producer {
     }
 
     /// Adds the new numbers `from..to`. Below the highest one they are added one by one.
-    pub(super) fn record(&mut self, from: u64, to: u64, now_ms: u64) {
+    pub(in crate::broker::queue) fn record(&mut self, from: u64, to: u64, now_ms: u64) {
         if self.received == 0 {
             (self.lowest, self.end, self.first) = (from, from, from);
         }
@@ -185,7 +185,7 @@ impl Producers {
         self.0.get_mut(name).map(Box::as_mut)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &Producer)> {
+    pub(in crate::broker::queue) fn iter(&self) -> impl Iterator<Item = (&[u8], &Producer)> {
         self.0.iter().map(|(name, producer)| (&**name, &**producer))
     }
 
@@ -199,6 +199,10 @@ impl Producers {
         ranges
             .iter()
             .for_each(|(first, count)| producer.record(*first, first.saturating_add(*count), now_ms));
+    }
+
+    pub(in crate::broker::queue) fn insert(&mut self, name: &[u8], producer: Producer) {
+        self.0.insert(name.into(), Box::new(producer));
     }
 
     pub(in crate::broker::queue) fn forget(&mut self, name: &[u8]) {

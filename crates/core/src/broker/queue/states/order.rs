@@ -5,8 +5,7 @@
 use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
 use crate::broker::queue::due_times::DueTimes;
-use crate::broker::queue::lanes::{Lane, SegmentPosition, priority_of};
-use crate::broker::queue::migration::MIGRATED_LANE;
+use crate::broker::queue::lanes::{Lane, SegmentPosition};
 use crate::broker::queue::segment::{Segment, StoreState};
 use crate::broker::queue::{DeliveryEntry, MigrationState, Options};
 
@@ -116,7 +115,7 @@ impl MessageStates {
         options: &Options,
     ) -> Option<(SegmentPosition, u64)> {
         if options.migration == MigrationState::InProgress {
-            return self.next_ready_in(|lane| priority_of(lane.base) & MIGRATED_LANE != 0);
+            return self.next_ready_in(|lane| options.is_migrated_lane(lane.base));
         }
         self.next_ready()
     }

@@ -4,7 +4,6 @@
 
 use super::MessageStates;
 use crate::broker::batch::{self, Batch};
-use crate::broker::queue::lanes::priority_of;
 use crate::broker::queue::reservation::Reservations;
 use crate::broker::queue::segment::Segment;
 
@@ -86,9 +85,9 @@ impl MessageStates {
     }
 
     fn mark_delivered(&mut self, delivered_below: Option<&[u64]>) {
-        let is_split = self.messages.lanes.is_split();
+        let (is_split, count_bits) = (self.messages.lanes.is_split(), self.messages.lanes.count_bits());
         for lane in self.messages.lanes.iter_mut() {
-            let is_of_lane = |mark: &&u64| !is_split || priority_of(**mark) == priority_of(lane.base);
+            let is_of_lane = |mark: &&u64| !is_split || **mark >> count_bits == lane.base >> count_bits;
             let mark = delivered_below.and_then(|marks| marks.iter().find(is_of_lane)).copied();
             lane.redelivered_below = mark.unwrap_or(lane.next_seq);
             lane.next_seq = lane.next_seq.max(lane.redelivered_below);

@@ -92,9 +92,13 @@ fn migrated_messages_are_delivered_first_and_marked_as_redelivered() {
 
 #[test]
 fn migrated_messages_precede_others_of_the_same_priority() {
-    let options =
-        || Options { priorities: Some(Priorities::up_to(MIGRATED_PRIORITY_MAX)), ..Options::default() };
-    let highest = MIGRATED_PRIORITY_MAX;
+    [2, MIGRATED_PRIORITY_MAX, MIGRATED_PRIORITY_MAX + 1, u8::MAX]
+        .into_iter()
+        .for_each(check_order_with_priorities);
+}
+
+fn check_order_with_priorities(highest: u8) {
+    let options = || Options { priorities: Some(Priorities::up_to(highest)), ..Options::default() };
     let mut queue = migrating_queue(options());
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"xyz", highest))), "");
     assert_eq!(
@@ -113,6 +117,26 @@ fn migrated_messages_precede_others_of_the_same_priority() {
     assert_eq!(apply_and_show(&mut queue, complete(options())), "");
     assert_eq!(apply_and_show(&mut queue, consumer()), "AxyCz");
     assert_eq!(apply_and_show(&mut queue, QueueCommand::Enqueue(with_priorities(b"v", 0))), "v");
+}
+
+#[test]
+fn halved_lanes_keep_their_ends_and_delivery_marks() {
+    let options = || Options { priorities: Some(Priorities::up_to(u8::MAX)), ..Options::default() };
+    let mut queue = migrating_queue(options());
+    apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"xy")));
+    apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"a")));
+    apply_and_show(&mut queue, complete(options()));
+    let page = queue.browse(BrowseRequest { from: 0, skip: 0, messages_max: 9, bytes_max: usize::MAX });
+    assert_eq!(page.messages.iter().filter(|message| is_before_ends(message.seq, &page.ends)).count(), 3);
+    for expected in ["A", "x"] {
+        assert_eq!(apply_and_show(&mut queue, QueueCommand::Get { no_ack: false }), expected);
+    }
+    let mut restarted = Queue::new(queue.options.clone(), NOW_MS);
+    for (seq, body) in page.messages.iter().map(|message| message.seq).zip([b"a", b"x", b"y"]) {
+        restarted.replay_enqueue(seq, &batch(body));
+    }
+    restarted.finish_recovery(Some(&queue.delivered_below()), NOW_MS);
+    assert_eq!(apply_and_show(&mut restarted, consumer()), "AXy");
 }
 
 #[test]

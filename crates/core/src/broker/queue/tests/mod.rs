@@ -4,7 +4,7 @@
 //! - `model`, `checks`: random histories, and the invariants after every command
 //! - `recovery`: crashes during random histories
 //! - `replica`: followers of random histories that become the leader
-//! - `features`: streams, groups, tenants, producer sequences and named messages
+//! - `features`: streams, groups, tenants, producer sequences, named messages, and their migration
 
 mod browse;
 mod checks;

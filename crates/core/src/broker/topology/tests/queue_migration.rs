@@ -1,6 +1,7 @@
 //! Tests of the migration of existing queues to replicated ones.
 
 use crate::broker::ids::{Home, QueueId};
+use crate::broker::versions;
 
 use super::*;
 
@@ -48,7 +49,7 @@ fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_nod
     );
     let predecessor = topology.queue_by_id(QueueId(1)).unwrap();
     assert_eq!(
-        (predecessor.home, predecessor.successor, predecessor.needs_migration()),
+        (predecessor.home, predecessor.successor, predecessor.needs_migration(versions::NEWEST)),
         (Home::Node(2), Some(successor.id), false)
     );
     assert_eq!(topology.successor_of(predecessor.id), Some(&successor));
@@ -61,6 +62,11 @@ fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_nod
 
 #[test]
 fn only_eligible_queues_are_migrated_and_only_once() {
+    check_eligible_queues(versions::FIRST, &["priorities", "plain"]);
+    check_eligible_queues(versions::FULL_MIGRATION, &["priorities", "many priorities", "ids", "plain"]);
+}
+
+fn check_eligible_queues(version: ClusterVersion, expected: &[&str]) {
     let mut topology = topology_on(1);
     let with = |name: &str, key: &str, value: AMQPValue| {
         with_flag(queue_with(name, table(&[(key, value)])), "durable")
@@ -69,24 +75,48 @@ fn only_eligible_queues_are_migrated_and_only_once() {
         Command::CreateVhost { name: "/".to_owned() },
         queue("transient"),
         with("priorities", "x-max-priority", AMQPValue::LongInt(127)),
-        with("too many priorities", "x-max-priority", AMQPValue::LongInt(128)),
+        with("many priorities", "x-max-priority", AMQPValue::LongInt(128)),
         with("ids", "x-message-deduplication", AMQPValue::Boolean(true)),
         with_flag(queue("plain"), "durable"),
         with_flag(queue("other"), "durable"),
         mirror_policy("^[^o]"),
         with_flag(queue("new"), "durable"),
+        Command::RaiseClusterVersion { version },
     ] {
         topology.apply(command).unwrap();
     }
     let eligible: Vec<_> =
-        topology.all_queues().into_iter().filter(|queue| queue.needs_migration()).collect();
+        topology.all_queues().into_iter().filter(|queue| queue.needs_migration(version)).collect();
     let eligible: Vec<_> = eligible.iter().map(|queue| &*queue.name).collect();
-    assert_eq!(eligible, ["priorities", "plain"]);
+    assert_eq!(eligible, expected);
     for queue in topology.all_queues() {
         let outcome = topology.apply(Command::StartMigration { id: queue.id }).unwrap();
         assert_eq!(outcome.created, eligible.contains(&&*queue.name), "{}", queue.name);
         assert!(!topology.apply(Command::StartMigration { id: queue.id }).unwrap().created, "only once");
     }
+}
+
+#[test]
+fn a_predecessor_keeps_its_ids_and_producers() {
+    let mut topology = topology_on(1);
+    let arguments = [
+        ("x-message-deduplication", AMQPValue::Boolean(true)),
+        ("x-producer-sequences", string("deduplicate")),
+    ];
+    for command in [
+        Command::RaiseClusterVersion { version: versions::FULL_MIGRATION },
+        Command::CreateVhost { name: "/".to_owned() },
+        with_flag(queue_with("q", table(&arguments)), "durable"),
+        mirror_policy("^q"),
+        Command::StartMigration { id: QueueId(1) },
+    ] {
+        topology.apply(command).unwrap();
+    }
+    let predecessor = topology.queue_by_id(QueueId(1)).unwrap();
+    assert!(predecessor.successor.is_some());
+    assert!(
+        predecessor.settings.deduplication.is_some() && predecessor.settings.features().producers.is_some()
+    );
 }
 
 #[test]

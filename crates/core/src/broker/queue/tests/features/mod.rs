@@ -2,6 +2,7 @@
 //! and crashes.
 
 mod groups;
+mod migration;
 mod named;
 mod producers;
 mod stored_queue;
@@ -33,6 +34,7 @@ struct Numbered {
     headers: Vec<u8>,
     role: Role,
     delay_ms: Option<u64>,
+    priority: Option<u8>,
 }
 
 impl Numbered {
@@ -59,7 +61,8 @@ impl Numbered {
         let properties = Properties { headers: Some(&self.headers), ..Properties::default() };
         let header = &properties::encode_header(body.len() as u64, &properties);
         let due_at_ms = self.delay_ms.map(|delay_ms| now_ms + delay_ms);
-        Message { header, role: self.role, due_at_ms, ..message(&body, now_ms) }.encode(records);
+        Message { header, role: self.role, due_at_ms, priority: self.priority, ..message(&body, now_ms) }
+            .encode(records);
     }
 }
 
