@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, QueueDeclareOptions,
+    BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicPublishOptions,
+    BasicQosOptions, QueueDeclareOptions,
 };
-use lapin::types::FieldTable;
+use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Confirmation};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
@@ -84,9 +85,26 @@ impl Observations {
     }
 }
 
-async fn declare(channel: &Channel) {
+fn table<const N: usize>(fields: [(&str, AMQPValue); N]) -> FieldTable {
+    let mut table = FieldTable::default();
+    for (name, value) in fields {
+        table.insert(name.into(), value);
+    }
+    table
+}
+
+async fn message_count(channel: &Channel) -> u32 {
+    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+    channel
+        .queue_declare(QUEUE.into(), options, FieldTable::default())
+        .await
+        .expect("a queue")
+        .message_count()
+}
+
+async fn declare(channel: &Channel, arguments: FieldTable) {
     let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-    channel.queue_declare(QUEUE.into(), options, FieldTable::default()).await.expect("a queue");
+    channel.queue_declare(QUEUE.into(), options, arguments).await.expect("a queue");
 }
 
 /// Publishes numbers from `next` up to `end`. Returns `None` if the connection breaks.
@@ -95,7 +113,12 @@ async fn publish(observations: &Observations, channel: &Channel, next: &mut u64,
     while *next < end && !observations.stop.load(Ordering::Relaxed) {
         let mut open = Vec::new();
         for _ in 0..IN_FLIGHT_MAX {
-            let properties = BasicProperties::default().with_delivery_mode(2);
+            let headers = table([
+                ("x-deduplication-header", AMQPValue::LongLongInt(next.cast_signed())),
+                ("x-producer-name", AMQPValue::LongString("shop".into())),
+                ("x-sequence-number", AMQPValue::LongLongInt(next.cast_signed())),
+            ]);
+            let properties = BasicProperties::default().with_delivery_mode(2).with_headers(headers);
             let (options, body) = (BasicPublishOptions::default(), format!("{next} {:300}", ""));
             let sent = channel.basic_publish("".into(), QUEUE.into(), options, body.as_bytes(), properties);
             open.push((*next, sent.await.ok()?));
@@ -124,6 +147,16 @@ async fn publish_until_stopped(observations: Arc<Observations>, address: String)
     }
 }
 
+/// Publishes the initial messages again and again until `stop` is set.
+async fn repeat_until_stopped(observations: Arc<Observations>, address: String) {
+    while !observations.stop.load(Ordering::Relaxed) {
+        let (_connection, channel) = open(&address).await;
+        if publish(&observations, &channel, &mut 0, INITIAL_MESSAGES).await.is_none() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
 /// Consumes until the consumer is cancelled or the connection breaks.
 async fn consume(observations: &Observations, address: &str) -> Option<()> {
     let (_connection, channel) = open(address).await;
@@ -147,9 +180,9 @@ async fn consume(observations: &Observations, address: &str) -> Option<()> {
 }
 
 /// Fills a queue on the last node.
-async fn fill(nodes: &Nodes, observations: &Observations) {
+async fn fill(nodes: &Nodes, observations: &Observations, arguments: FieldTable) {
     let (_connection, channel) = open(&nodes.addresses()[2]).await;
-    declare(&channel).await;
+    declare(&channel, arguments).await;
     publish(observations, &channel, &mut 0, INITIAL_MESSAGES).await.expect("the node is there");
     assert_eq!(observations.confirmed(), usize::try_from(INITIAL_MESSAGES).expect("a small number"));
 }
@@ -175,7 +208,7 @@ fn a_policy_replicates_an_existing_queue_with_its_messages() {
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
-    runtime.block_on(fill(&nodes, &observations));
+    runtime.block_on(fill(&nodes, &observations, FieldTable::default()));
     nodes.await_healthy();
     let publisher = runtime.spawn(publish_until_stopped(Arc::clone(&observations), addresses[1].clone()));
     let (consumer_observations, address) = (Arc::clone(&observations), addresses[0].clone());
@@ -206,7 +239,7 @@ fn queue_migration_survives_killing_the_node() {
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
     let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
-    runtime.block_on(fill(&nodes, &observations));
+    runtime.block_on(fill(&nodes, &observations, FieldTable::default()));
     nodes.await_healthy();
     let publisher = runtime.spawn(publish_until_stopped(Arc::clone(&observations), addresses[1].clone()));
     let (consumer_observations, address) = (Arc::clone(&observations), addresses[0].clone());
@@ -236,6 +269,76 @@ fn queue_migration_survives_killing_the_node() {
     consumer.abort();
 }
 
+/// Migrates a queue while old messages are repeated and each node is killed. It must contain each message once.
+fn check_that_duplicates_are_dropped(arguments: FieldTable) {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    let runtime = Runtime::new().expect("a runtime");
+    let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
+    runtime.block_on(fill(&nodes, &observations, arguments));
+    nodes.await_healthy();
+    let publisher = runtime.spawn(publish_until_stopped(Arc::clone(&observations), addresses[1].clone()));
+    let repeater = runtime.spawn(repeat_until_stopped(Arc::clone(&observations), addresses[0].clone()));
+    runtime.block_on(observations.await_confirms(500));
+    set_policy(&nodes);
+    // The old node sends the IDs after a second, and then the messages.
+    for (node, pause_ms) in [(2, 500), (2, 1150), (0, 700), (1, 300)] {
+        std::thread::sleep(Duration::from_millis(pause_ms));
+        nodes.kill(node);
+        nodes.start_node(node);
+        runtime.block_on(open(&addresses[node]));
+    }
+    runtime.block_on(async {
+        await_replicas(&nodes).await;
+        observations.await_confirms(500).await;
+        observations.stop.store(true, Ordering::Relaxed);
+        publisher.await.expect("a publisher");
+        repeater.await.expect("a publisher");
+        let (_connection, channel) = open(&addresses[0]).await;
+        let stored = usize::try_from(message_count(&channel).await).expect("a small number");
+        tokio::select! {
+            _ = consume(&observations, &addresses[0]) => panic!("the consumer has ended"),
+            () = observations.check() => {}
+        }
+        let distinct = observations.delivered.lock().expect("no client has failed").len();
+        assert_eq!(stored, distinct, "the queue must contain each message once");
+    });
+}
+
+#[test]
+fn deduplication_continues_during_a_migration() {
+    check_that_duplicates_are_dropped(table([("x-message-deduplication", AMQPValue::Boolean(true))]));
+}
+
+#[test]
+fn producer_sequences_continue_during_a_migration_with_255_priorities() {
+    check_that_duplicates_are_dropped(table([
+        ("x-producer-sequences", AMQPValue::LongString("deduplicate".into())),
+        ("x-max-priority", AMQPValue::LongInt(255)),
+    ]));
+}
+
+#[test]
+fn delivery_counts_continue_after_a_migration() {
+    let _alone = alone();
+    let nodes = Nodes::on_loopback(3);
+    Runtime::new().expect("a runtime").block_on(async {
+        let (_connection, channel) = open(&nodes.addresses()[2]).await;
+        declare(&channel, table([("x-delivery-limit", AMQPValue::LongInt(2))])).await;
+        publish(&Observations::default(), &channel, &mut 0, IN_FLIGHT_MAX).await.expect("the node is there");
+        let fail_first = async || {
+            let message = channel.basic_get(QUEUE.into(), BasicGetOptions::default()).await.expect("a reply");
+            let options = BasicNackOptions { requeue: true, ..BasicNackOptions::default() };
+            message.expect("a message").delivery.nack(options).await.expect("a channel");
+            u64::from(message_count(&channel).await)
+        };
+        assert_eq!([fail_first().await, fail_first().await], [IN_FLIGHT_MAX; 2]);
+        set_policy(&nodes);
+        await_replicas(&nodes).await;
+        assert_eq!(fail_first().await, IN_FLIGHT_MAX - 1, "the third failure exceeds the limit");
+    });
+}
+
 /// Pauses or resumes the queue.
 fn set_queue_state(nodes: &Nodes, action: &str) {
     let address = format!("http://{}/api/queues/%2f/{QUEUE}/{action}", nodes.management()[0]);
@@ -249,12 +352,10 @@ fn a_resumed_queue_keeps_its_messages() {
     let nodes = Nodes::on_loopback(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
-        declare(&channel).await;
+        declare(&channel, FieldTable::default()).await;
         publish(&Observations::default(), &channel, &mut 0, IN_FLIGHT_MAX).await.expect("the node is there");
         set_queue_state(&nodes, "pause");
         set_queue_state(&nodes, "resume");
-        let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let queue = channel.queue_declare(QUEUE.into(), options, FieldTable::default()).await;
-        assert_eq!(u64::from(queue.expect("a delivery").message_count()), IN_FLIGHT_MAX);
+        assert_eq!(u64::from(message_count(&channel).await), IN_FLIGHT_MAX);
     });
 }
