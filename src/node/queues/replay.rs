@@ -56,7 +56,8 @@ fn replay_enqueue(
     queues: &mut impl ReplayQueues,
 ) -> ReplayResult {
     let Some((queue, first, records)) = record::read_u64_pair(payload) else { return Ok(None) };
-    apply_enqueue(queue, first, read_batch(records), queues)
+    let Some(batch) = read_batch(records) else { return Ok(None) };
+    queues.update_queue(queue, |queue| queue.replay_enqueue(first, &batch)).map(Some)
 }
 
 fn replay_enqueue_with_ids(
@@ -65,18 +66,17 @@ fn replay_enqueue_with_ids(
     queues: &mut impl ReplayQueues,
 ) -> ReplayResult {
     let Some((queue, first, ids, records)) = record::read_enqueue_with_ids(payload) else { return Ok(None) };
-    if apply_ids(queue, ids, queues)?.is_none() {
-        return Ok(None);
-    }
-    apply_enqueue(queue, first, read_batch(records), queues)
+    let Some(batch) = read_batch(records) else { return Ok(None) };
+    let mut result = Some(());
+    // In one update, because after each a follower forgets IDs whose messages it does not have.
+    queues.update_queue(queue, |queue| {
+        result = queue.replay_ids(ids).map(|()| queue.replay_enqueue(first, &batch));
+    })?;
+    Ok(result)
 }
 
 fn replay_ids(payload: &[u8], queues: &mut impl ReplayQueues) -> ReplayResult {
     let Some((queue, ids)) = record::read_ids(payload) else { return Ok(None) };
-    apply_ids(queue, ids, queues)
-}
-
-fn apply_ids(queue: u64, ids: &[u8], queues: &mut impl ReplayQueues) -> ReplayResult {
     let mut result = Some(());
     queues.update_queue(queue, |queue| result = queue.replay_ids(ids))?;
     Ok(result)
@@ -114,18 +114,39 @@ fn replay_transaction(
     Ok(Some(()))
 }
 
-fn apply_enqueue(
-    queue: u64,
-    first: u64,
-    batch: Option<Batch>,
-    queues: &mut impl ReplayQueues,
-) -> ReplayResult {
-    let Some(batch) = batch else { return Ok(None) };
-    queues.update_queue(queue, |queue| queue.replay_enqueue(first, &batch)).map(Some)
-}
-
 /// Returns a function that reads batches from a payload without copying it. Queues must not keep them, because
 /// the payload may contain much more.
 pub(crate) fn batches_in(payload: &Bytes) -> impl Fn(&[u8]) -> Option<Batch> {
     |part| Some(Batch { has_excess_capacity: true, ..Batch::parse(payload.slice_ref(part))? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::batch::Message;
+    use crate::broker::deduplication::{IdCache, Lifetime};
+    use crate::broker::ids::QueueId;
+
+    /// Ends a round after each update, like a replica.
+    struct Follower(Queue);
+
+    impl ReplayQueues for Follower {
+        fn update_queue(&mut self, _: u64, change: impl FnOnce(&mut Queue)) -> Result<(), StorageError> {
+            change(&mut self.0);
+            self.0.finish_replay_round();
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_follower_keeps_the_id_of_a_queued_message() {
+        let mut ids = Vec::new();
+        IdCache::default().record([7].into(), Lifetime::WhileQueued(0), true, &mut ids);
+        let mut payload = record::enqueue_with_ids(QueueId(1), 0, &ids);
+        Message { persistent: true, ..Message::default() }.encode(&mut payload);
+        let (payload, mut follower) = (Bytes::from(payload), Follower(Queue::default()));
+        let outcome = replay(record::ENQUEUE_WITH_IDS, &payload, &batches_in(&payload), &mut follower);
+        assert_eq!(outcome.unwrap(), ReplayOutcome::Applied);
+        assert!(follower.0.has_seen_id(&[7], 0));
+    }
 }
