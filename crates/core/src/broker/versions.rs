@@ -29,6 +29,9 @@ pub const NAMED_LEADERS: ClusterVersion = 2;
 /// The cold store compresses chunks itself.
 pub const COMPRESSED_CHUNKS: ClusterVersion = 2;
 
+/// Migrations to replicated queues carry requeue counts, IDs and producers, and any number of priorities.
+pub const FULL_MIGRATION: ClusterVersion = 2;
+
 /// The newest version that this release supports.
 pub const NEWEST: ClusterVersion = 2;
 /// The oldest version that this release supports.
