@@ -203,7 +203,6 @@ async fn query_owners<T>(
     reply_to: impl Fn(oneshot::Sender<T>) -> QueueStatsReplyTo,
     mut visit: impl FnMut(T),
 ) {
-    let deadline = Instant::now() + ANSWER_TIMEOUT;
     let mut remaining: Vec<_> =
         owners.iter().map(|(owner, ids)| (*owner, ids.chunks(QUEUES_PER_REQUEST))).collect();
     while !remaining.is_empty() {
@@ -217,6 +216,8 @@ async fn query_owners<T>(
             pending.push((*owner, answer));
             true
         });
+        // For each round, so that an owner that does not answer takes no time from the later requests to others.
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
         for (owner, answer) in pending {
             match timeout_at(deadline, answer).await {
                 Ok(Ok(answer)) => visit(answer),
