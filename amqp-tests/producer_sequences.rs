@@ -224,6 +224,21 @@ fn gaps_and_shared_names_are_reported() {
 }
 
 #[test]
+fn a_shared_name_is_reported_for_transactions() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    declare(conn.channel(1)).ok();
+    for number in [1, 2] {
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        ch.tx_select().ok();
+        send(ch, "q", number);
+        ch.tx_commit().ok();
+        api.await_queue("q/producers/p", json!({"connections": number}));
+    }
+}
+
+#[test]
 fn offsets_and_order_survive_kills() {
     let _alone = alone();
     let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };

@@ -162,7 +162,10 @@ impl Queue {
                 self.counters.messages.publish += u64::from(batch.count);
                 self.fill_reservation(first, &batch, now_ms, effects);
             }
-            QueueCommand::ReleaseReservation(first) => drop(self.states.reservations.take(first)),
+            QueueCommand::ReleaseReservation(first) => {
+                self.states.reservations.take(first);
+                self.sequences().release_ranges(first);
+            }
             QueueCommand::Ack(consumer, ranges) => {
                 self.counters.messages.ack += self.settling().ack(consumer, &ranges);
             }

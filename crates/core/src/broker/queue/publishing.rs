@@ -282,24 +282,28 @@ impl Queue {
         if let Some(reason) = self.sequences().refuse_transaction(batch) {
             return Err(format!("refuses a producer: {reason}"));
         }
-        let batch = self.adapt_batch(batch.clone());
+        let adapted = self.adapt_batch(batch.clone());
         let parts = if self.options.settings().tenants.is_some() {
-            Some(self.split_by_tenant(&batch))
+            Some(self.split_by_tenant(&adapted))
         } else {
-            self.options.lane_priorities().map(|priorities| split_by_priority(&batch, priorities))
+            self.options.lane_priorities().map(|priorities| split_by_priority(&adapted, priorities))
         };
         let MessageStates { messages, reservations, .. } = &mut self.states;
         let mut numbered = if let Some(parts) = parts {
             reservations.reserve_parts(messages, parts)
         } else {
             let lane = messages.publish_lane(&self.options);
-            vec![(reservations.reserve_in(messages, lane, batch.count), batch)]
+            vec![(reservations.reserve_in(messages, lane, batch.count), adapted)]
         };
         // The highest priority is delivered first.
         numbered.sort_unstable_by_key(|(first, _)| *first);
         reservations.record_bytes(body_bytes);
         // The lanes are created again, with higher numbers, when the messages arrive.
         messages.drop_idle_lanes();
+        numbered.iter_mut().for_each(|(_, part)| part.publisher = batch.publisher);
+        if let Some((first, _)) = numbered.last() {
+            self.sequences().reserve_ranges(*first, batch);
+        }
         Ok(numbered)
     }
 
@@ -322,7 +326,7 @@ impl Queue {
             self.ids.record_transaction(&self.states, &self.options, first, batch, now_ms, effects);
         if self.has_features() {
             duplicates.extend(self.named().repeated_half_messages(first, batch));
-            duplicates.extend(self.sequences().record_transaction(first, batch, now_ms));
+            duplicates.extend(self.sequences().record_transaction(first, batch, now_ms, effects));
             duplicates.sort_unstable();
             duplicates.dedup();
             self.on_arrival(first, batch, now_ms, effects);

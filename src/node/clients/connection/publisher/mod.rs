@@ -398,11 +398,16 @@ impl Publisher {
     }
 }
 
+/// Returns the number by which queues distinguish this connection from others.
+fn publisher_id(context: &Context) -> u32 {
+    // The upper half of a connection's ID names its node.
+    u32::try_from((context.link.id ^ context.link.id >> 32) & 0xffff_ffff).unwrap_or(0)
+}
+
 /// Sends a batch to its shard, and notes the shard if it is full.
 fn send_batch(context: &Context, full: &mut FullReceivers, mut batch: ClosedBatch) {
     let Context { shared, link, .. } = context;
-    // The upper half of a connection's ID names its node.
-    batch.batch.publisher = u32::try_from((link.id ^ link.id >> 32) & 0xffff_ffff).unwrap_or(0);
+    batch.batch.publisher = publisher_id(context);
     let shard = shared.shard(batch.target);
     let reply_to = match batch.confirm {
         Some(confirm) => ReplyTo::Publisher(Arc::clone(link), confirm),

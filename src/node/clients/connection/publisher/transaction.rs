@@ -5,7 +5,7 @@ use amq_protocol::protocol::{AMQPClass, tx};
 
 use super::routing::{PublishRoute, RouteParts};
 use super::unverified::verify_transaction;
-use super::{Publisher, send_replies};
+use super::{Publisher, publisher_id, send_replies};
 use crate::broker::batch::{self, Message};
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
@@ -127,6 +127,7 @@ impl Publisher {
         let content = channel.transaction.as_deref_mut().map(|transaction| transaction.finish(now_ms));
         let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
         retarget_publishes(&context.shared, &mut content.publishes);
+        content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
         if !targets.is_empty() || !settled.is_empty() {

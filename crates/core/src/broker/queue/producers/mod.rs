@@ -37,6 +37,8 @@ const TOO_MANY_GAPS: &str = "too many ranges of its numbers are missing";
 pub(super) struct SequenceChecker {
     /// The run that is being enqueued.
     run: Option<Run>,
+    /// Commits in progress: the first number of their last part, and how many ranges they can open for each producer.
+    commits: Vec<(u64, Map<Vec<u8>, usize>)>,
     /// Producers whose gaps are not all reported.
     with_new_gaps: BTreeSet<Vec<u8>>,
     gaps_checked_ms: u64,
@@ -117,10 +119,14 @@ fn sequences(first: u64, records: &[u8]) -> impl Iterator<Item = (u64, &[u8], u6
         .filter_map(|(seq, message)| sequence_of(&message).ok().map(|(name, number)| (seq, name, number)))
 }
 
-/// Removes the new messages of one producer from the start of `rest`, as long as their numbers increase and it may
-/// have more gaps. Returns their numbers too.
-fn split_new(rest: &mut Batch, name: &[u8], known: Option<&Producer>, now_ms: u64) -> (Batch, Vec<SeqRange>) {
-    let mut free_ranges = known.map_or(numbers::RANGES_MAX, |known| known.free_ranges(now_ms));
+/// Removes the new messages of one producer from the start of `rest`, as long as their numbers increase and open at
+/// most `free_ranges`. Returns their numbers too.
+fn split_new(
+    rest: &mut Batch,
+    name: &[u8],
+    known: Option<&Producer>,
+    mut free_ranges: usize,
+) -> (Batch, Vec<SeqRange>) {
     let (mut numbers, end) = (Vec::<SeqRange>::new(), known.map_or(0, Producer::end));
     let run = rest.split_while(|message| {
         let Some((_, number)) = sequence_of(message).ok().filter(|(other, _)| *other == name) else {
@@ -265,7 +271,10 @@ impl Sequences<'_> {
         if !is_known && !self.make_room_for_producers(1, now_ms) {
             return Err(TOO_MANY_PRODUCERS);
         }
-        let (run, numbers) = split_new(rest, name, self.producer(name), now_ms);
+        let known = self.producer(name);
+        let free_ranges = known.map_or(numbers::RANGES_MAX, |known| known.free_ranges(now_ms));
+        let (run, numbers) =
+            split_new(rest, name, known, free_ranges.saturating_sub(self.reserved_ranges(name)));
         if run.count == 0 {
             return Err(TOO_MANY_GAPS);
         }
@@ -286,8 +295,18 @@ impl Sequences<'_> {
             self.record_dropped(name, &run.batch, &effects[before..], now_ms);
         }
         self.mark_seen(name, now_ms);
-        let is_shared =
-            |producer: &mut Producer| producer.set_connection(run.batch.publisher, previous_ms, now_ms);
+        self.note_connection((name, previous_ms), run.batch.publisher, now_ms, effects);
+    }
+
+    /// Notes the connection of a producer's new numbers, when the ones before arrived at `previous_ms`.
+    fn note_connection(
+        &mut self,
+        (name, previous_ms): (&[u8], u64),
+        connection: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let is_shared = |producer: &mut Producer| producer.set_connection(connection, previous_ms, now_ms);
         if self.producer_mut(name).is_some_and(is_shared) {
             let name = String::from_utf8_lossy(name).into_owned();
             effects.push(Effect::Notify(Box::new(Notice::SharedProducerName(name))));
@@ -373,30 +392,68 @@ impl Sequences<'_> {
     fn producer_with_too_many_ranges<'b>(&self, batch: &'b Batch, now_ms: u64) -> Option<&'b [u8]> {
         let (new, mut copies) = (Producer::default(), Map::default());
         sequences(0, &batch.records).find_map(|(_, name, number)| {
-            let known = self.producer(name).unwrap_or(&new);
-            if known.free_ranges(now_ms) >= batch.count as usize {
-                return None;
-            }
-            let copy = copies.entry(name).or_insert_with(|| known.clone());
-            let is_refused = copy.free_ranges(now_ms) == 0 && copy.opens_range(number);
+            let (copy, reserved) = copies.entry(name).or_insert_with(|| {
+                let (known, reserved) = (self.producer(name).unwrap_or(&new), self.reserved_ranges(name));
+                let is_near = known.free_ranges(now_ms) < batch.count as usize + reserved;
+                (is_near.then(|| known.clone()), reserved)
+            });
+            let copy = copy.as_mut()?;
+            let is_refused = copy.free_ranges(now_ms) <= *reserved && copy.opens_range(number);
             copy.record(number, number + 1, now_ms);
             is_refused.then_some(name)
         })
     }
 
+    /// Returns how many ranges the commits in progress can open for a producer.
+    fn reserved_ranges(&self, name: &[u8]) -> usize {
+        let commits = self.state.iter().flat_map(|checker| &checker.commits);
+        commits.filter_map(|(_, ranges)| ranges.get(name)).sum()
+    }
+
+    /// Keeps room for the ranges of a commit, until the part that begins with `first` is filled or released. Each run
+    /// of consecutive numbers opens at most one range, whichever numbers arrive before it.
+    pub(super) fn reserve_ranges(&mut self, first: u64, batch: &Batch) {
+        let Some(checker) = self.state else { return };
+        let mut runs = Map::<_, (usize, Option<u64>)>::default();
+        for (_, name, number) in sequences(0, &batch.records) {
+            let (count, next) = runs.entry(name).or_default();
+            *count += usize::from(next.replace(number + 1) != Some(number));
+        }
+        checker
+            .commits
+            .push((first, runs.into_iter().map(|(name, (count, _))| (name.to_vec(), count)).collect()));
+    }
+
+    pub(super) fn release_ranges(&mut self, first: u64) {
+        if let Some(checker) = self.state {
+            checker.commits.retain(|(other, _)| *other != first);
+        }
+    }
+
     /// Records the numbers in a transaction. Returns the message numbers of duplicates.
-    pub(super) fn record_transaction(&mut self, first: u64, batch: &Batch, now_ms: u64) -> Vec<u64> {
+    pub(super) fn record_transaction(
+        &mut self,
+        first: u64,
+        batch: &Batch,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Vec<u64> {
         let mut duplicates = Vec::new();
         if self.tables.producers().is_none() {
             return duplicates;
         }
+        self.release_ranges(first);
         for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
             match sequence_of(&message) {
                 Ok((name, number)) if self.producer(name).is_some_and(|known| known.has_received(number)) => {
                     self.count_duplicates(name, 1, now_ms);
                     duplicates.push(seq);
                 }
-                Ok((name, number)) => self.record_numbers(name, &[(number, 1)], now_ms),
+                Ok((name, number)) => {
+                    let previous_ms = self.producer(name).map_or(0, Producer::last_new_ms);
+                    self.record_numbers(name, &[(number, 1)], now_ms);
+                    self.note_connection((name, previous_ms), batch.publisher, now_ms, effects);
+                }
                 Err(is_invalid) => self.checker().stats.invalid += u64::from(is_invalid),
             }
         }

@@ -6,8 +6,9 @@ use amq_protocol::types::AMQPValue;
 use proptest::prelude::*;
 
 use super::stored_queue::{Incident, StoredQueue, incident};
-use super::{Numbered, options};
+use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, Overflow, ProducerSettings};
+use crate::broker::batch::Batch;
 use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo, QueueCommand};
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
@@ -20,6 +21,12 @@ fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
 fn message(number: u64) -> Numbered {
     let sequence = AMQPValue::LongLongInt((number % 1000).cast_signed());
     Numbered::new(number).with_text("x-producer-name", number / 1000).with("x-sequence-number", &sequence)
+}
+
+fn of_one_producer(number: i64) -> Numbered {
+    Numbered::new(0)
+        .with_text("x-producer-name", 0)
+        .with("x-sequence-number", &AMQPValue::LongLongInt(number))
 }
 
 fn only_producer(stored: &mut StoredQueue) -> ProducerInfo {
@@ -112,6 +119,30 @@ fn a_producer_is_seen_when_it_sends_duplicates_or_is_refused() {
 }
 
 #[test]
+fn old_ranges_beyond_64_are_forgotten_but_still_counted() {
+    let mut stored = queue(1, None);
+    stored.publish((0..=70).map(|number| message(number * 2)));
+    for (wait_ms, number, first_missing, ranges) in [(60_000, 141, 1, 70), (1, 142, 13, 64)] {
+        stored.wait(wait_ms);
+        stored.publish([message(number)]);
+        let ProducerInfo { missing, missing_count, .. } = only_producer(&mut stored);
+        assert_eq!((missing[0].0, missing.len(), missing_count), (first_missing, ranges, 70));
+    }
+    stored.publish([11, 13].map(message));
+    stored.consume(1, 0, None);
+    assert!(stored.drain().ends_with(&[142, 13]));
+}
+
+#[test]
+fn a_message_that_expires_has_used_its_number() {
+    let mut stored = queue(1, None);
+    stored.publish([Numbered { delay_ms: Some(100), ..message(1) }]);
+    stored.wait(1000);
+    stored.publish([message(1)]);
+    assert_eq!(stored.queue.counts().ready, 0);
+}
+
+#[test]
 fn a_transaction_does_not_replace_one_of_its_own_producers() {
     let mut stored = queue(1, None);
     stored.publish([message(1)]);
@@ -122,12 +153,7 @@ fn a_transaction_does_not_replace_one_of_its_own_producers() {
 
 #[test]
 fn a_transaction_cannot_exceed_the_limit_of_missing_ranges() {
-    let message = |number: i64| {
-        Numbered::new(0)
-            .with_text("x-producer-name", 0)
-            .with("x-sequence-number", &AMQPValue::LongLongInt(number))
-    };
-    let mut stored = queue(1, None);
+    let (mut stored, message) = (queue(1, None), of_one_producer);
     assert!(!stored.commit((0..=10_001).map(|number| message(number * 4))));
     assert!(stored.commit((0..10_000).map(|number| message(number * 4))));
     assert!(!stored.commit([40_000, 2].map(message)));
@@ -136,6 +162,44 @@ fn a_transaction_cannot_exceed_the_limit_of_missing_ranges() {
     // Duplicates and the next number open no range, and a closed one makes room for another.
     assert!(stored.commit([40_000, 40_000, 40_001, 1, 2, 3, 6].map(message)));
     assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
+}
+
+#[test]
+fn commits_in_progress_count_towards_the_limit_of_missing_ranges() {
+    let (mut stored, message) = (queue(1, None), of_one_producer);
+    stored.publish((0..9998).map(|number| message(number * 2)));
+    let reserve = |stored: &mut StoredQueue, numbers: &[i64]| {
+        let batch = stored.batch(numbers.iter().copied().map(message));
+        stored.queue.reserve(&batch, 0).ok().map(|mut parts| parts.remove(0))
+    };
+    let (first, part) = reserve(&mut stored, &[30_000, 30_001, 30_010]).unwrap();
+    let (released, _) = reserve(&mut stored, &[30_020]).unwrap();
+    assert_eq!(reserve(&mut stored, &[30_030]), None);
+    assert_eq!(stored.publish([19_995, 30_030].map(message)), [1]);
+    stored.apply(QueueCommand::ReleaseReservation(released));
+    stored.apply(QueueCommand::FillReservation(first, part));
+    assert_eq!(stored.publish([30_030, 30_040].map(message)), [1]);
+    assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
+}
+
+#[test]
+fn commits_of_two_connections_show_that_a_name_is_shared() {
+    for tenants in [None, Some(by_header("x-sequence-number", 0))] {
+        let producers = Some(ProducerSettings { detects_gaps: false, producers_max: 1 });
+        let mut stored = StoredQueue::new(options(Features { producers, tenants, ..Features::default() }));
+        // The second connection only repeats a commit at first.
+        for (publisher, number, connections) in [(7, 0, 1), (7, 2, 1), (8, 2, 1), (8, 4, 2)] {
+            let batch = Batch { publisher, ..stored.batch([number, number + 1].map(message)) };
+            for (first, part) in stored.queue.reserve(&batch, 0).unwrap() {
+                stored.apply(QueueCommand::FillReservation(first, part));
+            }
+            assert_eq!(only_producer(&mut stored).connections, connections);
+        }
+        assert_eq!(
+            stored.other_effects,
+            [Effect::Notify(Box::new(Notice::SharedProducerName("0".to_owned())))]
+        );
+    }
 }
 
 #[test]
