@@ -13,7 +13,7 @@ const GROWTH_BYTES_MAX: u64 = 40 * MIB;
 /// Messages of 1 KiB each.
 const MESSAGES: u64 = 300 * 1024;
 
-const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\n\
+pub(crate) const CONFIG: &str = "[memory]\nmessages_bytes = 8388608\n\
                       [storage]\nsegment_bytes = 8388608\nlog_bytes_max = 33554432\n";
 
 // behaviour 267

@@ -244,8 +244,8 @@ impl Queue {
             }
             Operation::Groups(count) => self
                 .features
-                .groups()
-                .map(|groups| Result::Groups(groups.list(&self.states, count, to_unix_ms))),
+                .groups_mut()
+                .map(|groups| Result::Groups(groups.list(&mut self.states, count, to_unix_ms))),
             Operation::Tenants(count) => self
                 .features
                 .tenants()

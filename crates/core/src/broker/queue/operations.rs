@@ -59,11 +59,32 @@ pub(super) fn first_by_key<T, K: Ord>(
     count: usize,
     key: impl Fn(&T) -> K,
 ) -> Vec<T> {
-    let mut items: Vec<_> = items.collect();
-    if count < items.len() {
-        items.select_nth_unstable_by_key(count, &key);
+    // No item from this key on is among the first ones.
+    let (mut first, mut end) = (Vec::new(), None);
+    items.for_each(|item| {
+        if end.as_ref().is_none_or(|end| key(&item) < *end) {
+            first.push(item);
+            if first.len() / 2 > count {
+                end = Some(key(first.select_nth_unstable_by_key(count, &key).1));
+                first.truncate(count);
+            }
+        }
+    });
+    first.sort_unstable_by_key(key);
+    first.truncate(count);
+    first
+}
+
+#[cfg(test)]
+proptest::proptest! {
+    #[test]
+    fn the_first_items_are_those_of_a_sorted_list(
+        mut items in proptest::collection::vec(0..50u8, 0..200),
+        count in 0..30usize,
+    ) {
+        let first = first_by_key(items.iter().copied(), count, |item| *item);
+        items.sort_unstable();
         items.truncate(count);
+        assert_eq!(first, items);
     }
-    items.sort_unstable_by_key(key);
-    items
 }

@@ -4,23 +4,30 @@
 //! from the messages again.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
 use serde::{Deserialize, Serialize};
 
 use super::slots::{Slot, Slots};
 use super::tenants::is_tenant_lane;
+use super::waiting::{Rank, Waiting};
 use crate::broker::arguments::KeySettings;
 use crate::broker::maps::{HashState, Map, Set};
 use crate::broker::queue::delivery::Dispatcher;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::operations::first_by_key;
+use crate::broker::queue::segment::to_u32;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId};
 
 /// A hash of the key. Groups with the same one would only wait for each other.
 type GroupId = u64;
+
+const NO_HEAD: u64 = u64::MAX;
+/// Messages and slots that one sweep examines, which takes a few milliseconds.
+const SWEEP_STEPS: usize = if crate::HAS_SMALL_LIMITS { 200 } else { 50_000 };
+/// Fewer messages that have left are not worth a sweep.
+const SWEEP_MESSAGES_MIN: usize = if crate::HAS_SMALL_LIMITS { 0 } else { 1000 };
 
 #[derive(Debug)]
 pub(in crate::broker::queue) struct Groups {
@@ -29,36 +36,46 @@ pub(in crate::broker::queue) struct Groups {
     hasher: HashState,
     /// By their ID. Everything else names a group by its slot.
     groups: Slots<Group>,
-    waiting: Slots<Waiting>,
+    /// The waiting messages after the heads. A group does not learn that one of them has left, so sweeps remove these.
+    waiting: Waiting,
     /// Groups with a returned message. No new one is delivered until the later ones are settled or returned too.
     draining: Slots<()>,
-    /// The group of each unacknowledged message.
-    unacked: Slots<Slot>,
-    /// The first waiting message of each group.
-    heads: Slots<Slot>,
+    /// The group of each message that holds back others: unacknowledged ones, and heads of groups below their limit.
+    blockers: Slots<Slot>,
     /// Messages that wait only until the consumer of their group has capacity.
     deferred: Map<ConsumerId, Set<u64>>,
     /// Time of the current command.
     now_ms: u64,
 }
 
-/// Without padding, a group and its unacknowledged message take at most 64 bytes.
-#[derive(Clone, Copy, Debug, Default)]
+/// Without padding, a group and its entry in `blockers` take at most 64 bytes.
+#[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
 struct Group {
-    unacked: u32,
-    /// The consumer with the unacknowledged messages, and since when it has some, Unix milliseconds.
+    unacked: u16,
+    /// Since when it has unacknowledged messages: the low bytes of Unix milliseconds.
+    since_ms: [u8; 6],
+    /// The consumer with these messages.
     consumer: ConsumerId,
-    since_ms: u64,
+    /// The first waiting message, or [`NO_HEAD`]. A message waits if it is parked, returned, in a retry delay or
+    /// claimed. While the group is at its limit, the head may have left.
+    head: u64,
 }
 
-/// Messages of a group that are parked, returned, in a retry delay or claimed.
-#[derive(Debug, Default)]
-struct Waiting {
-    /// Sorted by [`rank`]. Those after the first one may have left.
-    seqs: VecDeque<u64>,
-    /// The key for operators.
-    name: Box<[u8]>,
+impl Default for Group {
+    fn default() -> Self {
+        Self { unacked: 0, since_ms: [0; 6], consumer: 0, head: NO_HEAD }
+    }
+}
+
+impl Group {
+    fn head(self) -> Option<u64> {
+        (self.head != NO_HEAD).then_some(self.head)
+    }
+
+    fn since_ms(self) -> u64 {
+        self.since_ms.iter().rfold(0, |high, byte| high << 8 | u64::from(*byte))
+    }
 }
 
 /// Permission to deliver a message.
@@ -101,7 +118,7 @@ pub struct GroupInfo {
 
 /// Returns the position of a message in its group. Messages from before a policy for tenants come first, although
 /// their numbers are higher in a quorum queue.
-fn rank(seq: u64, has_tenants: bool) -> (bool, u64) {
+fn rank(seq: u64, has_tenants: bool) -> Rank {
     (has_tenants && is_tenant_lane(seq), seq)
 }
 
@@ -113,64 +130,68 @@ impl Groups {
         has_tenants: bool,
         states: &mut MessageStates,
     ) -> Self {
-        if let Some(mut old) = old.filter(|old| old.settings.key == settings.key) {
-            if old.has_tenants != has_tenants {
-                // The ranks change, so the waiting messages are sorted again when they are examined.
-                (old.heads, old.waiting) = Default::default();
-                for slot in old.groups.iter().collect::<Vec<_>>() {
-                    old.advance(states, slot);
+        if let Some(old) = old.filter(|old| old.settings.key == settings.key) {
+            // If the ranks change, the waiting messages are sorted again when they are examined.
+            let keeps_ranks = old.has_tenants == has_tenants;
+            let mut new = Self { settings, has_tenants, ..old };
+            for slot in new.groups.slots() {
+                if new.groups[slot].head().is_some() {
+                    while !keeps_ranks && new.groups[slot].head().is_some() {
+                        new.remove_head(slot);
+                    }
+                    new.advance(states, slot);
                 }
             }
-            return Self { settings, has_tenants, ..old };
+            return new;
         }
         states.watch.reset_changed(true);
-        let (hasher, groups, waiting, draining, unacked, heads, deferred) = Default::default();
-        Self { settings, has_tenants, hasher, groups, waiting, draining, unacked, heads, deferred, now_ms: 0 }
+        let (hasher, groups, waiting, draining, blockers, deferred) = Default::default();
+        Self { settings, has_tenants, hasher, groups, waiting, draining, blockers, deferred, now_ms: 0 }
     }
 
-    fn head(&self, slot: Slot) -> Option<u64> {
-        self.waiting.get(slot.into())?.seqs.front().copied()
+    fn is_at_limit(&self, group: Group) -> bool {
+        u32::from(group.unacked) >= self.settings.unacked_max
     }
 
     fn is_draining(&self, slot: Slot) -> bool {
         self.draining.find(slot.into()).is_some()
     }
 
-    fn add_waiting(&mut self, slot: Slot, seq: u64, states: &MessageStates) -> &mut Waiting {
-        let waiting = self.waiting.get_or_default(slot.into());
-        let seqs = &mut waiting.seqs;
-        if seqs.len() == seqs.capacity() {
-            let head = seqs.front().copied();
-            seqs.retain(|seq| Some(*seq) == head || states.messages.is_alive(*seq));
-            // Doubling would take up to 16 bytes for each message.
-            seqs.reserve_exact(seqs.len() / 3 + 2);
-        }
-        let rank = |seq: &u64| rank(*seq, self.has_tenants);
-        let place = if seqs.back().is_none_or(|last| rank(last) < rank(&seq)) {
-            Err(seqs.len())
-        } else {
-            seqs.binary_search_by_key(&rank(&seq), rank)
-        };
-        if let Err(at) = place {
-            seqs.insert(at, seq);
-        }
-        if place == Err(0) {
-            *self.heads.get_or_default(seq) = slot;
-            if let Some(old) = seqs.get(1) {
-                self.heads.remove(*old);
+    fn add_waiting(&mut self, slot: Slot, seq: u64) {
+        let (group, rank) = (self.groups[slot], |seq| rank(seq, self.has_tenants));
+        match group.head() {
+            Some(head) if head == seq => return,
+            Some(head) if rank(head) < rank(seq) => return self.waiting.insert(slot, rank(seq)),
+            Some(head) => {
+                self.blockers.remove(head);
+                self.waiting.insert(slot, rank(head));
             }
+            None => {}
         }
-        waiting
+        self.groups[slot].head = seq;
+        if !self.is_at_limit(group) {
+            *self.blockers.get_or_default(seq) = slot;
+        }
+    }
+
+    /// [`Self::advance`] must follow.
+    fn remove_head(&mut self, slot: Slot) {
+        self.blockers.remove(self.groups[slot].head);
+        self.groups[slot].head = self.waiting.pop_first(slot).unwrap_or_else(|| {
+            self.waiting.remove_name(slot);
+            NO_HEAD
+        });
     }
 
     #[inline]
     fn add_unacked(&mut self, slot: Slot, seq: u64, consumer: ConsumerId) {
         let group = &mut self.groups[slot];
         if group.unacked == 0 {
-            (group.consumer, group.since_ms) = (consumer, self.now_ms);
+            let [since_ms @ .., _, _] = self.now_ms.to_le_bytes();
+            (group.consumer, group.since_ms) = (consumer, since_ms);
         }
         group.unacked += 1;
-        *self.unacked.get_or_default(seq) = slot;
+        *self.blockers.get_or_default(seq) = slot;
     }
 
     /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
@@ -191,16 +212,15 @@ impl Groups {
         };
         if !is_ready && queue.states.is_unacked(seq) {
             // The previous leader has delivered it. No consumer gets more of the group until it is settled.
-            if self.unacked.find(seq).is_none() {
+            // Only deliveries from before a policy can exceed the count, and these need not block.
+            if self.blockers.find(seq).is_none() && self.groups[slot].unacked < u16::MAX {
                 self.add_unacked(slot, seq, BASIC_GET_CONSUMER);
             }
             return None;
         }
         let (group, rank) = (self.groups[slot], |seq| rank(seq, self.has_tenants));
-        let is_next = is_ready && self.head(slot).is_none_or(|head| rank(seq) <= rank(head));
-        if is_next
-            && group.unacked < self.settings.unacked_max
-            && (!self.is_draining(slot) || queue.states.was_returned(seq))
+        let is_next = is_ready && group.head().is_none_or(|head| rank(seq) <= rank(head));
+        if is_next && !self.is_at_limit(group) && (!self.is_draining(slot) || queue.states.was_returned(seq))
         {
             let consumer = (group.unacked > 0).then_some(group.consumer);
             if consumer.is_none_or(|consumer| !is_get && queue.consumers.can_receive(consumer) == Some(true))
@@ -209,8 +229,9 @@ impl Groups {
             }
             self.deferred.entry(group.consumer).or_default().insert(seq);
         }
-        if self.add_waiting(slot, seq, queue.states).name.is_empty() {
-            self.waiting.get_or_default(slot.into()).name = self.settings.key.name(&message).into();
+        self.add_waiting(slot, seq);
+        if !self.waiting.has_name(slot) {
+            self.waiting.add_name(slot, &self.settings.key.name(&message));
         }
         None
     }
@@ -225,15 +246,16 @@ impl Groups {
         holder: Option<ConsumerId>,
     ) {
         let Some(id) = admission.group else { return };
+        if let Some(slot) = admission.slot.filter(|slot| self.groups[*slot].head() == Some(seq)) {
+            self.remove_head(slot);
+        }
         if let Some(consumer) = holder {
             let slot = admission.slot.unwrap_or_else(|| self.groups.add(id));
             self.add_unacked(slot, seq, consumer);
         }
-        let Some(slot) = admission.slot else { return };
-        if self.heads.remove(seq).is_some() {
-            self.waiting.get_or_default(slot.into()).seqs.pop_front();
+        if let Some(slot) = admission.slot {
+            self.advance(states, slot);
         }
-        self.advance(states, slot);
     }
 
     pub(super) fn set_time(&mut self, now_ms: u64) {
@@ -241,7 +263,8 @@ impl Groups {
     }
 
     pub(super) fn all_states_changed(&self, states: &mut MessageStates) {
-        self.heads.iter().for_each(|head| states.watch.state_changed(self.heads.key(head)));
+        let heads = self.groups.slots().filter_map(|slot| self.groups[slot].head());
+        heads.for_each(|head| states.watch.state_changed(head));
     }
 
     /// Follows the changed states of messages. Returns whether there were any.
@@ -253,7 +276,9 @@ impl Groups {
             if !has_left && states.is_unacked(seq) {
                 continue;
             }
-            if let Some(slot) = self.unacked.remove(seq) {
+            // A head gets its entry again when the group advances.
+            let Some(slot) = self.blockers.remove(seq) else { continue };
+            if self.groups[slot].head() != Some(seq) {
                 self.groups[slot].unacked -= 1;
                 if self.groups[slot].unacked == 0 {
                     self.draining.remove(slot.into());
@@ -261,36 +286,44 @@ impl Groups {
                     self.draining.get_or_default(slot.into());
                 }
                 if !has_left {
-                    self.add_waiting(slot, seq, states);
+                    self.add_waiting(slot, seq);
                 }
-                self.advance(states, slot);
-            } else if let Some(slot) = self.heads.get(seq).copied() {
-                self.advance(states, slot);
             }
+            self.advance(states, slot);
         }
         has_changes
     }
 
-    /// Makes the first waiting message of a group a candidate if it may have its turn. Forgets an idle group.
+    /// Makes the head of a group a candidate if it may have its turn. Forgets an idle group.
     #[inline]
     fn advance(&mut self, states: &mut MessageStates, slot: Slot) {
-        let unacked = self.groups[slot].unacked;
-        if let Some(waiting) = self.waiting.get_mut(slot.into()) {
-            while let Some(head) = waiting.seqs.front().copied() {
-                if !states.has_left(head) {
-                    *self.heads.get_or_default(head) = slot;
-                    if unacked < self.settings.unacked_max {
-                        states.watch.examine(head);
-                    }
-                    return;
+        while let Some(head) = self.groups[slot].head() {
+            if !states.has_left(head) {
+                if !self.is_at_limit(self.groups[slot]) {
+                    *self.blockers.get_or_default(head) = slot;
+                    states.watch.examine(head);
                 }
-                self.heads.remove(head);
-                waiting.seqs.pop_front();
+                return;
             }
-            self.waiting.remove(slot.into());
+            self.remove_head(slot);
         }
-        if unacked == 0 {
+        if self.groups[slot].unacked == 0 {
             self.groups.remove(self.groups.key(slot));
+        }
+    }
+
+    /// Whether enough waiting messages have left that a sweep takes only a few steps for each of them.
+    pub(super) fn needs_sweep(&self, states: &MessageStates) -> bool {
+        let present = states.requeued().len() + states.withheld().len();
+        self.waiting.len() > present + present / 8 + SWEEP_MESSAGES_MIN
+    }
+
+    /// Forgets waiting messages that have left. Many messages need several calls.
+    pub(super) fn sweep(&mut self, states: &mut MessageStates) {
+        for slot in self.waiting.sweep(self.groups.slots().end, SWEEP_STEPS, |seq| states.has_left(seq)) {
+            if self.groups[slot].head().is_some_and(|head| states.has_left(head)) {
+                self.advance(states, slot);
+            }
         }
     }
 
@@ -305,56 +338,55 @@ impl Groups {
         });
     }
 
-    /// Examines every waiting message, because a group learns only of its first one that it has left.
+    /// Returns the groups with waiting messages, and the number of these. Some may have left since the last sweep.
+    fn waiting_counts(&self) -> impl Iterator<Item = (Slot, u32)> {
+        let counts = self.waiting.counts().take(self.groups.slots().len()).enumerate();
+        let counts = counts.map(|(at, count)| (to_u32(at), count));
+        counts.filter_map(|(slot, count)| self.groups[slot].head().map(|_| (slot, count + 1)))
+    }
+
+    fn name(&self, slot: Slot) -> String {
+        String::from_utf8_lossy(self.waiting.name(slot).unwrap_or_default()).into_owned()
+    }
+
     pub(in crate::broker::queue) fn list(
-        &self,
-        states: &MessageStates,
+        &mut self,
+        states: &mut MessageStates,
         count: usize,
         to_unix_ms: &dyn Fn(u64) -> u64,
     ) -> Vec<GroupInfo> {
-        let waiting = self.groups.iter().filter_map(|slot| {
-            let waiting = self.waiting.get(slot.into())?;
-            let parked = waiting.seqs.iter().filter(|seq| !states.has_left(**seq)).count() as u64;
-            Some((self.groups[slot], waiting, parked))
-        });
-        let describe = |(group, waiting, parked): (Group, &Waiting, u64)| GroupInfo {
-            group: String::from_utf8_lossy(&waiting.name).into_owned(),
-            parked,
-            consumer: (group.unacked > 0).then_some(group.consumer),
-            unacked_since_ms: (group.unacked > 0).then(|| to_unix_ms(group.since_ms)),
+        self.sweep(states);
+        let describe = |(slot, parked): (Slot, u32)| {
+            let group = self.groups[slot];
+            GroupInfo {
+                group: self.name(slot),
+                parked: parked.into(),
+                consumer: (group.unacked > 0).then_some(group.consumer),
+                unacked_since_ms: (group.unacked > 0).then(|| to_unix_ms(group.since_ms())),
+            }
         };
-        first_by_key(waiting, count, |(.., parked)| Reverse(*parked)).into_iter().map(describe).collect()
+        let largest = first_by_key(self.waiting_counts(), count, |(_, parked)| Reverse(*parked));
+        largest.into_iter().map(describe).collect()
     }
 
     #[cfg(test)]
-    pub(in crate::broker::queue) fn waiting_bytes(&self) -> usize {
-        self.waiting.iter().map(|slot| self.waiting[slot].seqs.capacity() * size_of::<u64>()).sum()
-    }
-
-    /// Returns the memory without [`Self::waiting_bytes`] and the keys.
-    #[cfg(test)]
-    pub(in crate::broker::queue) fn group_bytes(&self) -> usize {
-        let of_waiting = self.waiting.memory_bytes() + self.heads.memory_bytes();
-        self.groups.memory_bytes() + self.unacked.memory_bytes() + self.draining.memory_bytes() + of_waiting
+    pub(in crate::broker::queue) fn memory_bytes(&self) -> usize {
+        let tables = self.groups.memory_bytes() + self.blockers.memory_bytes() + self.draining.memory_bytes();
+        tables + self.waiting.memory_bytes()
     }
 
     pub(in crate::broker::queue) fn stats(&self, states: &MessageStates, stalled: bool) -> GroupStats {
         let is_blocked = |slot: &Slot| {
-            self.groups[*slot].unacked >= self.settings.unacked_max
+            self.is_at_limit(self.groups[*slot])
                 || self.is_draining(*slot)
-                || self.head(*slot).is_some_and(|head| states.withheld().contains(&head))
+                || self.groups[*slot].head().is_some_and(|head| states.withheld().contains(&head))
         };
-        // Statistics are too frequent to examine a million messages, so those that have left count here.
-        let largest =
-            || self.waiting.iter().map(|slot| &self.waiting[slot]).max_by_key(|waiting| waiting.seqs.len());
+        let largest = || self.waiting_counts().max_by_key(|(_, count)| *count);
         GroupStats {
-            blocked: self.groups.iter().filter(is_blocked).count() as u64,
+            blocked: self.groups.slots().filter(is_blocked).count() as u64,
             parked: states.requeued().len() as u64,
             stalled,
-            stalled_by: stalled
-                .then(largest)
-                .flatten()
-                .map(|waiting| String::from_utf8_lossy(&waiting.name).into_owned()),
+            stalled_by: stalled.then(largest).flatten().map(|(slot, _)| self.name(slot)),
         }
     }
 }

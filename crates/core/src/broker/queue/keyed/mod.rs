@@ -7,12 +7,14 @@
 //! - `groups`: the order within each group
 //! - `slots`: the tables of the groups
 //! - `tenants`: the lane of each tenant
+//! - `waiting`: the messages that wait in each group
 
 mod groups;
 mod slots;
 mod tenants;
+mod waiting;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 pub use groups::{GroupInfo, GroupStats};
 pub(super) use tenants::OVERFLOW_LANE;
@@ -44,6 +46,8 @@ const RESERVED_BYTES_MAX: usize = 16 * 1024;
 pub(super) struct KeyedDelivery {
     groups: Option<Groups>,
     tenants: Option<Tenants>,
+    /// Deliveries of the previous leader whose groups are not known yet.
+    recovered: BTreeSet<u64>,
     /// The lanes that may still have a message in this round, in the order in which they are served.
     round: VecDeque<usize>,
     /// The lane that had the last turn.
@@ -75,8 +79,28 @@ impl KeyedDelivery {
             groups.update(queue.states);
             groups.resume_consumers(queue);
         }
-        self.deliver(queue, effects);
-        self.answer_gets(queue, effects);
+        if self.recovered.is_empty() || self.block_recovered_groups(queue, effects) {
+            self.deliver(queue, effects);
+            self.answer_gets(queue, effects);
+        }
+    }
+
+    /// Reads the groups of all recovered deliveries, because a ready message of any lane may belong to one of them.
+    /// Returns false while a chunk is being loaded.
+    #[cold]
+    fn block_recovered_groups(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) -> bool {
+        while let Some(seq) = self.recovered.first().copied() {
+            if let Some(groups) = self.groups.as_mut().filter(|_| queue.states.is_unacked(seq))
+                && let Some(at) = queue.states.messages.position(seq)
+            {
+                if !queue.states.messages.ensure_hot(at, effects) {
+                    return false;
+                }
+                groups.admit(queue, (at, seq), false, false);
+            }
+            self.recovered.pop_first();
+        }
+        true
     }
 
     fn deliver(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) {
@@ -280,6 +304,10 @@ impl KeyedDelivery {
     pub(super) fn update(&mut self, states: &mut MessageStates) {
         if let Some(groups) = &mut self.groups {
             self.has_more |= groups.update(states);
+            if groups.needs_sweep(states) {
+                groups.sweep(states);
+                self.has_more = true;
+            }
         }
         // Without consumers no candidate is examined.
         while let Some(seq) = states.watch.first_candidate(..).filter(|seq| !states.messages.is_alive(*seq)) {
@@ -379,7 +407,7 @@ impl FeatureState {
     }
 
     #[inline]
-    fn groups_mut(&mut self) -> Option<&mut Groups> {
+    pub(super) fn groups_mut(&mut self) -> Option<&mut Groups> {
         self.keyed.as_mut()?.groups.as_mut()
     }
 
@@ -407,6 +435,9 @@ impl FeatureState {
     pub(super) fn recover_delivery(&mut self, seq: u64) {
         if let Some(tenants) = self.tenants_mut() {
             tenants.count_delivery(seq, true);
+        }
+        if let Some(keyed) = self.keyed.as_mut().filter(|keyed| keyed.groups.is_some()) {
+            keyed.recovered.insert(seq);
         }
     }
 

@@ -1,9 +1,9 @@
 //! A hash table that is small and whose entries keep their place.
 //!
 //! A standard map is up to 78 % empty while keys come and go, and spreads its entries over all of its memory. This one
-//! grows by an eighth, and reuses the entry that was freed last, which is still in the processor's cache.
+//! grows by a sixteenth, and reuses the entry that was freed last, which is still in the processor's cache.
 
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 
 use crate::broker::queue::segment::{to_u32, to_usize};
 
@@ -22,7 +22,8 @@ pub(super) struct Slots<T> {
 
 #[derive(Debug)]
 struct Entry<T> {
-    key: u64,
+    /// As bytes, so that the entry needs no padding.
+    key: [u8; 8],
     next: Slot,
     value: T,
 }
@@ -40,21 +41,11 @@ impl<T: Default> Slots<T> {
         let mut slot = *self.chains.get(self.chain_of(key))?;
         loop {
             let entry = self.entries.get(to_usize(slot))?;
-            if entry.key == key {
+            if entry.key == key.to_ne_bytes() {
                 return Some(slot);
             }
             slot = entry.next;
         }
-    }
-
-    #[inline]
-    pub(super) fn get(&self, key: u64) -> Option<&T> {
-        self.find(key).map(|slot| &self[slot])
-    }
-
-    #[inline]
-    pub(super) fn get_mut(&mut self, key: u64) -> Option<&mut T> {
-        self.find(key).map(|slot| &mut self[slot])
     }
 
     #[inline]
@@ -70,7 +61,7 @@ impl<T: Default> Slots<T> {
         let chain = self.chain_of(key);
         let entry = &mut self.entries[to_usize(slot)];
         self.free = (entry.next != END).then_some(entry.next);
-        (entry.key, entry.next) = (key, std::mem::replace(&mut self.chains[chain], slot));
+        (entry.key, entry.next) = (key.to_ne_bytes(), std::mem::replace(&mut self.chains[chain], slot));
         slot
     }
 
@@ -79,14 +70,14 @@ impl<T: Default> Slots<T> {
     fn push_unused(&mut self) -> Slot {
         let count = self.entries.len();
         if count == self.chains.len() {
-            self.entries.reserve_exact((count / 8).max(4));
+            self.entries.reserve_exact((count / 16).max(4));
             self.chains = vec![END; self.entries.capacity()];
             for at in 0..count {
-                let chain = self.chain_of(self.entries[at].key);
+                let chain = self.chain_of(self.key(to_u32(at)));
                 self.entries[at].next = std::mem::replace(&mut self.chains[chain], to_u32(at));
             }
         }
-        self.entries.push(Entry { key: 0, next: END, value: T::default() });
+        self.entries.push(Entry { key: [0; 8], next: END, value: T::default() });
         to_u32(count)
     }
 
@@ -94,7 +85,7 @@ impl<T: Default> Slots<T> {
     pub(super) fn remove(&mut self, key: u64) -> Option<T> {
         let chain = self.chain_of(key);
         let (mut previous, mut slot) = (END, *self.chains.get(chain)?);
-        while self.entries.get(to_usize(slot))?.key != key {
+        while self.entries.get(to_usize(slot))?.key != key.to_ne_bytes() {
             (previous, slot) = (slot, self.entries[to_usize(slot)].next);
         }
         let entry = &mut self.entries[to_usize(slot)];
@@ -107,15 +98,12 @@ impl<T: Default> Slots<T> {
 
     #[inline]
     pub(super) fn key(&self, slot: Slot) -> u64 {
-        self.entries[to_usize(slot)].key
+        u64::from_ne_bytes(self.entries[to_usize(slot)].key)
     }
 
-    /// Returns the entries that are in use.
-    pub(super) fn iter(&self) -> impl Iterator<Item = Slot> {
-        let used = |slot: Slot| (slot != END).then_some(slot);
-        self.chains.iter().flat_map(move |first| {
-            std::iter::successors(used(*first), move |slot| used(self.entries[to_usize(*slot)].next))
-        })
+    /// Returns all slots. Unused ones have the default value.
+    pub(super) fn slots(&self) -> Range<Slot> {
+        0..to_u32(self.entries.len())
     }
 
     #[cfg(test)]
@@ -155,7 +143,9 @@ proptest::proptest! {
             } else {
                 assert_eq!(slots.remove(key), model.remove(&key).map(|(_, count)| count));
             }
-            let mut all: Vec<_> = slots.iter().map(|slot| (slots.key(slot), (slot, slots[slot]))).collect();
+            let used = slots.slots().filter(|slot| slots[*slot] > 0);
+            let mut all: Vec<_> = used.map(|slot| (slots.key(slot), (slot, slots[slot]))).collect();
+            assert!(all.iter().all(|(key, (slot, _))| slots.find(*key) == Some(*slot)));
             all.sort_unstable();
             assert_eq!(all, Vec::from_iter(model.clone()));
         }

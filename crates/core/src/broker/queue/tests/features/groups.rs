@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use amq_protocol::types::AMQPValue;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -27,6 +28,7 @@ enum Step {
     Requeue(Index),
     /// A policy adds tenants, with this limit for unacknowledged messages.
     AddTenants(u32),
+    List,
     Incident(Incident),
 }
 
@@ -40,6 +42,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<Index>().prop_map(Step::Reject),
         3 => any::<Index>().prop_map(Step::Requeue),
         1 => (0..3u32).prop_map(Step::AddTenants),
+        1 => Just(Step::List),
         5 => incident().prop_map(Step::Incident),
     ]
 }
@@ -99,6 +102,10 @@ impl Model {
             Step::Reject(which) => drop(self.settle(which, QueueCommand::Reject)),
             Step::Requeue(which) => drop(self.settle(which, QueueCommand::Requeue)),
             Step::AddTenants(unacked_max) => add_tenants(&mut self.stored, unacked_max),
+            Step::List => {
+                self.stored.inspect(Operation::Groups(1));
+                self.stored.apply(QueueCommand::Tick);
+            }
             Step::Incident(incident) => {
                 if incident == Incident::Crash {
                     // A dead letter that its target has not stored returns to the queue.
@@ -190,6 +197,18 @@ fn received(stored: &StoredQueue) -> Vec<u64> {
     stored.received.iter().map(|received| received.number).collect()
 }
 
+/// Returns the groups with parked messages, and the number of these.
+fn listed(stored: &mut StoredQueue) -> Vec<(u64, u64)> {
+    let OperationResult::Groups(groups) = stored.inspect(Operation::Groups(9)) else { panic!() };
+    groups.iter().map(|info| (info.group.parse().unwrap(), info.parked)).collect()
+}
+
+/// Returns the allocated memory for groups and parked messages.
+fn memory_bytes(stored: &StoredQueue) -> usize {
+    let Queue { states, features, .. } = &stored.queue;
+    states.requeued().memory_bytes() + features.groups().unwrap().memory_bytes()
+}
+
 #[test]
 fn after_a_policy_for_tenants_new_messages_wait_for_the_backlog_of_their_group() {
     for priorities in [None, Some(Priorities::QUORUM)] {
@@ -224,6 +243,67 @@ fn a_new_leader_keeps_the_order_of_groups_that_are_stalled_behind_a_policy_for_t
             assert_eq!(numbers, published, "{old} old and {new} new messages");
         }
     }
+}
+
+#[test]
+fn a_new_leader_blocks_a_group_whose_delivery_belongs_to_another_tenant() {
+    for (delivered, incident) in [(0, Incident::Wait(0)), (1, Incident::Wait(0)), (1, Incident::Checkpoint)] {
+        let mut stored = StoredQueue::new(Options { replicated: true, ..with_groups() });
+        add_tenants(&mut stored, 0);
+        let message = |tenant| Numbered::new(tenant).with_text("group", 7).with_text("tenant", tenant);
+        stored.publish([0, 1].map(message));
+        let seq = stored.queue.states.messages.segments().nth(delivered).unwrap().first;
+        stored.received.push_back(Received { consumer: 1, seq, number: 9 });
+        stored.undergo(incident);
+        stored.fail_over(1);
+        stored.wait(0);
+        assert_eq!(received(&stored), [9]);
+        assert_eq!(stored.drain().len(), 2);
+    }
+}
+
+#[test]
+fn a_new_leader_gives_a_returned_message_to_no_second_consumer() {
+    let groups = Some(by_header("group", 3));
+    let options = options(Features { groups, ..Features::default() });
+    let mut stored = StoredQueue::new(Options { replicated: true, ..options });
+    stored.publish([10, 11].map(message));
+    // The first message was returned, and the consumer still has the second one.
+    stored.received.push_back(Received { consumer: 2, seq: 1, number: 11 });
+    stored.fail_over(2);
+    stored.consume(1, 0, None);
+    assert_eq!(received(&stored), [11]);
+    assert_eq!(stored.drain(), [11, 10]);
+}
+
+#[test]
+fn groups_keep_their_order_when_a_policy_for_tenants_is_removed() {
+    for priorities in [None, Some(Priorities::QUORUM)] {
+        let options = Options { priorities, ..with_groups() };
+        let mut stored = StoredQueue::new(options.clone());
+        // In a quorum queue, messages from before the policy share their lane with those after it.
+        let old = &[10, 20][..if priorities.is_none() { 2 } else { 0 }];
+        stored.publish(old.iter().copied().map(message));
+        add_tenants(&mut stored, 0);
+        stored.publish([11, 12, 21, 22].map(message));
+        stored.consume(1, 0, None);
+        stored.apply(QueueCommand::SetOptions(Box::new(options)));
+        stored.publish([13, 23].map(message));
+        let mut numbers = stored.drain();
+        numbers.sort_by_key(|number| number / 10);
+        assert!(numbers.is_sorted() && numbers.len() == old.len() + 6, "{numbers:?}");
+    }
+}
+
+#[test]
+fn a_higher_limit_delivers_the_message_after_an_expired_one() {
+    let mut stored = StoredQueue::new(with_groups());
+    stored.consume(1, 0, None);
+    stored.publish([message(10), Numbered { delay_ms: Some(100), ..message(11) }, message(12)]);
+    stored.wait(1000);
+    let groups = Some(by_header("group", 2));
+    stored.apply(QueueCommand::SetOptions(Box::new(options(Features { groups, ..Features::default() }))));
+    assert_eq!(received(&stored), [10, 12]);
 }
 
 #[test]
@@ -274,12 +354,37 @@ fn expired_messages_do_not_count_as_parked_in_their_group() {
     stored.consume(1, 0, None);
     stored.publish([10, 11, 20, 21, 22].map(message));
     stored.publish([12, 13].map(|number| Numbered { delay_ms: Some(100), ..message(number) }));
-    for (wait_ms, expected) in [(0, [("1", 3), ("2", 2)]), (1000, [("2", 2), ("1", 1)])] {
+    for (wait_ms, expected) in [(0, [(1, 3), (2, 2)]), (1000, [(2, 2), (1, 1)])] {
         stored.wait(wait_ms);
-        let OperationResult::Groups(groups) = stored.inspect(Operation::Groups(9)) else { panic!() };
-        let parked: Vec<_> = groups.iter().map(|info| (info.group.as_str(), info.parked)).collect();
-        assert_eq!(parked, expected);
+        assert_eq!(listed(&mut stored), expected);
     }
+}
+
+#[test]
+fn a_blocked_group_forgets_messages_that_were_dropped_or_purged() {
+    let mut stored = StoredQueue::new(Options { max_length: Some(400), ..with_groups() });
+    stored.consume(1, 0, None);
+    for _ in 0..5000 {
+        stored.publish([message(70)]);
+        stored.wait(0);
+    }
+    assert!(memory_bytes(&stored) <= 16 * 400, "{} bytes", memory_bytes(&stored));
+    stored.apply(QueueCommand::Purge);
+    stored.wait(0);
+    assert!(memory_bytes(&stored) <= 1000, "{} bytes", memory_bytes(&stored));
+    assert_eq!(listed(&mut stored), []);
+}
+
+#[test]
+fn each_listing_examines_only_a_part_of_many_parked_messages() {
+    let mut stored = StoredQueue::new(with_groups());
+    stored.consume(1, 0, None);
+    stored.publish(
+        (0..=450).map(|number| Numbered { delay_ms: (number == 449).then_some(100), ..message(70) }),
+    );
+    stored.wait(0);
+    stored.wait(1000);
+    assert_eq!([(); 3].map(|()| listed(&mut stored)[0].1), [450, 449, 449]);
 }
 
 #[test]
@@ -287,13 +392,28 @@ fn a_parked_message_takes_at_most_16_bytes() {
     for distance in [1, 3, 100] {
         let mut stored = StoredQueue::new(with_groups());
         stored.consume(1, 0, None);
-        for parked in 0..500 {
-            let without_group = (1..distance).map(Numbered::new);
-            stored.publish(without_group.chain([Numbered::new(0).with_text("group", 7)]));
-            let Queue { states, features, .. } = &stored.queue;
-            assert_eq!(states.requeued().len(), parked);
-            let bytes = states.requeued().memory_bytes() + features.groups().unwrap().waiting_bytes();
+        stored.publish([message(70)]);
+        let before = memory_bytes(&stored);
+        for parked in 1..500 {
+            stored.publish((1..distance).map(Numbered::new).chain([message(70)]));
+            assert_eq!(stored.queue.states.requeued().len(), parked);
+            let bytes = memory_bytes(&stored) - before;
             assert!(parked < 100 || bytes <= 16 * parked, "{bytes} bytes for {parked}, {distance} apart");
+        }
+    }
+}
+
+#[test]
+fn a_blocked_group_takes_at_most_64_bytes_and_its_key_besides_its_parked_messages() {
+    for (parked, key_bytes) in [(1, 3), (1, 255), (2, 3), (2, 36), (3, 3), (4, 3), (7, 3)] {
+        let mut stored = StoredQueue::new(with_groups());
+        stored.consume(1, 0, None);
+        for count in 1..500 / parked {
+            let key = AMQPValue::LongString(format!("{count:key_bytes$}").into());
+            stored.publish(vec![Numbered::new(0).with("group", &key); 1 + parked]);
+            assert_eq!(stored.queue.states.requeued().len(), count * parked);
+            let (bytes, bytes_max) = (memory_bytes(&stored), count * (64 + key_bytes + 16 * parked));
+            assert!(count < 50 || bytes <= bytes_max, "{bytes} bytes for {count} groups of {parked}");
         }
     }
 }
@@ -304,14 +424,14 @@ fn a_blocked_group_takes_at_most_64_bytes() {
     stored.consume(1, 0, None);
     for count in 1..=4000 {
         stored.publish([message(count * 10)]);
-        let bytes = stored.queue.features.groups().unwrap().group_bytes() as u64;
+        let bytes = memory_bytes(&stored) as u64;
         assert!(count < 100 || bytes <= 64 * count, "{bytes} bytes for {count} groups");
     }
-    let before = stored.queue.features.groups().unwrap().group_bytes();
+    let before = memory_bytes(&stored);
     for count in 4001..=12_000 {
         stored.ack_next();
         stored.publish([message(count * 10)]);
     }
     assert_eq!(stored.stats().groups.unwrap().blocked, 4000);
-    assert_eq!(stored.queue.features.groups().unwrap().group_bytes(), before);
+    assert_eq!(memory_bytes(&stored), before);
 }

@@ -8,7 +8,7 @@ use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::Features;
 use crate::broker::queue::tests::test_queue::consumer;
-use crate::broker::queue::{ConsumerSpec, QueueCommand};
+use crate::broker::queue::{ConsumerSpec, Operation, OperationResult, Options, QueueCommand};
 
 fn fair_queue() -> StoredQueue {
     StoredQueue::new(options(Features { tenants: Some(by_header("tenant", 0)), ..Features::default() }))
@@ -60,6 +60,23 @@ fn consumers_on_one_channel_share_its_prefetch_and_receive_a_tenant_in_order() {
     stored.publish((0..9).map(|number| Numbered::new(number).with_text("tenant", 7)));
     let numbers: Vec<_> = stored.received.iter().map(|received| received.number).collect();
     assert_eq!(numbers, [0, 1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_paused_queue_delivers_nothing_and_reports_the_rates_and_ages_of_its_tenants() {
+    let mut stored = fair_queue();
+    let options = stored.queue.options.clone();
+    stored.publish((0..50).map(|number| Numbered::new(number).with_text("tenant", 7)));
+    stored.consume(1, 10, None);
+    stored.apply(QueueCommand::SetOptions(Box::new(Options { paused: true, ..options.clone() })));
+    assert_eq!(stored.drain().len(), 10);
+    stored.wait(5000);
+    stored.apply(QueueCommand::Tick);
+    let OperationResult::Tenants(tenants) = stored.inspect(Operation::Tenants(1)) else { panic!() };
+    let tenant = &tenants[0];
+    assert_eq!((tenant.publish_rate, tenant.deliver_rate, tenant.oldest_age_ms), (10.0, 2.0, 5000));
+    stored.apply(QueueCommand::SetOptions(Box::new(options)));
+    assert_eq!(stored.drain().len(), 40);
 }
 
 proptest! {
