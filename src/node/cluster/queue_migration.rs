@@ -230,7 +230,7 @@ impl Migration {
         let (reply, result) = oneshot::channel();
         let seal = ShardInput::Operate(self.predecessor.id, Box::new((Operation::Seal, Vec::new())), reply);
         self.shared.shard(self.predecessor.target()).push(seal);
-        // The reply waits for the log, so the successor learns no ID of a message that a crash can lose.
+        // The reply waits for the log, so a crash cannot lose the persistent messages whose IDs it contains.
         let OperationResult::Sealed(records) = result.await.ok()?? else { return Some(false) };
         let targets = [self.successor_entry()?.target()];
         let mut items = batch::messages(&records).peekable();

@@ -117,9 +117,10 @@ impl IdCache {
         self.ids.get(id).map(|cached| cached.lifetime)
     }
 
-    /// Returns all IDs, the oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (&[u8], Lifetime)> {
-        self.by_stamp.values().filter_map(|id| Some((&**id, self.lifetime(id)?)))
+    /// Returns the IDs that survive a restart, the oldest first.
+    pub fn durable_ids(&self) -> impl Iterator<Item = (&[u8], Lifetime)> {
+        let all = self.by_stamp.values().filter_map(|id| Some((id, self.ids.get(id)?)));
+        all.filter(|(_, cached)| cached.is_durable).map(|(id, cached)| (&**id, cached.lifetime))
     }
 
     /// Adds an ID. Appends an entry to `log` if the ID must survive a restart.

@@ -207,12 +207,12 @@ impl Queue {
             }
             QueueCommand::Purge => {
                 self.states.purge();
-                self.ids.clear(&self.options, effects);
+                self.clear_ids(effects);
             }
             QueueCommand::Touch => self.last_used_ms = now_ms,
             QueueCommand::SetOptions(options) => {
                 self.change_options(*options, now_ms);
-                self.check_stored_publishes(now_ms, effects);
+                self.check_stored_publishes(effects);
             }
             QueueCommand::ResendDeadLetter(seq, reason) => {
                 self.dead_letters.resend(&self.states, seq, reason, effects);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::migration::MigratedItem;
 use super::states::MessageStates;
 use super::{Effect, MigrationState, Options};
-use crate::broker::batch::{self, Batch};
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{Deduplication, Id, IdCache, Lifetime};
 use crate::broker::maps::Set;
 use crate::protocol::properties::Properties;
@@ -119,21 +119,18 @@ impl MessageIds {
         }
     }
 
-    /// Adds the IDs of a transaction's messages, whose numbers start with `first`. Returns the numbers of
-    /// duplicates.
-    pub(super) fn record_transaction(
+    /// Adds the IDs of messages that were stored without a check. Returns the numbers of duplicates.
+    pub(super) fn record_stored<'a>(
         &mut self,
         states: &MessageStates,
         options: &Options,
-        first: u64,
-        batch: &Batch,
+        mut messages: impl Iterator<Item = (u64, Message<'a>)>,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> Vec<u64> {
         let (mut log, mut duplicates) = (Vec::new(), Vec::new());
-        let (mut records, mut seq): (&[u8], _) = (&batch.records, first);
         while let Some(deduplication) = &options.deduplication
-            && let Some((message, length)) = batch::read(records)
+            && let Some((seq, message)) = messages.next()
         {
             let headers = Properties::parse(message.header).ok().and_then(|properties| properties.headers);
             match deduplication.message_id(headers) {
@@ -147,8 +144,6 @@ impl MessageIds {
                 }
                 None => {}
             }
-            records = records.get(length..).unwrap_or_default();
-            seq += 1;
         }
         self.remove_settled(states);
         log_ids(options, log, effects);
@@ -171,12 +166,24 @@ impl MessageIds {
         log_ids(options, log, effects);
     }
 
-    /// Returns the valid IDs for a successor, the oldest first.
-    pub(super) fn export(&self, states: &MessageStates, now_ms: u64) -> impl Iterator<Item = MigratedItem> {
-        let all = self.cache.iter().flat_map(|id_cache| id_cache.iter());
-        all.filter(move |(id, _)| self.contains(states, id, now_ms)).map(|(id, lifetime)| match lifetime {
-            Lifetime::UntilMs(at_ms) => MigratedItem::Id(id.to_vec(), Some(at_ms)),
-            Lifetime::WhileQueued(_) => MigratedItem::Id(id.to_vec(), None),
+    /// Returns the IDs for a successor, the oldest first. Expired ones may have been valid when an unchecked publish
+    /// arrived. IDs that could outlast their validity there are omitted: those of transient messages, which a crash
+    /// loses, and those that end when their message expires.
+    pub(super) fn export(
+        &self,
+        states: &MessageStates,
+        options: &Options,
+    ) -> impl Iterator<Item = MigratedItem> {
+        let may_expire = |seq| {
+            let segment = states.messages.position(seq).and_then(|at| states.messages.get(at));
+            options.message_ttl_ms.is_some() || segment.is_some_and(|segment| segment.has_due_times)
+        };
+        self.cache.iter().flat_map(|id_cache| id_cache.durable_ids()).filter_map(move |(id, lifetime)| {
+            match lifetime {
+                Lifetime::UntilMs(at_ms) => Some(MigratedItem::Id(id.to_vec(), Some(at_ms))),
+                Lifetime::WhileQueued(seq) => (self.contains(states, id, 0) && !may_expire(seq))
+                    .then(|| MigratedItem::Id(id.to_vec(), None)),
+            }
         })
     }
 

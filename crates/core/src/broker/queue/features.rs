@@ -77,7 +77,7 @@ impl Queue {
             self.configure_features(now_ms);
         }
         self.features.set_time(now_ms);
-        self.check_stored_publishes(now_ms, effects);
+        self.check_stored_publishes(effects);
         let (event, ranges) = match command {
             QueueCommand::Enqueue(batch) => return QueueCommand::Enqueue(self.adapt_batch(batch)),
             QueueCommand::EnqueueMoved(batch) => return QueueCommand::EnqueueMoved(self.adapt_batch(batch)),
@@ -287,12 +287,12 @@ impl Queue {
                 Some(Result::Done(self.reschedule(&records, delay_ms, now_ms, effects)))
             }
             Operation::Check(_) => Some(self.named().check_now(records, effects)),
-            Operation::Seal => Some(self.seal(now_ms)),
+            Operation::Seal => Some(self.seal()),
         };
         result.unwrap_or(Result::NotFound)
     }
 
-    fn seal(&mut self, now_ms: u64) -> OperationResult {
+    fn seal(&mut self) -> OperationResult {
         self.tables.change(&mut self.states, &self.options, Change::Seal);
         if self.states.reservations.iter().next().is_some() {
             return OperationResult::Conflict("a commit is in progress".to_owned());
@@ -300,7 +300,9 @@ impl Queue {
         let producers = self.tables.producers().into_iter().flat_map(Producers::iter);
         let producers = producers.map(|(name, known)| MigratedItem::Producer(name.to_vec(), known.clone()));
         let (mut records, mut header) = (Vec::new(), Vec::new());
-        for item in self.ids.export(&self.states, now_ms).chain(producers).chain([MigratedItem::EndOfIds]) {
+        for item in
+            self.ids.export(&self.states, &self.options).chain(producers).chain([MigratedItem::EndOfIds])
+        {
             item.to_message(&mut header, &[]).encode(&mut records);
         }
         OperationResult::Sealed(records)

@@ -81,7 +81,8 @@ pub(super) struct MigrationTables {
     pub(super) is_sealed: bool,
     /// The successor has all IDs and producers of the predecessor.
     pub(super) has_ids: bool,
-    /// Records of the publishes before that. They have only a header, and the message number as arrival time.
+    /// Records of the publishes before that. They have only a header and an arrival time, and the message number as
+    /// due time. A record without a number stands for a purge.
     pub(super) unchecked: Vec<u8>,
     /// The numbers that the latest migrated messages had in the predecessor.
     pub(super) arrived: Recent<u64, ()>,

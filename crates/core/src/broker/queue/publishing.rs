@@ -115,37 +115,83 @@ impl Queue {
                 records: batch.records,
             });
         }
-        let (before, mut headers) = (effects.len(), Vec::new());
-        self.enqueue_within_limits(&batch.into_persistent(), 0, now_ms, effects);
+        let (before, count, mut headers) = (effects.len(), batch.count, Vec::new());
+        // The headers must keep their order, and each lane has its own log records.
+        let run_max = if self.has_lanes() { 1 } else { count };
+        let mut rest = batch.into_persistent();
+        while rest.count > 0 {
+            let (position, mut left) = (count - rest.count, 0..run_max);
+            let run = rest.split_while(|_| left.next().is_some());
+            self.enqueue_within_limits(&run, position, now_ms, effects);
+        }
         for effect in &effects[before..] {
             let Effect::LogEnqueue { first, records, .. } = effect else { continue };
             for (seq, Message { header, .. }) in (*first..).zip(batch::messages(records)) {
-                Message { header, enqueued_ms: seq, persistent: true, ..Message::default() }
+                let due_at_ms = Some(seq);
+                Message { header, enqueued_ms: now_ms, due_at_ms, persistent: true, ..Message::default() }
                     .encode(&mut headers);
             }
         }
         self.tables.change(&mut self.states, &self.options, Change::Unchecked(headers));
     }
 
-    /// Records the IDs and numbers of unchecked messages and drops the duplicates, as soon as that is possible.
-    pub(super) fn check_stored_publishes(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    /// Forgets all IDs at a purge, including those that are not recorded yet.
+    pub(super) fn clear_ids(&mut self, effects: &mut Vec<Effect>) {
+        self.ids.clear(&self.options, effects);
+        if self.awaits_ids() {
+            let mut purge = Vec::new();
+            Message::default().encode(&mut purge);
+            self.tables.change(&mut self.states, &self.options, Change::Unchecked(purge));
+        }
+    }
+
+    /// Records the IDs and numbers of unchecked messages and drops the duplicates, as soon as that is possible. Each
+    /// is checked as it would have been at its arrival.
+    pub(super) fn check_stored_publishes(&mut self, effects: &mut Vec<Effect>) {
         if !self.may_have_duplicates() || self.awaits_ids() {
             return;
         }
         let mut rest = Batch::parse(self.tables.unchecked().to_vec().into()).unwrap_or_default();
         self.tables.change(&mut self.states, &self.options, Change::Checked);
-        while let Some(first) = batch::summarize(&rest.records).map(|record| record.enqueued_ms) {
+        // Before the IDs, because a second check after a crash would find each message's own ID.
+        self.tables.log_changes(effects);
+        while let Some((Message { enqueued_ms, due_at_ms, .. }, _)) = batch::read(&rest.records) {
+            let Some(first) = due_at_ms else {
+                drop(rest.split_while(|message| message.due_at_ms.is_none()));
+                self.ids.clear(&self.options, effects);
+                continue;
+            };
             let mut seqs = first..=u64::MAX;
-            let run = rest.split_while(|message| seqs.next() == Some(message.enqueued_ms));
-            let mut duplicates =
-                self.ids.record_transaction(&self.states, &self.options, first, &run, now_ms, effects);
-            duplicates.extend(self.sequences().record_transaction(first, &run, now_ms));
-            for seq in duplicates {
+            let run =
+                rest.split_while(|next| next.enqueued_ms == enqueued_ms && next.due_at_ms == seqs.next());
+            for seq in self.check_stored(first, &run, enqueued_ms, effects) {
                 if self.states.is_ready(seq) {
                     self.states.discard_ready(seq);
                 }
             }
         }
+    }
+
+    /// Records the sequence numbers and IDs of stored messages, whose numbers start with `first`. Returns the numbers
+    /// of duplicates. A message that repeats a sequence number does not use up its ID.
+    fn check_stored(
+        &mut self,
+        first: u64,
+        batch: &Batch,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Vec<u64> {
+        let mut duplicates = self.sequences().record_transaction(first, batch, now_ms, effects);
+        let others = (first..)
+            .zip(batch::messages(&batch.records))
+            .filter(|(seq, _)| duplicates.binary_search(seq).is_err());
+        let by_id = self.ids.record_stored(&self.states, &self.options, others, now_ms, effects);
+        duplicates.extend(by_id);
+        duplicates
+    }
+
+    fn has_lanes(&self) -> bool {
+        self.options.lane_priorities().is_some() || self.options.settings().tenants.is_some()
     }
 
     /// Enqueues dead letters and messages that have waited in an exchange.
@@ -181,8 +227,7 @@ impl Queue {
         }
         self.tables.prefetch_committed(batch::messages(&rest.records).map(|message| message.enqueued_ms));
         // A key must be in the same log record as its message, and each lane has its own records.
-        let has_lanes = self.options.lane_priorities().is_some() || self.options.settings().tenants.is_some();
-        let run_max = if has_lanes || self.options.is_delay_queue { 1 } else { rest.count };
+        let run_max = if self.has_lanes() || self.options.is_delay_queue { 1 } else { rest.count };
         loop {
             drop(rest.split_while(|message| self.tables.has_committed(message.enqueued_ms)));
             let mut count = 0;
@@ -459,11 +504,9 @@ impl Queue {
         }
         self.expire(now_ms, effects);
         self.states.fill(first, batch, self.has_ready_consumer());
-        let mut duplicates =
-            self.ids.record_transaction(&self.states, &self.options, first, batch, now_ms, effects);
+        let mut duplicates = self.check_stored(first, batch, now_ms, effects);
         if self.has_features() {
             duplicates.extend(self.named().repeated_half_messages(first, batch));
-            duplicates.extend(self.sequences().record_transaction(first, batch, now_ms, effects));
             duplicates.sort_unstable();
             duplicates.dedup();
             self.on_arrival(first, batch, now_ms, effects);

@@ -343,7 +343,10 @@ impl Sequences<'_> {
         self.tables.change(self.states, self.options, Change::Sequences(name.into(), numbers.into(), now_ms));
         let newest_gap = || self.producer(name)?.gaps().next_back();
         if self.options.detects_gaps() && newest_gap().is_some_and(|(.., since_ms)| since_ms == now_ms) {
-            self.checker().with_new_gaps.insert(name.to_vec());
+            let checker = self.checker();
+            checker.with_new_gaps.insert(name.to_vec());
+            // A migration records numbers with their earlier arrival time.
+            checker.gaps_checked_ms = checker.gaps_checked_ms.min(now_ms);
         }
     }
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, ProducerSettings};
-use crate::broker::batch::Batch;
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, DeliveryEntry, Effect, GetReply, MigrationState, Notice, Operation, OperationResult,
@@ -26,14 +26,23 @@ fn while_queued() -> Options {
     with_ids(Deduplication { while_queued: true, ..Deduplication::default() })
 }
 
+fn with_ttl() -> Options {
+    with_ids(Deduplication { ttl_ms: Some(100), ..Deduplication::default() })
+}
+
+fn and_producers(options: Options) -> Options {
+    Options { features: with_producers().features, ..options }
+}
+
 /// The number is also the ID and the sequence number.
 fn message(number: u64) -> Numbered {
-    let sequence = AMQPValue::LongLongInt(number.cast_signed());
+    message_with(number, number, number)
+}
+
+fn message_with(number: u64, id: u64, sequence: u64) -> Numbered {
+    let sequence = AMQPValue::LongLongInt(sequence.cast_signed());
     let message = Numbered { priority: Some(priority_of(number)), ..Numbered::padded(number) };
-    message
-        .with_text(DEFAULT_HEADER, number)
-        .with_text("x-producer-name", 1)
-        .with("x-sequence-number", &sequence)
+    message.with_text(DEFAULT_HEADER, id).with_text("x-producer-name", 1).with("x-sequence-number", &sequence)
 }
 
 fn priority_of(number: u64) -> u8 {
@@ -71,6 +80,11 @@ impl Migration {
         let successor =
             Options { migration: MigrationState::InProgress, replicated: true, ..options.clone() };
         Self { predecessor: StoredQueue::new(options), successor: StoredQueue::new(successor) }
+    }
+
+    fn wait(&mut self, time_ms: u64) {
+        self.predecessor.wait(time_ms);
+        self.successor.wait(time_ms);
     }
 
     fn transfer_ids(&mut self) {
@@ -191,6 +205,160 @@ proptest! {
     }
 }
 
+#[derive(Clone, Debug)]
+enum Event {
+    /// IDs and sequence numbers.
+    Publish(Vec<(u64, u64)>),
+    Wait(u64),
+    Purge,
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let event = prop_oneof![
+        6 => prop::collection::vec((0..6u64, 0..30u64), 1..5).prop_map(Event::Publish),
+        3 => (0..120u64).prop_map(Event::Wait),
+        1 => Just(Event::Purge),
+    ];
+    prop::collection::vec(event, 0..10)
+}
+
+/// `next` is the number of the next message.
+fn play(stored: &mut StoredQueue, events: &[Event], next: &mut std::ops::RangeFrom<u64>) {
+    for event in events {
+        match event {
+            Event::Publish(keys) => {
+                let messages =
+                    keys.iter().zip(&mut *next).map(|(key, number)| message_with(number, key.0, key.1));
+                assert!(stored.publish(messages).is_empty());
+            }
+            Event::Wait(time_ms) => stored.wait(*time_ms),
+            Event::Purge => stored.apply(QueueCommand::Purge),
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_late_check_equals_that_of_a_queue_that_does_not_migrate(
+        kind in prop::sample::select(vec![
+            with_ttl(),
+            while_queued(),
+            with_ids(Deduplication { size: 3, ..Deduplication::default() }),
+        ]),
+        (has_producers, has_priorities) in any::<(bool, bool)>(),
+        (old, unchecked, checked) in (events(), events(), events()),
+    ) {
+        let kind = if has_producers { and_producers(kind) } else { kind };
+        let options = Options { priorities: has_priorities.then(|| Priorities::up_to(u8::MAX)), ..kind };
+        let (mut plain, mut migration) = (StoredQueue::new(options.clone()), Migration::new(options));
+        play(&mut plain, &[&old[..], &unchecked, &checked].concat(), &mut (0..));
+        plain.consume(1, 0, None);
+
+        let next = &mut (0..);
+        play(&mut migration.predecessor, &old, next);
+        migration.successor.now_ms = migration.predecessor.now_ms;
+        play(&mut migration.successor, &unchecked, next);
+        migration.predecessor.now_ms = migration.successor.now_ms;
+        migration.transfer_ids();
+        play(&mut migration.successor, &checked, next);
+        // A purge does not reach the predecessor.
+        if unchecked.iter().chain(&checked).any(|event| matches!(event, Event::Purge)) {
+            migration.predecessor.apply(QueueCommand::Purge);
+        }
+        prop_assert_eq!(migration.finish(), plain.drain());
+    }
+}
+
+#[test]
+fn unchecked_publishes_are_compared_with_the_ids_at_their_arrival() {
+    let mut migration = Migration::new(with_ttl());
+    publish(&mut migration.predecessor, [1]);
+    publish(&mut migration.successor, [1, 2]);
+    migration.wait(100);
+    publish(&mut migration.successor, [2]);
+    migration.transfer_ids();
+    assert_eq!(migration.finish(), [1, 2, 2]);
+}
+
+#[test]
+fn a_purge_frees_unchecked_and_old_ids_but_no_sequence_numbers() {
+    let mut migration = Migration::new(and_producers(with_ttl()));
+    publish(&mut migration.predecessor, [1]);
+    publish(&mut migration.successor, [2]);
+    migration.successor.apply(QueueCommand::Purge);
+    migration.successor.undergo(Incident::Crash);
+    migration.successor.publish([message_with(3, 1, 3), message_with(4, 2, 4), message_with(5, 5, 2)]);
+    migration.transfer_ids();
+    assert_eq!(migration.finish(), [1, 3, 4]);
+}
+
+#[test]
+fn an_unchecked_repetition_of_a_sequence_number_leaves_its_id_free() {
+    let mut migration = Migration::new(and_producers(with_ttl()));
+    migration.successor.publish([message(1), message_with(2, 9, 1), message_with(3, 9, 3)]);
+    migration.transfer_ids();
+    assert_eq!(migration.finish(), [1, 3]);
+}
+
+#[test]
+fn a_committed_repetition_of_a_sequence_number_leaves_its_id_free() {
+    let mut stored = StoredQueue::new(and_producers(with_ttl()));
+    assert!(stored.commit([message(1), message_with(2, 9, 1), message_with(3, 9, 3)]));
+    stored.consume(1, 0, None);
+    assert_eq!(stored.drain(), [1, 3]);
+}
+
+#[test]
+fn a_lost_transient_message_can_be_published_again() {
+    for options in [with_ttl(), while_queued()] {
+        let mut migration = Migration::new(options);
+        let records = migration.predecessor.batch([message(1)]).records;
+        let transient = batch::messages(&records).map(|message| Message { persistent: false, ..message });
+        migration.predecessor.apply(QueueCommand::Enqueue(Batch::of(transient)));
+        migration.transfer_ids();
+        migration.predecessor.undergo(Incident::Crash);
+        publish(&mut migration.successor, [1]);
+        assert_eq!(migration.finish(), [1]);
+    }
+}
+
+#[test]
+fn a_message_that_expires_in_the_predecessor_can_be_published_again() {
+    for (message_ttl_ms, delay_ms) in [(Some(50), None), (None, Some(50))] {
+        let mut migration = Migration::new(Options { message_ttl_ms, ..while_queued() });
+        migration.predecessor.publish([Numbered { delay_ms, ..message(1) }]);
+        migration.transfer_ids();
+        migration.wait(51);
+        publish(&mut migration.successor, [1]);
+        assert_eq!(migration.finish(), [1]);
+    }
+}
+
+#[test]
+fn a_crash_during_the_late_check_loses_no_message() {
+    for kept in 0..4 {
+        let mut migration = Migration::new(with_ttl());
+        publish(&mut migration.successor, [1]);
+        migration.transfer_ids();
+        let before = migration.successor.log.len();
+        migration.wait(0);
+        migration.successor.log.truncate(before + kept);
+        migration.successor.undergo(Incident::Crash);
+        assert_eq!(migration.finish(), [1]);
+    }
+}
+
+#[test]
+fn gaps_between_unchecked_publishes_are_reported_after_a_long_wait() {
+    let mut migration = Migration::new(with_producers());
+    publish(&mut migration.successor, [1, 3]);
+    migration.wait(60_000);
+    migration.transfer_ids();
+    migration.wait(11_000);
+    let gap = Notice::SequenceGap { producer: "1".to_owned(), from: 2, to: 2, count: 1 };
+    assert!(migration.successor.other_effects.contains(&Effect::Notify(Box::new(gap))));
+}
+
 #[test]
 fn a_sealed_queue_rejects_publishes_and_commits_but_not_dead_letters() {
     let mut migration = Migration::new(with_producers());
@@ -220,8 +388,7 @@ fn migrated_messages_neither_renew_nor_displace_ids() {
     publish(&mut migration.successor, [5, 4, 3]);
     assert_eq!(migration.successor.drain(), [3]);
 
-    let mut migration =
-        Migration::new(with_ids(Deduplication { ttl_ms: Some(100), ..Deduplication::default() }));
+    let mut migration = Migration::new(with_ttl());
     publish(&mut migration.predecessor, [1]);
     migration.transfer_ids();
     migration.successor.wait(99);
