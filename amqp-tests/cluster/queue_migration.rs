@@ -37,9 +37,14 @@ struct Observations {
     /// The longest time without a confirm in milliseconds.
     pause_ms: AtomicU64,
     stop: AtomicBool,
+    has_priorities: bool,
 }
 
 impl Observations {
+    fn priority_of(&self, number: u64) -> Option<u8> {
+        self.has_priorities.then(|| [0, 127, 128, 255][usize::try_from(number % 4).expect("a small number")])
+    }
+
     fn confirmed(&self) -> usize {
         self.confirmed.lock().expect("no client has failed").len()
     }
@@ -74,7 +79,15 @@ impl Observations {
         }
         let confirmed = self.confirmed.lock().expect("no client has failed");
         let delivered = self.delivered.lock().expect("no client has failed");
-        let delivered: Vec<_> = delivered.iter().filter(|number| confirmed.contains(*number)).collect();
+        let delivered = delivered.iter().filter(|number| confirmed.contains(*number));
+        let mut delivered: Vec<_> = delivered.map(|number| (self.priority_of(*number), *number)).collect();
+        let initial = delivered.iter().filter(|(_, number)| *number < INITIAL_MESSAGES);
+        assert!(
+            initial.rev().is_sorted_by_key(|(priority, _)| *priority),
+            "higher priorities must come first"
+        );
+        // New messages wait for the end of the migration, whatever their priority.
+        delivered.sort_by_key(|(priority, _)| *priority);
         let late = delivered.windows(2).find(|pair| pair[0] > pair[1]);
         assert!(late.is_none(), "out of order: {late:?}");
         eprintln!(
@@ -118,7 +131,10 @@ async fn publish(observations: &Observations, channel: &Channel, next: &mut u64,
                 ("x-producer-name", AMQPValue::LongString("shop".into())),
                 ("x-sequence-number", AMQPValue::LongLongInt(next.cast_signed())),
             ]);
-            let properties = BasicProperties::default().with_delivery_mode(2).with_headers(headers);
+            let mut properties = BasicProperties::default().with_delivery_mode(2).with_headers(headers);
+            if let Some(priority) = observations.priority_of(*next) {
+                properties = properties.with_priority(priority);
+            }
             let (options, body) = (BasicPublishOptions::default(), format!("{next} {:300}", ""));
             let sent = channel.basic_publish("".into(), QUEUE.into(), options, body.as_bytes(), properties);
             open.push((*next, sent.await.ok()?));
@@ -274,7 +290,9 @@ fn check_that_duplicates_are_dropped(arguments: FieldTable) {
     let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);
     let runtime = Runtime::new().expect("a runtime");
-    let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
+    let has_priorities = arguments.contains_key("x-max-priority");
+    let observations = Arc::new(Observations { has_priorities, ..Observations::default() });
+    let addresses = nodes.addresses();
     runtime.block_on(fill(&nodes, &observations, arguments));
     nodes.await_healthy();
     let publisher = runtime.spawn(publish_until_stopped(Arc::clone(&observations), addresses[1].clone()));
