@@ -41,3 +41,15 @@ impl TransactionSettings {
         }
     }
 }
+
+#[test]
+fn the_defaults_are_as_documented() {
+    let none = FieldTable::default();
+    let defaults = TransactionSettings {
+        check_queue: None,
+        timeout_ms: 6_000,
+        check_interval_ms: 30_000,
+        checks_max: 15,
+    };
+    assert_eq!(TransactionSettings::read(&none, &none), defaults);
+}
