@@ -3,7 +3,8 @@
 //!
 //! 1. The source finds the target queues.
 //! 2. [`TransferBatches`] collects the messages for each target.
-//! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
+//! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source. Consecutive
+//!    committed messages share one.
 //! 4. Only then the source settles the message. A crash leaves it in the source, in the targets or in both.
 //!
 //! A new leader of the source repeats unfinished transfers and marks them as duplicates. The originals may still
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
-use crate::broker::queue::DeathReason;
+use crate::broker::queue::{DeathReason, SeqRange};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
@@ -31,8 +32,8 @@ pub(crate) const BATCH_BYTES: usize = 256 * 1024;
 /// Identifies a transfer at its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The queue keeps the message with this number until the transfer is complete.
-    Queue(QueueId, u64, DeathReason),
+    /// The queue keeps the messages with these numbers until the transfer is complete.
+    Queue(QueueId, SeqRange, DeathReason),
     Deduplication(u64),
     HistoryReplay(u64),
     /// A number of a task that is not a shard.
@@ -54,6 +55,8 @@ pub(crate) enum TransferOutcome {
 pub(crate) struct Ticket {
     source: Arc<Mailbox<ShardInput>>,
     origin: Origin,
+    /// Messages of the queue that follow those of `origin`, see [`TransferBatches::join_run`].
+    joined: AtomicU32,
     pending_targets: AtomicU32,
     is_any_done: AtomicBool,
     is_refused: AtomicBool,
@@ -65,14 +68,16 @@ impl Ticket {
         Arc::new(Self {
             source: Arc::clone(source),
             origin,
+            joined: 0.into(),
             pending_targets: 1.into(),
             is_any_done: false.into(),
             is_refused: false.into(),
         })
     }
 
-    pub(crate) fn origin(&self) -> Origin {
-        self.origin
+    fn origin(&self) -> Origin {
+        let Origin::Queue(id, (first, count), reason) = self.origin else { return self.origin };
+        Origin::Queue(id, (first, count + u64::from(self.joined.load(Ordering::Acquire))), reason)
     }
 
     /// Replaces one pending target by this number of targets, at least one.
@@ -109,7 +114,7 @@ impl Ticket {
                 (true, true) => TransferOutcome::Refused,
                 (true, false) => TransferOutcome::Stored,
             };
-            self.source.push(ShardInput::Transferred(self.origin, outcome));
+            self.source.push(ShardInput::Transferred(self.origin(), outcome));
         }
     }
 }
@@ -178,6 +183,33 @@ impl TransferBatches {
             batch.persistent += u32::from(message.persistent);
             batch.tickets.push(ticket.cloned());
         }
+    }
+
+    /// Returns the ticket of the queue's previous message for this one too, as [`Ticket::new`] would. Both must have the
+    /// same outcome: they must be in the same batches, and their targets must not be able to refuse them.
+    pub(crate) fn join_run(
+        &self,
+        (id, seq): (QueueId, u64),
+        length: usize,
+        targets: &[TargetQueue],
+    ) -> Option<Arc<Ticket>> {
+        let last_ticket = |target: &TargetQueue| {
+            let batch = &self.batches[*self.open.get(&target.id)?];
+            batch.tickets.last()?.as_ref().filter(|_| batch.takes_more(PublishSource::DeadLetters))
+        };
+        let (target, others) = targets.split_first()?;
+        let ticket = last_ticket(target).filter(|_| others.is_empty() || length < SHARED_BYTES_MIN)?;
+        let Origin::Queue(source, (first, count), _) = ticket.origin() else { return None };
+        let has_no_other_targets =
+            u64::from(ticket.pending_targets.load(Ordering::Acquire)) == count * targets.len() as u64;
+        let is_next = (source, first + count) == (id, seq)
+            && has_no_other_targets
+            && others.iter().all(|other| last_ticket(other).is_some_and(|last| Arc::ptr_eq(last, ticket)));
+        is_next.then(|| {
+            ticket.joined.fetch_add(1, Ordering::AcqRel);
+            ticket.pending_targets.fetch_add(1, Ordering::AcqRel);
+            Arc::clone(ticket)
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -142,9 +142,9 @@ pub fn undelayed_header(header: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the content header payload of a half message after its commit. `BCC` is needed until it is routed.
 #[must_use]
-pub fn committed_header(header: &[u8], keeps_bcc: bool) -> Option<Vec<u8>> {
+pub fn committed_header(header: &[u8], keeps_bcc: bool, buffer: Vec<u8>) -> Option<Vec<u8>> {
     let is_dropped = |name: &[u8]| name.starts_with(b"x-transaction-") || name == b"BCC" && !keeps_bcc;
-    properties::replace_headers(header, is_dropped, &[])
+    properties::replace_headers_in(buffer, header, is_dropped, &[])
 }
 
 /// Returns the content header payload for a check of a half message. `count` begins with 1.

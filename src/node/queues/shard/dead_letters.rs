@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
+use super::transfer_routing::Transfer;
 use super::{Shard, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
@@ -56,6 +57,8 @@ pub(super) struct Transfers {
     /// Queues of half messages that wait before their next checks, with their check queues.
     pub(super) paused_checks: BTreeMap<QueueId, Option<TargetQueue>>,
     targets: Vec<TargetQueue>,
+    /// Reused for the headers of committed messages.
+    pub(super) header_buffer: Vec<u8>,
     /// Routes of committed messages, by their source queue and routing key.
     pub(super) commit_routes: RouteCache,
 }
@@ -94,11 +97,10 @@ impl Shard {
     /// Adds a dead letter of a queue to the pending transfers.
     pub(super) fn dead_letter(&mut self, id: QueueId, seq: u64, reason: DeathReason, record: Bytes) {
         let Some(slot) = self.slots.get(&id) else { return };
-        let ticket = Some(Ticket::new(&self.mailbox, Origin::Queue(id, seq, reason)));
         let source = Arc::clone(&slot.entry);
         let is_repeated = slot.queue.may_have_sent(seq, reason, &record);
         let record = if is_repeated { batch::mark_as_duplicates(&record) } else { record };
-        self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, is_in_queue: true });
+        self.transfers.pending.push(PendingTransfer { source, reason, record, seq: Some(seq), ticket: None });
     }
 
     /// Returns dead letters to their queue until its next turn.
@@ -139,7 +141,7 @@ impl Shard {
                         reason: DeathReason::MaxLength,
                         record: records.split_to(summary.length),
                         ticket: tickets.next().flatten(),
-                        is_in_queue: false,
+                        seq: None,
                     };
                     self.dead_letter_refused(message, now_ms);
                 }
@@ -243,8 +245,8 @@ impl Shard {
     fn transfer_next(&mut self, now_ms: u64) {
         let is_overloaded = self.has_too_many_refused();
         let Some(pending) = self.transfers.pending.pop() else { return };
-        let PendingTransfer { source, reason, record, ticket, is_in_queue } = &pending;
-        if *is_in_queue && self.is_waiting_for_target(source.id) {
+        let PendingTransfer { source, reason, record, seq, ticket } = &pending;
+        if seq.is_some() && self.is_waiting_for_target(source.id) {
             return self.return_to_queue(pending);
         }
         let mut targets = std::mem::take(&mut self.transfers.targets);
@@ -265,16 +267,24 @@ impl Shard {
                 .copied()
                 .find(|target| !may_transfer(&self.shared, source, *target))
         };
-        if let Some(target) = is_in_queue.then(blocked_by).flatten() {
+        if let Some(target) = seq.is_some().then(blocked_by).flatten() {
             self.transfers.blocked.insert(source.id, target);
             self.transfers.targets = targets;
             return self.return_to_queue(pending);
         }
         let copies = self.copies_after(&pending, count, is_overloaded);
+        let own_ticket = seq.map(|seq| {
+            let may_join = copies.is_ok() && transfer.as_ref().is_some_and(Transfer::is_final);
+            let run =
+                may_join.then(|| self.transfers.batches.join_run((source.id, seq), record.len(), &targets));
+            run.flatten()
+                .unwrap_or_else(|| Ticket::new(&self.mailbox, Origin::Queue(source.id, (seq, 1), *reason)))
+        });
+        let ticket = own_ticket.as_ref().or(ticket.as_ref());
         match (transfer, copies) {
             (Some(transfer), Ok(copies)) if count > 0 => {
                 ticket.iter().for_each(|ticket| ticket.split_target(count));
-                transfer.add_to(&mut self.transfers, &targets, copies, ticket.as_ref(), now_ms);
+                transfer.add_to(&mut self.transfers, &targets, copies, ticket, now_ms);
             }
             (_, copies) => {
                 ticket.iter().for_each(|ticket| ticket.target_done());
@@ -292,13 +302,8 @@ impl Shard {
     fn return_to_queue(&mut self, message: PendingTransfer) {
         let id = message.source.id;
         let later = self.transfers.pending.take_back(id);
-        let tickets = std::iter::once(message).chain(later).filter_map(|message| message.ticket);
-        let kept: Vec<_> = tickets
-            .filter_map(|ticket| match ticket.origin() {
-                Origin::Queue(_, seq, reason) => Some((seq, reason)),
-                _ => None,
-            })
-            .collect();
+        let messages = std::iter::once(message).chain(later);
+        let kept: Vec<_> = messages.filter_map(|message| Some((message.seq?, message.reason))).collect();
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.queue.postpone_dead_letters(&kept);
             self.update_slot(id);
@@ -327,7 +332,7 @@ impl Shard {
         if targets > 1 && before > 1 && after > self.shared.config.limits.dead_letter_copies_max {
             return Err(TOO_MANY_COPIES);
         }
-        if targets > 1 && is_overloaded && !message.is_in_queue {
+        if targets > 1 && is_overloaded && message.seq.is_none() {
             return Err(TOO_MANY_REFUSED);
         }
         Ok(after)
@@ -358,7 +363,7 @@ impl Shard {
             }
         } else {
             // The outcome of a transaction must precede its message in the log.
-            self.log.flush_if_urgent();
+            self.log.order_changes();
         }
         ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
     }

@@ -1,6 +1,7 @@
 //! Requests to a shard.
 
 use std::hint::black_box;
+use std::ops::Range;
 use std::sync::Arc;
 use std::vec::Drain;
 
@@ -44,10 +45,10 @@ pub(super) enum Reconfiguration {
     Notify(oneshot::Sender<()>),
 }
 
-/// Returns the queue and the number of a message if the input reports that it has left.
-fn finished_transfer(input: &ShardInput) -> Option<(QueueId, u64)> {
-    let ShardInput::Transferred(Origin::Queue(id, seq, _), outcome) = input else { return None };
-    (*outcome != TransferOutcome::TargetGone).then_some((*id, *seq))
+/// Returns the queue and the numbers of messages if the input reports that they have left.
+fn finished_transfer(input: &ShardInput) -> Option<(QueueId, Range<u64>)> {
+    let ShardInput::Transferred(Origin::Queue(id, (first, count), _), outcome) = input else { return None };
+    (*outcome != TransferOutcome::TargetGone).then_some((*id, *first..first + count))
 }
 
 impl Shard {
@@ -71,9 +72,11 @@ impl Shard {
             };
             let others = inputs.as_slice().iter().take(messages_left / INPUT_COST_MESSAGES);
             let others = others.map_while(finished_transfer).take_while(|(other, _)| *other == id);
-            let seqs: Vec<_> = std::iter::once(first).chain(others.map(|(_, seq)| seq)).collect();
-            inputs.by_ref().take(seqs.len() - 1).for_each(drop);
-            messages_left -= (seqs.len() - 1) * INPUT_COST_MESSAGES;
+            let mut seqs: Vec<_> = first.collect();
+            let mut count = 0;
+            seqs.extend(others.inspect(|_| count += 1).flat_map(|(_, run)| run));
+            inputs.by_ref().take(count).for_each(drop);
+            messages_left -= count * INPUT_COST_MESSAGES;
             self.settle_transferred(id, seqs, now_ms);
         }
     }
@@ -325,10 +328,14 @@ impl Shard {
     /// All targets of a transfer have responded.
     fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
         match origin {
-            Origin::Queue(id, seq, reason) if outcome == TransferOutcome::TargetGone => {
-                self.apply(id, QueueCommand::ResendDeadLetter(seq, reason), now_ms);
+            Origin::Queue(id, (first, count), reason) if outcome == TransferOutcome::TargetGone => {
+                for seq in first..first + count {
+                    self.apply(id, QueueCommand::ResendDeadLetter(seq, reason), now_ms);
+                }
             }
-            Origin::Queue(id, seq, _) => self.settle_transferred(id, vec![seq], now_ms),
+            Origin::Queue(id, (first, count), _) => {
+                self.settle_transferred(id, (first..first + count).collect(), now_ms);
+            }
             Origin::Deduplication(number) => {
                 let (record_id, publishers) = self.exchange_dedup.finish(number);
                 if outcome != TransferOutcome::Stored {

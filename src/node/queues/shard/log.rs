@@ -36,6 +36,8 @@ pub(crate) struct ShardLog {
     delayed_bytes: usize,
     delayed_since_ms: Option<u64>,
     is_urgent: bool,
+    /// The last record that the log has got without a request to write it, or 0. It is still delayed.
+    ordered_index: u64,
     /// Passed to the sink and not synced: (index, bytes).
     unsynced: VecDeque<(u64, usize)>,
     unsynced_bytes: usize,
@@ -59,6 +61,7 @@ impl ShardLog {
             delayed_bytes: 0,
             delayed_since_ms: None,
             is_urgent: false,
+            ordered_index: 0,
             unsynced: VecDeque::new(),
             unsynced_bytes: 0,
             unconfirmed: VecDeque::new(),
@@ -109,8 +112,8 @@ impl ShardLog {
 
     /// Sends the records unless they may be delayed, so that one sync covers more.
     pub(super) fn flush_if_due(&mut self, now_ms: u64) {
-        if self.delayed.is_empty() {
-            self.is_urgent = false;
+        if !self.has_delayed() {
+            (self.is_urgent, self.delayed_since_ms) = (false, None);
             return;
         }
         let since_ms = *self.delayed_since_ms.get_or_insert(now_ms);
@@ -122,10 +125,25 @@ impl ShardLog {
         }
     }
 
-    pub(super) fn flush_if_urgent(&mut self) {
-        if self.is_urgent {
-            self.flush();
+    fn has_delayed(&self) -> bool {
+        !self.delayed.is_empty() || self.ordered_index > self.synced
+    }
+
+    /// Ensures that changes of tables precede the later records of all shards. They are written with the next of these.
+    pub(super) fn order_changes(&mut self) {
+        let has_changes = |append: &Append| [record::ENQUEUE_WITH_IDS, record::IDS].contains(&append.kind);
+        if let RecordSink::Log(log) = &self.sink
+            && self.delayed.iter().any(has_changes)
+        {
+            log.append_without_write(std::mem::take(&mut self.delayed));
+            self.ordered_index = self.index;
+            self.count_as_unsynced();
         }
+    }
+
+    fn count_as_unsynced(&mut self) {
+        self.unsynced_bytes += self.delayed_bytes;
+        self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
     }
 
     /// Sends the records if they contain messages or tables. Settlements alone stay delayed.
@@ -137,12 +155,11 @@ impl ShardLog {
     }
 
     pub(crate) fn flush(&mut self) {
-        if self.delayed.is_empty() {
+        if !self.has_delayed() {
             return;
         }
-        self.unsynced_bytes += self.delayed_bytes;
-        self.unsynced.push_back((self.index, std::mem::take(&mut self.delayed_bytes)));
-        (self.is_urgent, self.delayed_since_ms) = (false, None);
+        self.count_as_unsynced();
+        (self.is_urgent, self.delayed_since_ms, self.ordered_index) = (false, None, 0);
         match &mut self.sink {
             RecordSink::Log(log) => log.append(std::mem::take(&mut self.delayed)),
             RecordSink::Group(records) => records.append(&mut self.delayed),

@@ -19,9 +19,10 @@ pub(super) struct PendingTransfer {
     pub(super) source: Arc<QueueEntry>,
     pub(super) reason: DeathReason,
     pub(super) record: Bytes,
+    /// Its number, if the source still has the message and can keep it. Otherwise the source was full and has refused it.
+    pub(super) seq: Option<u64>,
+    /// For a refused message: the ticket with which it has arrived.
     pub(super) ticket: Option<Arc<Ticket>>,
-    /// The source still has the message and can keep it. Otherwise the source was full and has refused it.
-    pub(super) is_in_queue: bool,
 }
 
 #[derive(Default)]
@@ -48,7 +49,7 @@ impl PendingTransfers {
     }
 
     fn bytes_mut(&mut self, message: &PendingTransfer) -> &mut usize {
-        if message.is_in_queue { &mut self.in_queue_bytes } else { &mut self.refused_bytes }
+        if message.seq.is_some() { &mut self.in_queue_bytes } else { &mut self.refused_bytes }
     }
 
     /// Whether dead letters must stay in their queue until its next turn.
@@ -77,7 +78,7 @@ impl PendingTransfers {
 
     /// Removes the messages that are still in this queue.
     pub(super) fn take_back(&mut self, id: QueueId) -> Vec<PendingTransfer> {
-        let is_taken = |message: &PendingTransfer| message.is_in_queue && message.source.id == id;
+        let is_taken = |message: &PendingTransfer| message.seq.is_some() && message.source.id == id;
         let (taken, others): (Vec<_>, Vec<_>) = self.messages.drain(..).partition(is_taken);
         self.messages = others.into();
         self.in_queue_bytes -= taken.iter().map(PendingTransfer::size).sum::<usize>();

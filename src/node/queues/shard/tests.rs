@@ -17,7 +17,7 @@ use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest};
 use crate::node::queues::transfer::{Origin, Ticket};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
-use crate::storage::{ColdStore, Log, LogOptions};
+use crate::storage::{ColdStore, Log, LogOptions, LogPosition};
 
 const NOW_MS: u64 = 1_000_000;
 const MIB: usize = 1 << 20;
@@ -286,6 +286,75 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
         confirms.take(&mut confirmed);
         assert_eq!(confirmed.len(), count);
     }
+}
+
+#[test]
+fn consecutive_commits_in_one_batch_share_a_ticket_and_are_sent_again_together() {
+    let (mut test, target) = TestShard::new();
+    let id = test.add_half_queue();
+    let bind = topology::Command::Bind {
+        vhost: "/".to_owned(),
+        source: "amq.fanout".to_owned(),
+        destination: topology::Destination::Queue("q".to_owned()),
+        routing_key: String::new(),
+        arguments: Default::default(),
+        owner: 1,
+    };
+    test.shard.shared.topology_mut().apply(bind).unwrap();
+    test.shard.set_lease(LEADERSHIP, u64::MAX);
+    // The message `b` fills the first batch.
+    for (role, names) in
+        [(Role::Half, ["a", "b", "c", "d", "e", "f"]), (Role::Commit, ["a", "b", "c", "d", "f", "e"])]
+    {
+        for name in names {
+            let body = vec![7; if (role, name) == (Role::Half, "b") { MIB / 4 } else { 1 }];
+            test.shard.apply(id, QueueCommand::Enqueue(request(role, name, &body, NOW_MS)), NOW_MS);
+        }
+    }
+    test.round(NOW_MS);
+    test.shard.log.synced(test.shard.log.last_index());
+    test.round(NOW_MS);
+    let mut inputs = Vec::new();
+    test.shard.mailbox.take(&mut inputs);
+    let mut runs = Vec::new();
+    for input in inputs {
+        let ShardInput::Request(_, _, ReplyTo::Tickets(tickets)) = input else { panic!("{input:?}") };
+        let tickets: Vec<_> = tickets.into_iter().flatten().collect();
+        runs.extend(tickets.chunk_by(Arc::ptr_eq).map(<[_]>::len));
+        tickets.iter().for_each(|ticket| ticket.target_gone());
+    }
+    assert_eq!(runs, [2, 2, 1, 1]);
+    (0..6).for_each(|_| test.round(NOW_MS));
+    assert_eq!((test.counts(target), test.counts(id)), ((6, 0), (0, 0)));
+}
+
+#[test]
+fn changes_are_written_with_the_records_of_another_shard_or_after_their_delay() {
+    let (dir, (sender, synced)) = (tempfile::tempdir().unwrap(), std::sync::mpsc::channel());
+    let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
+    let on_synced = move |positions: &[LogPosition]| {
+        positions.iter().for_each(|position| sender.send((position.shard, position.index)).unwrap());
+    };
+    let log = log.start(Box::new(on_synced), Box::new(drop));
+    let [mut source, mut target] =
+        [1, 2].map(|number| ShardLog::new(number, RecordSink::Log(log.clone()), 0));
+    let next_synced = || synced.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
+    let change = |source: &mut ShardLog| {
+        source.append(record::IDS, Vec::new(), Default::default());
+        source.order_changes();
+        source.flush_if_due(NOW_MS);
+    };
+    change(&mut source);
+    target.append(record::ENQUEUE, Vec::new(), Default::default());
+    target.flush();
+    assert_eq!(BTreeSet::from([next_synced(), next_synced()]), BTreeSet::from([(1, 1), (2, 1)]));
+    source.synced(1);
+    source.flush_if_due(NOW_MS);
+    assert_eq!(source.due_at_ms(), None);
+    change(&mut source);
+    source.flush_if_due(source.due_at_ms().unwrap());
+    assert_eq!(next_synced(), (1, 2));
+    log.stop();
 }
 
 #[test]

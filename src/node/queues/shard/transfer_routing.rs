@@ -38,9 +38,14 @@ impl Transfer<'_> {
         &self.delay_queues
     }
 
+    /// Whether it is a committed message for ordinary queues, which cannot refuse it.
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self.cause, Cause::Commit(_)) && self.delay_queues.is_empty()
+    }
+
     /// Adds the message for its targets and for its delay queues.
     pub(super) fn add_to(
-        &self,
+        self,
         transfers: &mut Transfers,
         targets: &[TargetQueue],
         copies: u32,
@@ -62,13 +67,14 @@ impl Transfer<'_> {
         transfers.add(targets, &self.marked(message), copies, ticket);
         if !self.delay_queues.is_empty() {
             let with_bcc = matches!(self.cause, Cause::Commit(_))
-                .then(|| named::committed_header(self.original.header, true))
+                .then(|| named::committed_header(self.original.header, true, Vec::new()))
                 .flatten();
             let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
             let delayed =
                 delay::delay_message(&message, delay::delay_ms(properties::headers(header)).unwrap_or(0));
             transfers.add(&self.delay_queues, &self.marked(delayed), copies, ticket);
         }
+        transfers.header_buffer = self.header;
     }
 
     fn marked<'m>(&self, message: Message<'m>) -> Message<'m> {
@@ -99,7 +105,7 @@ impl Transfers {
             (delay::released_header(original.header)?, Cause::DelayOver)
         } else {
             (
-                named::committed_header(original.header, false)?,
+                named::committed_header(original.header, false, std::mem::take(&mut self.header_buffer))?,
                 Cause::Commit(commit_key(source.id, &original)),
             )
         };

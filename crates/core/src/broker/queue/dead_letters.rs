@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use bytes::BytesMut;
+
 use super::Options;
 use super::effect::{DeathReason, Effect};
 use super::lanes::SegmentPosition;
@@ -19,6 +21,8 @@ use crate::broker::batch;
 pub(super) const DEAD_LETTERS_IN_FLIGHT_MAX: usize = if crate::HAS_SMALL_LIMITS { 64 } else { 16 * 1024 };
 /// Maximum number of pending dead letters in memory that one command sends.
 const DEAD_LETTERS_PER_STEP: usize = 1024;
+/// A command stops after it has copied this much of them. The shard would return more.
+const COPIED_BYTES_PER_STEP: usize = 256 * 1024;
 /// Chunks that are loaded at the same time, and segments that are searched for them.
 const CHUNKS_LOADED_AHEAD: usize = 4;
 const SEGMENTS_SEARCHED_MAX: usize = 32;
@@ -303,15 +307,30 @@ impl DeadLetters {
 
     /// Sends up to `max` pending dead letters, until one must be loaded first.
     fn send_pending(&mut self, states: &MessageStates, max: usize, effects: &mut Vec<Effect>) {
+        // An open segment cannot share its bytes, so the copies of its records share a buffer.
+        let (mut copies, mut bytes_left) = (BytesMut::new(), COPIED_BYTES_PER_STEP);
         for _ in 0..max {
-            let Some((seq, reason)) = self.pending.first() else { return };
+            let Some((seq, reason)) = self.pending.first().filter(|_| bytes_left > 0) else { return };
             // Skip messages that were settled in the meantime or cannot be read.
-            let is_missing = states.messages.segment_of(seq).is_some_and(|segment| must_load(segment, seq));
-            if is_missing && states.withheld().contains(&seq) {
+            let segment = states.messages.segment_of(seq).filter(|_| states.withheld().contains(&seq));
+            if segment.is_some_and(|segment| must_load(segment, seq)) {
                 return;
             }
+            if let Some(record) =
+                segment.filter(|segment| segment.is_open()).and_then(|open| open.record(seq))
+            {
+                if copies.capacity() < record.len() {
+                    let count = usize::try_from(self.pending.len()).unwrap_or(max).min(max);
+                    copies =
+                        BytesMut::with_capacity(record.len() * count.min(bytes_left.div_ceil(record.len())));
+                }
+                copies.extend_from_slice(record);
+                bytes_left = bytes_left.saturating_sub(record.len());
+                effects.push(Effect::DeadLetter { seq, reason, record: copies.split().freeze() });
+            } else {
+                send_if_loaded(states, seq, reason, effects);
+            }
             self.pending.pop();
-            send_if_loaded(states, seq, reason, effects);
         }
     }
 

@@ -82,7 +82,7 @@ impl NamedMessages<'_> {
                     self.options,
                     Change::Outcome(hash.entry(resolution), now_ms),
                 );
-                if resolution == Role::Commit { self.release(seq, effects) } else { self.remove_waiting(seq) }
+                if resolution == Role::Commit { self.release(seq) } else { self.remove_waiting(seq) }
             }
         }
         effects.extend(half.filter(|seq| self.states.withheld().contains(seq)).map(Effect::AwaitTransfer));

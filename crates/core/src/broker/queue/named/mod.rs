@@ -255,27 +255,21 @@ impl NamedMessages<'_> {
     }
 
     /// Ends delays. Returns how many of the messages were still waiting.
-    pub(super) fn release_now(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) -> u64 {
+    pub(super) fn release_now(&mut self, seqs: &[u64]) -> u64 {
         let mut count = 0;
         for seq in seqs.iter().copied() {
             if self.states.is_ready(seq) {
-                self.release(seq, effects);
+                self.release(seq);
                 count += 1;
             }
         }
         count
     }
 
-    /// Routes a ready message of an exchange now, and again after a failure.
-    pub(super) fn release(&mut self, seq: u64, effects: &mut Vec<Effect>) {
+    /// Routes a ready message of an exchange at the end of the command, and again after a failure.
+    pub(super) fn release(&mut self, seq: u64) {
         self.tables.change(self.states, self.options, Change::Release(seq));
-        effects.push(Effect::SyncNow);
-        // Target queues recognise only a limited number of messages in flight.
-        if self.dead_letters.may_send(self.states) {
-            self.dead_letters.remove_ready(self.states, seq, DeathReason::Expired, effects);
-        } else {
-            self.dead_letters.send_later(self.states, seq);
-        }
+        self.dead_letters.send_later(self.states, seq);
     }
 
     pub(super) fn resend_released(&mut self) {
