@@ -149,7 +149,7 @@ impl Engine for Rocks {
                 let stored = |key: &[u8]| [prefix, key].concat();
                 match operation {
                     BatchOperation::Put(key, [whole, []] | [[], whole]) => {
-                        writes.put_cf(family, stored(key), whole)
+                        writes.put_cf(family, stored(key), whole);
                     }
                     BatchOperation::Put(key, parts) => {
                         value.clear();
