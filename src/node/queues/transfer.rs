@@ -226,6 +226,11 @@ impl TransferBatches {
 }
 
 impl TransferBatch {
+    /// Whether the target writes a log record for these messages.
+    pub(crate) fn is_logged(&self) -> bool {
+        self.target.durable && self.persistent > 0
+    }
+
     fn takes_more(&self, source: PublishSource) -> bool {
         self.source == source && self.shared_record.is_none() && self.records.len() < BATCH_BYTES
     }

@@ -363,7 +363,9 @@ impl Shard {
             }
         } else {
             // The outcome of a transaction must precede its message in the log.
-            self.log.order_changes();
+            if self.log.order_changes() && !ready.iter().any(TransferBatch::is_logged) {
+                self.log.flush();
+            }
         }
         ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
     }

@@ -247,6 +247,10 @@ impl Shard {
         if committed.is_empty() {
             self.log.confirm_at(log_index, reply_to);
         } else {
+            if self.log.is_group() {
+                // The outcome is replicated while the half message may still be read from disk.
+                self.log.hurry();
+            }
             self.commit_confirms.hold(id, committed, log_index, reply_to);
         }
     }

@@ -130,7 +130,8 @@ impl ShardLog {
     }
 
     /// Ensures that changes of tables precede the later records of all shards. They are written with the next of these.
-    pub(super) fn order_changes(&mut self) {
+    /// Returns whether there were any.
+    pub(super) fn order_changes(&mut self) -> bool {
         let has_changes = |append: &Append| [record::ENQUEUE_WITH_IDS, record::IDS].contains(&append.kind);
         if let RecordSink::Log(log) = &self.sink
             && self.delayed.iter().any(has_changes)
@@ -138,7 +139,9 @@ impl ShardLog {
             log.append_without_write(std::mem::take(&mut self.delayed));
             self.ordered_index = self.index;
             self.count_as_unsynced();
+            return true;
         }
+        false
     }
 
     fn count_as_unsynced(&mut self) {

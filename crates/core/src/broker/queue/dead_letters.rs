@@ -273,7 +273,7 @@ impl DeadLetters {
         if self.pending.is_empty() || self.is_postponed || !self.may_send(states) {
             return;
         }
-        self.send_pending(states, DEAD_LETTERS_PER_STEP, effects);
+        self.send_pending(states, DEAD_LETTERS_PER_STEP, COPIED_BYTES_PER_STEP, effects);
         for at in self.next_chunks(states, None) {
             states.messages.ensure_hot(at, effects);
         }
@@ -290,7 +290,8 @@ impl DeadLetters {
         let Some(segment) = states.messages.get(at).filter(|_| !is_idle) else { return false };
         let (first, end) = (segment.first, segment.end());
         let (max, before) = (to_usize(segment.alive).max(DEAD_LETTERS_PER_STEP), effects.len());
-        self.send_pending(states, max, effects);
+        // With a limit of bytes, the later messages of this chunk could overtake others.
+        self.send_pending(states, max, usize::MAX, effects);
         if self.next_chunks(states, Some(at)).contains(&at) {
             return true;
         }
@@ -305,10 +306,16 @@ impl DeadLetters {
         false
     }
 
-    /// Sends up to `max` pending dead letters, until one must be loaded first.
-    fn send_pending(&mut self, states: &MessageStates, max: usize, effects: &mut Vec<Effect>) {
+    /// Sends up to `max` pending dead letters, until one must be loaded first or `bytes_left` were copied.
+    fn send_pending(
+        &mut self,
+        states: &MessageStates,
+        max: usize,
+        mut bytes_left: usize,
+        effects: &mut Vec<Effect>,
+    ) {
         // An open segment cannot share its bytes, so the copies of its records share a buffer.
-        let (mut copies, mut bytes_left) = (BytesMut::new(), COPIED_BYTES_PER_STEP);
+        let mut copies = BytesMut::new();
         for _ in 0..max {
             let Some((seq, reason)) = self.pending.first().filter(|_| bytes_left > 0) else { return };
             // Skip messages that were settled in the meantime or cannot be read.
@@ -321,8 +328,9 @@ impl DeadLetters {
             {
                 if copies.capacity() < record.len() {
                     let count = usize::try_from(self.pending.len()).unwrap_or(max).min(max);
-                    copies =
-                        BytesMut::with_capacity(record.len() * count.min(bytes_left.div_ceil(record.len())));
+                    copies = BytesMut::with_capacity(
+                        record.len() * count.min(COPIED_BYTES_PER_STEP.div_ceil(record.len())),
+                    );
                 }
                 copies.extend_from_slice(record);
                 bytes_left = bytes_left.saturating_sub(record.len());
