@@ -66,7 +66,6 @@ fn set_blobs(options: &mut Options) {
     options.set_enable_blob_files(true);
     options.set_min_blob_size(BLOB_BYTES_MIN);
     options.set_blob_file_size(BLOB_FILE_BYTES);
-
     // Automatic garbage collection would move the oldest part of a long backlog at every compaction. See
     // `compaction`.
     options.set_enable_blob_gc(false);

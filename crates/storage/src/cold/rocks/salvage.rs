@@ -177,8 +177,8 @@ fn copy_readable(
     let mut other_parts = BTreeSet::new();
     copy_parts(dir, &old, &new, first_parts, &mut |key, part| {
         let Ok((queue, first)) = chunk_key(key) else { return };
-        let others = (1..decompress(part.to_vec()).map_or(1, |part| part_count(&part)))
-            .map(|number| keys::chunk(queue, first.saturating_add(number)));
+        let count = decompress(part.to_vec()).map_or(1, |part| part_count(&part));
+        let others = (1..count).map(|number| keys::chunk(queue, first.saturating_add(number)));
         other_parts.extend(others.map(Box::<[u8]>::from));
     })?;
     copy_parts(dir, &old, &new, other_parts.into_iter().map(Ok), &mut |_, _| {})?;

@@ -294,13 +294,14 @@ impl Sequences<'_> {
             self.record_dropped(name, &run.batch, &effects[before..], now_ms);
         }
         self.mark_seen(name, now_ms);
-        self.note_connection((name, previous_ms), run.batch.publisher, now_ms, effects);
+        self.note_connection(name, previous_ms, run.batch.publisher, now_ms, effects);
     }
 
-    /// Notes the connection of a producer's new numbers, when the ones before arrived at `previous_ms`.
+    /// Notes which connection has sent a producer's new numbers. `previous_ms` is when the previous ones arrived.
     fn note_connection(
         &mut self,
-        (name, previous_ms): (&[u8], u64),
+        name: &[u8],
+        previous_ms: u64,
         connection: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
@@ -454,7 +455,7 @@ impl Sequences<'_> {
                 Ok((name, number)) => {
                     let previous_ms = self.producer(name).map_or(0, Producer::last_new_ms);
                     self.record_numbers(name, &[(number, 1)], now_ms);
-                    self.note_connection((name, previous_ms), batch.publisher, now_ms, effects);
+                    self.note_connection(name, previous_ms, batch.publisher, now_ms, effects);
                 }
                 Err(is_invalid) => self.checker().stats.invalid += u64::from(is_invalid),
             }
