@@ -1,5 +1,5 @@
-//! Compresses chunks with LZ4 before RocksDB receives them. It could do that itself, but only after it has copied them
-//! three times.
+//! Compresses chunks with LZ4 before RocksDB receives them. RocksDB would copy them three times before it compresses
+//! them.
 //!
 //! A compressed chunk, little endian:
 //!
@@ -12,7 +12,7 @@ use lz4::block;
 /// No uncompressed chunk begins like this, because it would be an impossible number of records.
 const MAGIC: [u8; 8] = *b"\xff\xff\xff\xffLZ4\n";
 const HEADER_BYTES: usize = 16;
-/// Fewer records are not compressed here. RocksDB compresses them together with their neighbours.
+/// Smaller chunks are left to RocksDB, which compresses them together with their neighbours.
 pub(super) const COMPRESSED_BYTES_MIN: usize = 1024;
 
 /// Returns the compressed chunk, or `None` if that would save less than an eighth. `buffer` is for reuse.

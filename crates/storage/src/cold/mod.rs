@@ -67,7 +67,7 @@ pub struct ColdStore {
     engine: Box<dyn Engine>,
     dir: PathBuf,
     large_chunks: LargeChunks,
-    /// Says which formats may be written. Without it, these are the oldest ones.
+    /// Says which formats may be written. `None` allows only the oldest ones.
     format: Option<Arc<FormatFile>>,
 }
 

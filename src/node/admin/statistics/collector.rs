@@ -216,7 +216,7 @@ async fn query_owners<T>(
             pending.push((*owner, answer));
             true
         });
-        // For each round, so that an owner that does not answer takes no time from the later requests to others.
+        // Each round has its own deadline. Otherwise one silent owner would use up the time of all others.
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         for (owner, answer) in pending {
             match timeout_at(deadline, answer).await {
