@@ -114,11 +114,7 @@ fn new_event(
     event.insert("time".into(), AMQPValue::Timestamp(death.at_ms / 1000));
     event.insert("exchange".into(), text(message.exchange));
     let mut keys = vec![text(message.routing_key)];
-    if let Some(cc) = table::find(headers, b"CC") {
-        keys.extend(
-            cc.items().filter(|(kind, _)| *kind == b'S').filter_map(|(_, key)| Some(text(key.get(4..)?))),
-        );
-    }
+    keys.extend(table::find(headers, b"CC").into_iter().flat_map(Field::strings).map(text));
     event.insert("routing-keys".into(), AMQPValue::FieldArray(FieldArray::from(keys)));
     if let Some(expiration) = properties.expiration {
         event.insert("original-expiration".into(), text(expiration));

@@ -196,9 +196,8 @@ pub(super) fn route(
     let properties = Properties::parse(message.header).unwrap_or_default();
     let mut keys = vec![std::str::from_utf8(message.routing_key).unwrap_or_default()];
     let lists = KEY_LISTS.map(|name| table::find(properties.headers?, name));
-    for (kind, item) in lists.iter().flatten().flat_map(|list| list.items()) {
-        keys.extend(item.get(4..).filter(|_| kind == b'S').and_then(|key| std::str::from_utf8(key).ok()));
-    }
+    let more_keys = lists.into_iter().flatten().flat_map(table::Field::strings);
+    keys.extend(more_keys.filter_map(|key| std::str::from_utf8(key).ok()));
     remove_repeated_keys(&mut keys);
     let properties = Some(&properties);
     let query = RouteQuery {

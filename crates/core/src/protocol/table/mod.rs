@@ -146,6 +146,11 @@ impl<'a> Field<'a> {
         let raw = if self.kind == b'A' { self.value.get(4..) } else { None };
         Items { reader: Reader::new(raw.unwrap_or_default()) }
     }
+
+    /// Returns the long strings among the items of an array, such as the routing keys in `CC`.
+    pub fn strings(self) -> impl Iterator<Item = &'a [u8]> {
+        self.items().filter(|(kind, _)| *kind == b'S').filter_map(|(_, item)| item.get(4..))
+    }
 }
 
 /// Iterator over the fields of a raw table.

@@ -15,7 +15,7 @@ use crate::node::admin::control::MessageProperties;
 use crate::node::admin::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
 use crate::node::clients::connection::events::connection_name;
-use crate::protocol::properties::{Properties, encode_header};
+use crate::protocol::properties::{self, Properties, encode_header};
 use crate::protocol::table;
 
 /// A routing key is a short string.
@@ -182,27 +182,18 @@ fn properties_table(header: &[u8]) -> FieldTable {
 }
 
 fn trace_fields(context: &Context, number: u16, message: &Message<'_>) -> Vec<(&'static str, AMQPValue)> {
-    let properties = Properties::parse(message.header).unwrap_or_default();
-    let cc = properties.headers.and_then(|headers| table::find(headers, b"CC"));
-    let cc = cc.iter().flat_map(|cc| cc.items()).filter(|(kind, _)| *kind == b'S');
-    let cc = cc.filter_map(|(_, key)| Some(long_string(key.get(4..)?)));
-    let keys: Vec<_> = std::iter::once(long_string(message.routing_key)).chain(cc).collect();
+    let cc =
+        table::find(properties::headers(message.header), b"CC").into_iter().flat_map(table::Field::strings);
+    let keys: Vec<_> = std::iter::once(message.routing_key).chain(cc).map(long_string).collect();
+    let connection =
+        connection_name(context.endpoint.peer, context.endpoint.local.unwrap_or(context.endpoint.peer));
     vec![
         ("exchange_name", long_string(message.exchange)),
         ("routing_keys", AMQPValue::FieldArray(FieldArray::from(keys))),
         ("properties", AMQPValue::FieldTable(properties_table(message.header))),
         ("node", long_string(context.shared.config.node.name.as_bytes())),
         ("vhost", long_string(context.access.vhost().as_bytes())),
-        (
-            "connection",
-            long_string(
-                connection_name(
-                    context.endpoint.peer,
-                    context.endpoint.local.unwrap_or(context.endpoint.peer),
-                )
-                .as_bytes(),
-            ),
-        ),
+        ("connection", long_string(connection.as_bytes())),
         ("channel", AMQPValue::LongInt(number.into())),
         ("user", long_string(context.access.user().as_bytes())),
     ]

@@ -41,8 +41,7 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
                 "invalid message: {{unacceptable_type_in_header,\"{name}\",{kind}}}"
             )));
         }
-        let strings = field.items().filter(|(kind, _)| *kind == b'S');
-        list.extend(strings.filter_map(|(_, item)| std::str::from_utf8(item.get(4..)?).ok()));
+        list.extend(field.strings().filter_map(|key| std::str::from_utf8(key).ok()));
     }
     Ok(keys)
 }
