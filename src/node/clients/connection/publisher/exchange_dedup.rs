@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use super::Publisher;
 use super::routing::UncachedRoute;
-use crate::broker::batch::{Batch, Message};
+use super::{Publisher, RoutedPublish, text};
+use crate::broker::batch::Batch;
 use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::topology::DedupCheck;
 use crate::broker::versions;
-use crate::node::clients::connection::context::{Context, channel_not_open};
+use crate::node::clients::connection::context::{Context, channel_not_open, precondition_failed};
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{DedupRequest, QueueRequest, ReplyTo};
 use crate::protocol::error::AmqpError;
-use crate::protocol::inbound::Publish;
 use crate::protocol::properties;
 
 impl Publisher {
@@ -21,12 +21,17 @@ impl Publisher {
     pub(super) fn publish_deduplicated(
         &mut self,
         context: &mut Context,
-        publish: &Publish<'_>,
-        message: &Message<'_>,
-        delayed: &Message<'_>,
+        RoutedPublish { publish, message, delayed, .. }: RoutedPublish<'_>,
         route: &UncachedRoute,
+        check: &DedupCheck,
     ) -> Result<(), AmqpError> {
-        let Some(check) = &route.dedup_check else { return Ok(()) };
+        if context.channel(publish.channel)?.transaction.is_some() {
+            // Deduplication takes effect immediately, so it cannot wait for a commit.
+            let exchange = text(publish.exchange);
+            return Err(precondition_failed(format!(
+                "exchange '{exchange}' uses deduplication, which does not support transactions"
+            )));
+        }
         let queue = check.internal_queue;
         if context.shared.cluster.is_some() {
             // The exchange may be from a single node that has created the cluster.

@@ -82,6 +82,16 @@ pub(super) struct Publisher {
     tracing_version: Option<u64>,
 }
 
+/// A publish that was checked and routed.
+#[derive(Clone, Copy)]
+struct RoutedPublish<'a> {
+    publish: &'a Publish<'a>,
+    message: &'a Message<'a>,
+    /// The form in which it waits in the internal queues of exchanges.
+    delayed: &'a Message<'a>,
+    route: &'a PublishRoute,
+}
+
 impl Publisher {
     /// Prepares the publishes of one read. Returns whether they may use the cache.
     pub(super) fn begin_turn(&mut self, context: &Context) -> bool {
@@ -233,9 +243,17 @@ impl Publisher {
             let delayed = waiting.record(&Message { header, ..message });
             let header = waiting.routed_header(message.header);
             let message = Message { header: header.as_deref().unwrap_or(message.header), ..message };
-            self.send_or_deduplicate(context, publish, &message, &delayed, &route, false)?
+            self.send(
+                context,
+                RoutedPublish { publish, message: &message, delayed: &delayed, route: &route },
+                false,
+            )?
         } else {
-            self.send_or_deduplicate(context, publish, &message, &message, &route, is_large)?
+            self.send(
+                context,
+                RoutedPublish { publish, message: &message, delayed: &message, route: &route },
+                is_large,
+            )?
         };
         let parts = route.parts(&context.channel(publish.channel)?.routes);
         let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
@@ -269,40 +287,21 @@ impl Publisher {
         });
     }
 
-    fn send_or_deduplicate(
+    fn send(
         &mut self,
         context: &mut Context,
-        publish: &Publish<'_>,
-        message: &Message<'_>,
-        delayed: &Message<'_>,
-        route: &PublishRoute,
+        routed: RoutedPublish<'_>,
         is_large: bool,
     ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
-        match route {
-            PublishRoute::Uncached(uncached) if uncached.dedup_check.is_some() => {
-                let is_transactional = context.channel(publish.channel)?.transaction.is_some();
-                if is_transactional {
-                    Err(not_transactional(publish))
-                } else {
-                    self.publish_deduplicated(context, publish, message, delayed, uncached).map(|()| None)
-                }
-            }
-            _ => self.send_publish(context, publish, message, delayed, route, is_large),
+        let RoutedPublish { publish, message, delayed, route } = routed;
+        if let PublishRoute::Uncached(uncached) = route
+            && let Some(check) = &uncached.dedup_check
+        {
+            return self.publish_deduplicated(context, routed, uncached, check).map(|()| None);
         }
-    }
-
-    fn send_publish(
-        &mut self,
-        context: &mut Context,
-        publish: &Publish<'_>,
-        message: &Message<'_>,
-        delayed: &Message<'_>,
-        route: &PublishRoute,
-        is_large: bool,
-    ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         if channel.transaction.is_some() {
-            return self.add_to_transaction(context, publish, message, delayed, route).map(|()| None);
+            return self.add_to_transaction(context, routed).map(|()| None);
         }
         let drops_duplicates = |target: &TargetQueue| target.drops_duplicates;
         if route.parts(&channel.routes).targets.iter().any(drops_duplicates) {
@@ -416,14 +415,6 @@ fn send_batch(context: &Context, full: &mut FullReceivers, mut batch: ClosedBatc
     let bytes = batch.batch.records.len();
     shard.push_counted(ShardInput::publish(batch.target.id, batch.batch, reply_to), bytes);
     full.note_sent(shared, batch.target, bytes);
-}
-
-/// Deduplication takes effect immediately, so it cannot wait for a commit.
-fn not_transactional(publish: &Publish<'_>) -> AmqpError {
-    let exchange = text(publish.exchange);
-    precondition_failed(format!(
-        "exchange '{exchange}' uses deduplication, which does not support transactions"
-    ))
 }
 
 /// The protocol layer has validated that names are UTF-8.

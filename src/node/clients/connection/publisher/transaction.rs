@@ -3,10 +3,10 @@
 
 use amq_protocol::protocol::{AMQPClass, tx};
 
-use super::routing::{PublishRoute, RouteParts};
+use super::routing::RouteParts;
 use super::unverified::verify_transaction;
-use super::{Publisher, publisher_id, send_replies};
-use crate::broker::batch::{self, Message};
+use super::{Publisher, RoutedPublish, publisher_id, send_replies};
+use crate::broker::batch;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
 use crate::node::clients::connection::context::{Context, channel_not_open, precondition_failed};
@@ -16,7 +16,6 @@ use crate::node::clients::replies::ReplyRoute;
 use crate::node::inputs::Commit;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
-use crate::protocol::inbound::Publish;
 use crate::protocol::reply_code::ReplyCode;
 
 /// Encoded reply and its receiver.
@@ -69,19 +68,15 @@ impl Publisher {
         Ok(())
     }
 
-    /// Adds a checked and routed publish to the transaction. `delayed` is the form stored in delay queues.
+    /// Adds a checked and routed publish to the transaction.
     pub(super) fn add_to_transaction(
         &mut self,
         context: &mut Context,
-        publish: &Publish<'_>,
-        message: &Message<'_>,
-        delayed: &Message<'_>,
-        publish_route: &PublishRoute,
+        RoutedPublish { publish, message, delayed, route }: RoutedPublish<'_>,
     ) -> Result<(), AmqpError> {
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let Some(transaction) = channel.transaction.as_deref_mut() else { return Ok(()) };
-        let RouteParts { targets, replies, delay_queues, is_unroutable } =
-            publish_route.parts(&channel.routes);
+        let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
         let is_returned = is_unroutable && publish.mandatory;
         let copies = targets.len() + replies.len() + usize::from(is_returned);
         let bytes = message.length().saturating_mul(copies);
