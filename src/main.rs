@@ -148,8 +148,9 @@ fn run(command: Command) -> Result<(), CliError> {
             print_line(&mut std::io::stdout(), &text);
             Ok(())
         }
-        Command::Perf(arguments) => warren_perf::run(&arguments, &mut std::io::stdout())
-            .map_err(|error| CliError::usage(error.to_string())),
+        Command::Perf(arguments) => {
+            warren_perf::run(&arguments, &mut std::io::stdout()).map_err(CliError::usage)
+        }
     }
 }
 

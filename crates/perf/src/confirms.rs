@@ -1,7 +1,7 @@
 //! Tracks the publisher confirms of a producer.
 
+use crate::Result;
 use crate::connection::{Connection, check_not_closed, error};
-use crate::error::Result;
 use crate::method::{BASIC_ACK, BASIC_NACK};
 use crate::wire::Decoder;
 

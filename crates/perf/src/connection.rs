@@ -5,8 +5,8 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Result;
 use crate::clock::now_ns;
-use crate::error::{Error, Result};
 use crate::input::{Frame, Input};
 use crate::method::*;
 use crate::uri::Uri;
@@ -165,7 +165,7 @@ impl Connection {
     }
 
     /// Returns the reason that the broker sent before it closed the connection, if any.
-    fn closing_reason(&mut self, error: &io::Error) -> Error {
+    fn closing_reason(&mut self, error: &io::Error) -> String {
         for _ in 0..100 {
             while let Ok(Some(frame)) = self.input.next_frame() {
                 if let Err(reason) = check_not_closed(&self.broker, &frame) {
@@ -194,7 +194,7 @@ impl Connection {
     }
 
     /// Creates an error that names this broker.
-    pub(crate) fn error(&self, reason: &str) -> Error {
+    pub(crate) fn error(&self, reason: &str) -> String {
         error(&self.broker, reason)
     }
 
@@ -205,8 +205,8 @@ impl Connection {
 }
 
 /// Creates an error that names the broker.
-pub(crate) fn error(broker: &str, reason: &str) -> Error {
-    Error::new(format!("{broker}: {reason}"))
+pub(crate) fn error(broker: &str, reason: &str) -> String {
+    format!("{broker}: {reason}")
 }
 
 /// Fails if the frame closes the channel or the connection, or cancels a consumer.

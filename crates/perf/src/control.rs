@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
+use crate::Result;
 use crate::clock::{now_ns, sleep_ns};
-use crate::error::{Error, Result};
 
 const POLL_INTERVAL_NS: u64 = 10_000_000;
 
@@ -90,11 +90,11 @@ impl Control {
 
     fn check(&self) -> Result<()> {
         if interrupted() {
-            return Err(Error::new("interrupted"));
+            return Err("interrupted".to_owned());
         }
         if now_ns() > self.deadline_ns {
             let seconds = self.timeout_ns / 1_000_000_000;
-            return Err(Error::new(format!("the run took longer than --timeout {seconds}")));
+            return Err(format!("the run took longer than --timeout {seconds}"));
         }
         Ok(())
     }

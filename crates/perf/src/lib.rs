@@ -12,7 +12,6 @@ mod clock;
 mod confirms;
 mod connection;
 mod control;
-mod error;
 mod input;
 mod ledger;
 mod load;
@@ -33,8 +32,6 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use clock::now_ns;
 use control::{interrupted, watch_signals};
-pub use error::Error;
-use error::Result;
 use meter::Meter;
 use outcome::Outcome;
 pub use relay::{Faults, Relay};
@@ -47,6 +44,9 @@ use scenario::idle::IdleOptions;
 use scenario::throughput::{LatencyOptions, ThroughputOptions};
 use suite::SuiteOptions;
 use uri::Uri;
+
+/// An error is one line that names the broker.
+type Result<T> = std::result::Result<T, String>;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -211,9 +211,7 @@ impl Scenario {
             Self::Idle(options) => options.run(target),
             Self::Declare(options) => options.run(target),
             Self::Delays(options) => options.run(target),
-            Self::Relay(_) | Self::Suite(_) => {
-                Err(Error::new(format!("{} is not a measurement", self.name())))
-            }
+            Self::Relay(_) | Self::Suite(_) => Err(format!("{} is not a measurement", self.name())),
         }
     }
 }
@@ -222,7 +220,7 @@ impl RelayOptions {
     fn run(&self, out: &mut dyn Write) -> Result<()> {
         let Self { port, drop_every, duplicate_every, swap_every } = *self;
         let relay = Relay::start(port, Faults { drop_every, duplicate_every, swap_every })
-            .map_err(|error| Error::new(format!("cannot listen on port {port}: {error}")))?;
+            .map_err(|error| format!("cannot listen on port {port}: {error}"))?;
         write_line(out, &format!("the relay is listening on 127.0.0.1:{}", relay.port()))?;
         while !interrupted() {
             clock::sleep_ns(50_000_000);
@@ -241,11 +239,11 @@ fn write_outcome(
     if output == OutputFormat::Json {
         return write_line(out, &outcome.json(name, &target.uri.to_string()));
     }
-    outcome.write_text(out).map_err(|error| Error::new(format!("cannot write the results: {error}")))
+    outcome.write_text(out).map_err(|error| format!("cannot write the results: {error}"))
 }
 
 /// Writes a line.
 fn write_line(out: &mut dyn Write, line: &str) -> Result<()> {
     let written = writeln!(out, "{line}").and_then(|()| out.flush());
-    written.map_err(|error| Error::new(format!("cannot write the results: {error}")))
+    written.map_err(|error| format!("cannot write the results: {error}"))
 }

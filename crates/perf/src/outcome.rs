@@ -5,7 +5,7 @@ use std::io::Write;
 
 use hdrhistogram::Histogram;
 
-use crate::error::{Error, Result};
+use crate::Result;
 use crate::ledger::DeliveryErrors;
 
 /// The results of one scenario.
@@ -51,7 +51,7 @@ impl Outcome {
 
     /// Fails if messages were not delivered correctly.
     pub(crate) fn check(&self, broker: &str) -> Result<()> {
-        self.delivery_errors.summary().map_or(Ok(()), |errors| Err(Error::new(format!("{broker}: {errors}"))))
+        self.delivery_errors.summary().map_or(Ok(()), |errors| Err(format!("{broker}: {errors}")))
     }
 
     /// Writes aligned lines with name and value.

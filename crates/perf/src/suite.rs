@@ -5,7 +5,7 @@ use std::io::Write;
 
 use clap::{Args, FromArgMatches, Subcommand};
 
-use crate::error::{Error, Result};
+use crate::Result;
 use crate::meter::Meter;
 use crate::outcome::{Outcome, number};
 use crate::relay::{Faults, Relay};
@@ -128,17 +128,14 @@ pub(crate) fn run(options: &SuiteOptions, common: &Common, out: &mut dyn Write) 
             break;
         }
     }
-    if problems.is_empty() { Ok(()) } else { Err(Error::new(problems.join("\n"))) }
+    if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
 }
 
 impl SuiteOptions {
     fn cases(&self) -> Result<Vec<&'static Case>> {
         if let Some(unknown) = self.only.iter().find(|name| CASES.iter().all(|case| case.name != **name)) {
             let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
-            return Err(Error::new(format!(
-                "--only: unknown scenario '{unknown}', use {}",
-                names.join(", ")
-            )));
+            return Err(format!("--only: unknown scenario '{unknown}', use {}", names.join(", ")));
         }
         let is_selected =
             |case: &&Case| self.only.is_empty() || self.only.iter().any(|name| name == case.name);
@@ -162,7 +159,7 @@ impl Case {
         let parsed = command.try_get_matches_from(self.line(options.quick).split(' '));
         let mut scenario = parsed
             .and_then(|matches| Scenario::from_arg_matches(&matches))
-            .map_err(|error| Error::new(format!("{}: {error}", self.name)))?;
+            .map_err(|error| format!("{}: {error}", self.name))?;
         if let Scenario::ConfirmLatency(confirm) = &mut scenario {
             confirm.disk.clone_from(&options.disk);
         }
@@ -174,8 +171,8 @@ impl Case {
     }
 
     fn measure_relay(&self, options: &SuiteOptions, target: &Target) -> Result<Outcome> {
-        let relay = Relay::start(0, Faults::default())
-            .map_err(|error| Error::new(format!("cannot start the relay: {error}")))?;
+        let relay =
+            Relay::start(0, Faults::default()).map_err(|error| format!("cannot start the relay: {error}"))?;
         let uri = relay.uri();
         self.measure(options, &Target { uri, meter: Meter::Relay(relay), ..target.clone() })
     }
@@ -237,8 +234,8 @@ impl CaseResult {
             (self.relay.as_ref(), "the relay".to_owned()),
         ];
         let problems = runs.iter().filter_map(|(outcome, broker)| match outcome.as_ref()? {
-            Ok(outcome) => outcome.check(broker).err().map(|error| error.to_string()),
-            Err(error) => Some(error.to_string()),
+            Ok(outcome) => outcome.check(broker).err(),
+            Err(error) => Some(error.clone()),
         });
         problems.map(|problem| format!("{}: {problem}", case.name)).collect()
     }

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
+use crate::Result;
 use crate::connection::Connection;
-use crate::error::Result;
 use crate::method::*;
 use crate::uri::Uri;
 use crate::wire::{Decoder, Encoder, Table};

@@ -23,7 +23,7 @@ fn perf(faults: Faults, line: &str) -> Result<String, String> {
     ]);
     let cli = Cli::try_parse_from(arguments).map_err(|error| error.to_string())?;
     let mut out = Vec::new();
-    run(&cli.arguments, &mut out).map_err(|error| error.to_string())?;
+    run(&cli.arguments, &mut out)?;
     String::from_utf8(out).map_err(|error| error.to_string())
 }
 
@@ -107,6 +107,6 @@ fn contradictory_options_are_rejected() {
 fn a_failed_connection_is_reported_in_one_line() {
     let cli = Cli::try_parse_from(["perf", "throughput", "--uri", "amqp://guest:guest@127.0.0.1:1"]);
     let error = run(&cli.unwrap_or_else(|error| panic!("{error}")).arguments, &mut Vec::new());
-    let text = error.expect_err("nothing listens there").to_string();
+    let text = error.expect_err("nothing listens there");
     assert!(text.starts_with("127.0.0.1:1: cannot connect: ") && !text.contains('\n'), "{text}");
 }

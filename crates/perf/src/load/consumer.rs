@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use hdrhistogram::Histogram;
 
+use crate::Result;
 use crate::clock::now_ns;
 use crate::connection::{Connection, check_not_closed, error};
-use crate::error::Result;
 use crate::input::Frame;
 use crate::ledger::Ledger;
 use crate::load::read_delay::ReadDelay;

@@ -8,7 +8,7 @@ pub(crate) mod producer;
 mod read_delay;
 pub(crate) mod run;
 
-use crate::error::Result;
+use crate::Result;
 use crate::ledger::{DeliveryErrors, find_errors};
 use crate::uri::Uri;
 use consumer::{Consumer, ConsumerOptions, Received};

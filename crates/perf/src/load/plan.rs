@@ -1,6 +1,6 @@
 //! The topology of a run: queues, routes of the producers, and queues of the consumers.
 
-use crate::error::{Error, Result};
+use crate::Result;
 use crate::load::options::{Exchange, LoadOptions};
 use crate::publish::Route;
 use crate::temporary_objects::TemporaryObjects;
@@ -27,12 +27,13 @@ impl Plan {
             _ => usize::from(options.fanout),
         };
         if !queue_count.is_multiple_of(fanout) {
-            return Err(Error::new("--queues must be a multiple of --fanout"));
+            return Err("--queues must be a multiple of --fanout".to_owned());
         }
         if options.exchange == Exchange::Default && (fanout > 1 || options.keys > 1 || options.bindings > 0) {
-            return Err(Error::new(
-                "--fanout, --keys and --bindings need --exchange, they do not work with the default exchange",
-            ));
+            return Err(
+                "--fanout, --keys and --bindings need --exchange, they do not work with the default exchange"
+                    .to_owned(),
+            );
         }
         let queues = (0..queue_count).map(|n| objects.name(&format!("queue-{n}"))).collect();
         let mut plan =

@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use hdrhistogram::Histogram;
 
+use crate::Result;
 use crate::clock::{now_ns, sleep_ns};
 use crate::confirms::Confirms;
 use crate::connection::Connection;
-use crate::error::Result;
 use crate::load::read_delay::ReadDelay;
 use crate::load::run::SharedRun;
 use crate::outcome::histogram;

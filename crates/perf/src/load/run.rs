@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread;
 
+use crate::Result;
 use crate::clock::now_ns;
 use crate::control::Control;
-use crate::error::{Error, Result};
 use crate::load::consumer::{Consumer, Received};
 use crate::load::producer::{Producer, Sent};
 
@@ -109,7 +109,7 @@ impl SharedRun {
     fn wait_until_ready(&self, channel_count: u64) -> Result<()> {
         let is_ready = || self.ready.load(Relaxed) == channel_count;
         self.control.wait(now_ns() + READY_TIMEOUT_NS, is_ready)?;
-        if is_ready() { Ok(()) } else { Err(Error::new("not all consumers were confirmed by the broker")) }
+        if is_ready() { Ok(()) } else { Err("not all consumers were confirmed by the broker".to_owned()) }
     }
 
     /// Stops the whole run if a thread fails.
@@ -124,6 +124,6 @@ impl SharedRun {
 
 fn collect<T>(threads: impl Iterator<Item = thread::Result<Result<T>>>) -> Result<Vec<T>> {
     threads
-        .map(|result| result.unwrap_or_else(|_| Err(Error::new("a thread of the load generator panicked"))))
+        .map(|result| result.unwrap_or_else(|_| Err("a thread of the load generator panicked".to_owned())))
         .collect()
 }

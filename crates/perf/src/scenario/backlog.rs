@@ -2,8 +2,8 @@
 
 use clap::Args;
 
+use crate::Result;
 use crate::clock::{now_ns, seconds};
-use crate::error::{Error, Result};
 use crate::load::options::LoadOptions;
 use crate::load::plan::Plan;
 use crate::load::producer::Sent;
@@ -37,7 +37,7 @@ struct Phase {
 impl BacklogOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
         if self.load.consumers == 0 {
-            return Err(Error::new("a backlog needs consumers to drain it, --consumers must not be 0"));
+            return Err("a backlog needs consumers to drain it, --consumers must not be 0".to_owned());
         }
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let plan = Plan::declare(&self.load, &mut objects)?;

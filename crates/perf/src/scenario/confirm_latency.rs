@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use hdrhistogram::Histogram;
 
+use crate::Result;
 use crate::clock::{now_ns, seconds, seconds_ns};
 use crate::confirms::Confirms;
 use crate::connection::Connection;
 use crate::control::Control;
-use crate::error::{Error, Result};
 use crate::load::options::body_size;
 use crate::meter::cpu_us_each;
 use crate::outcome::{Outcome, duration, histogram};
@@ -147,7 +147,7 @@ impl Disk {
     fn create(folder: &Path) -> Result<Self> {
         let path = folder.join(format!("warren-perf-{}.tmp", std::process::id()));
         let file = OpenOptions::new().create(true).append(true).open(&path);
-        let file = file.map_err(|error| Error::new(format!("--disk: {}: {error}", path.display())))?;
+        let file = file.map_err(|error| format!("--disk: {}: {error}", path.display()))?;
         Ok(Self { file, path, times: histogram() })
     }
 
@@ -156,7 +156,7 @@ impl Disk {
         let mut now = now_ns();
         while now < until_ns {
             let written = self.file.write_all(&bytes).and_then(|()| self.file.sync_data());
-            written.map_err(|error| Error::new(format!("--disk: {}: {error}", self.path.display())))?;
+            written.map_err(|error| format!("--disk: {}: {error}", self.path.display()))?;
             let synced = now_ns();
             self.times.saturating_record(synced - now);
             now = synced;

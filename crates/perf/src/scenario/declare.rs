@@ -2,9 +2,9 @@
 
 use clap::Args;
 
+use crate::Result;
 use crate::clock::{now_ns, seconds};
 use crate::control::Control;
-use crate::error::Result;
 use crate::meter::{cpu_us_each, rss_each};
 use crate::outcome::{Outcome, byte_size, number};
 use crate::scenario::Target;

@@ -3,10 +3,10 @@
 use clap::Args;
 use hdrhistogram::Histogram;
 
+use crate::Result;
 use crate::clock::{now_ns, seconds};
 use crate::confirms::Confirms;
 use crate::connection::Connection;
-use crate::error::{Error, Result};
 use crate::ledger::{DeliveryErrors, find_errors};
 use crate::load::consumer::{Consumer, ConsumerOptions};
 use crate::load::options::body_size;
@@ -55,7 +55,7 @@ struct Measurements {
 impl DelaysOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
         if self.min > self.max {
-            return Err(Error::new("--min is above --max"));
+            return Err("--min is above --max".to_owned());
         }
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let (waiting, due) = declare(&mut objects)?;

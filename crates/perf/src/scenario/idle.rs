@@ -2,10 +2,10 @@
 
 use clap::Args;
 
+use crate::Result;
 use crate::clock::{now_ns, seconds, seconds_ns};
 use crate::connection::Connection;
 use crate::control::Control;
-use crate::error::{Error, Result};
 use crate::meter::{cpu_us_each, rss_each};
 use crate::method::{BASIC_CONSUME, BASIC_CONSUME_OK};
 use crate::outcome::{Outcome, byte_size, number};
@@ -40,9 +40,11 @@ impl IdleOptions {
         let mut connections = Vec::new();
         for number in 0..self.connections as usize {
             control.wait(0, || false)?;
-            connections.push(open(target, &queues[number % queues.len()]).map_err(|error| {
-                Error::new(format!("{error} (connection {} of {})", number + 1, self.connections))
-            })?);
+            connections.push(
+                open(target, &queues[number % queues.len()]).map_err(|error| {
+                    format!("{error} (connection {} of {})", number + 1, self.connections)
+                })?,
+            );
         }
         let rate = count as f64 / seconds(now_ns() - start_ns);
         let opened = target.meter.read();

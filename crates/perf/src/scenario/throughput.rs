@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use clap::Args;
 use hdrhistogram::Histogram;
 
+use crate::Result;
 use crate::clock::{now_ns, request_precise_sleep, seconds, seconds_ns};
-use crate::error::Result;
 use crate::load::options::LoadOptions;
 use crate::load::plan::Plan;
 use crate::load::run::{RunResults, SharedRun};
@@ -223,12 +223,12 @@ fn merged<'h>(all: impl Iterator<Item = &'h Histogram<u64>>) -> Histogram<u64> {
     })
 }
 
-pub(crate) fn positive(text: &str) -> std::result::Result<f64, String> {
+pub(crate) fn positive(text: &str) -> Result<f64> {
     not_negative(text)
         .and_then(|value| if value > 0.0 { Ok(value) } else { Err("must be greater than 0".to_owned()) })
 }
 
-pub(crate) fn not_negative(text: &str) -> std::result::Result<f64, String> {
+pub(crate) fn not_negative(text: &str) -> Result<f64> {
     match text.parse::<f64>() {
         Ok(value) if (0.0..=1e9).contains(&value) => Ok(value),
         _ => Err("expected a number from 0 to 1e9".to_owned()),
