@@ -55,10 +55,10 @@ impl Connection {
     fn log_in(&mut self, uri: &Uri) -> Result<()> {
         let tune = self.call(CONNECTION_TUNE, "the login", |to| {
             to.method(0, CONNECTION_START_OK, |to| {
-                to.table(&client_properties());
-                to.short("PLAIN");
-                to.long(format!("\0{}\0{}", uri.user, uri.password).as_bytes());
-                to.short("en_US");
+                to.table(&client_properties())
+                    .short("PLAIN")
+                    .long(&format!("\0{}\0{}", uri.user, uri.password))
+                    .short("en_US")
             });
         })?;
         let mut tune = Decoder(&tune);
@@ -67,15 +67,8 @@ impl Connection {
         let frame_max = offered.min(FRAME_MAX);
         self.frame_max = frame_max as usize;
         self.call(CONNECTION_OPEN_OK, "connection.open", |to| {
-            to.method(0, CONNECTION_TUNE_OK, |to| {
-                to.u16(channel_max);
-                to.u32(frame_max);
-                to.u16(0);
-            });
-            to.method(0, CONNECTION_OPEN, |to| {
-                to.short(&uri.vhost);
-                to.raw(&[0, 0]);
-            });
+            to.method(0, CONNECTION_TUNE_OK, |to| to.u16(channel_max).u32(frame_max).u16(0));
+            to.method(0, CONNECTION_OPEN, |to| to.short(&uri.vhost).raw(&[0, 0]));
         })?;
         Ok(())
     }
@@ -254,10 +247,8 @@ fn is_timeout(error: &io::Error) -> bool {
 }
 
 /// Writes the arguments of a normal close: reply code, text, and no method that caused it.
-fn close_arguments(to: &mut Encoder) {
-    to.u16(200);
-    to.short("done");
-    to.u32(0);
+fn close_arguments(to: &mut Encoder) -> &mut Encoder {
+    to.u16(200).short("done").u32(0)
 }
 
 fn client_properties() -> Table {

@@ -56,29 +56,24 @@ pub(crate) fn encode(
     format: &MessageFormat,
     expiration: Option<&str>,
 ) -> usize {
-    to.method(1, BASIC_PUBLISH, |to| {
-        to.u16(0);
-        to.short(&route.exchange);
-        to.short(&route.key);
-        to.u8(0);
-    });
+    to.method(1, BASIC_PUBLISH, |to| to.u16(0).short(&route.exchange).short(&route.key).u8(0));
     to.frame(HEADER, 1, |to| {
-        to.u32(60 << 16);
-        to.u64(format.size as u64);
         let mode = if format.persistent { FLAG_DELIVERY_MODE } else { 0 };
-        to.u16(mode | if expiration.is_some() { FLAG_EXPIRATION } else { 0 });
+        let flags = mode | if expiration.is_some() { FLAG_EXPIRATION } else { 0 };
+        to.u32(60 << 16).u64(format.size as u64).u16(flags);
         if format.persistent {
             to.u8(2);
         }
-        if let Some(expiration) = expiration {
-            to.short(expiration);
-        }
+        if let Some(expiration) = expiration { to.short(expiration) } else { to }
     });
     let stamp = to.bytes.len() + FRAME_OVERHEAD - 1;
     let mut rest = format.size;
     while rest > 0 {
         let part = rest.min(format.frame_max - FRAME_OVERHEAD);
-        to.frame(BODY, 1, |to| to.bytes.resize(to.bytes.len() + part, b'w'));
+        to.frame(BODY, 1, |to| {
+            to.bytes.resize(to.bytes.len() + part, b'w');
+            to
+        });
         rest -= part;
     }
     stamp

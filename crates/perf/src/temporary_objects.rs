@@ -6,7 +6,7 @@ use crate::Result;
 use crate::connection::Connection;
 use crate::method::*;
 use crate::uri::Uri;
-use crate::wire::{Decoder, Encoder, Table};
+use crate::wire::{Decoder, Encoder, Value};
 
 const PIPELINE: usize = 64;
 
@@ -47,33 +47,21 @@ impl TemporaryObjects {
 
     pub(crate) fn declare_exchange(&mut self, name: &str, kind: &str, durable: bool) -> Result<()> {
         self.exchanges.push(name.to_owned());
-        self.request(|to| {
-            to.method(1, EXCHANGE_DECLARE, |to| {
-                to.u16(0);
-                to.short(name);
-                to.short(kind);
-                to.u8(u8::from(durable) << 1);
-                to.table(&Table::new());
-            });
-        })
+        self.request(EXCHANGE_DECLARE, |to| to.short(name).short(kind).u8(u8::from(durable) << 1).table(&[]))
     }
 
-    pub(crate) fn declare_queue(&mut self, name: &str, durable: bool, arguments: &Table) -> Result<()> {
+    pub(crate) fn declare_queue(
+        &mut self,
+        name: &str,
+        durable: bool,
+        arguments: &[(String, Value)],
+    ) -> Result<()> {
         self.queues.push(name.to_owned());
-        self.request(|to| declare(to, name, u8::from(durable) << 1, arguments))
+        self.request(QUEUE_DECLARE, |to| to.short(name).u8(u8::from(durable) << 1).table(arguments))
     }
 
     pub(crate) fn bind(&mut self, queue: &str, exchange: &str, key: &str) -> Result<()> {
-        self.request(|to| {
-            to.method(1, QUEUE_BIND, |to| {
-                to.u16(0);
-                to.short(queue);
-                to.short(exchange);
-                to.short(key);
-                to.u8(0);
-                to.table(&Table::new());
-            });
-        })
+        self.request(QUEUE_BIND, |to| to.short(queue).short(exchange).short(key).u8(0).table(&[]))
     }
 
     /// Waits for the replies to all requests.
@@ -87,7 +75,7 @@ impl TemporaryObjects {
     pub(crate) fn ready(&mut self, queue: &str) -> Result<u64> {
         const PASSIVE: u8 = 1;
         let reply = self.connection.call(QUEUE_DECLARE_OK, "queue.declare", |to| {
-            declare(to, queue, PASSIVE, &Table::new());
+            to.method(1, QUEUE_DECLARE, |to| to.u16(0).short(queue).u8(PASSIVE).table(&[]));
         })?;
         let mut reply = Decoder(&reply);
         let _name = reply.short();
@@ -102,16 +90,17 @@ impl TemporaryObjects {
         self.connection = Connection::with_channel(&self.uri)?;
         (self.requests, self.pending_replies) = (Encoder::default(), 0);
         for exchange in std::mem::take(&mut self.exchanges) {
-            self.request(|to| delete(to, EXCHANGE_DELETE, &exchange))?;
+            self.request(EXCHANGE_DELETE, |to| to.short(&exchange).u8(0))?;
         }
         for queue in std::mem::take(&mut self.queues) {
-            self.request(|to| delete(to, QUEUE_DELETE, &queue))?;
+            self.request(QUEUE_DELETE, |to| to.short(&queue).u8(0))?;
         }
         self.wait_for_replies()
     }
 
-    fn request(&mut self, encode: impl FnOnce(&mut Encoder)) -> Result<()> {
-        encode(&mut self.requests);
+    /// Adds a request; `fill` writes the arguments after the reserved field.
+    fn request(&mut self, method: u32, fill: impl FnOnce(&mut Encoder) -> &mut Encoder) -> Result<()> {
+        self.requests.method(1, method, |to| fill(to.u16(0)));
         self.pending_replies += 1;
         if self.pending_replies >= self.pipeline { self.wait_for_replies() } else { Ok(()) }
     }
@@ -122,21 +111,4 @@ impl Drop for TemporaryObjects {
         // If the broker is gone, there is nothing to delete, and the run has already failed.
         let _ = self.delete_all();
     }
-}
-
-fn declare(to: &mut Encoder, queue: &str, bits: u8, arguments: &Table) {
-    to.method(1, QUEUE_DECLARE, |to| {
-        to.u16(0);
-        to.short(queue);
-        to.u8(bits);
-        to.table(arguments);
-    });
-}
-
-fn delete(to: &mut Encoder, method: u32, name: &str) {
-    to.method(1, method, |to| {
-        to.u16(0);
-        to.short(name);
-        to.u8(0);
-    });
 }

@@ -15,7 +15,6 @@ pub(crate) const PROTOCOL_HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 pub(crate) const FLAG_DELIVERY_MODE: u16 = 1 << 12;
 pub(crate) const FLAG_EXPIRATION: u16 = 1 << 8;
 
-/// An argument value.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     Text(String),
@@ -24,10 +23,9 @@ pub(crate) enum Value {
     Table(Table),
 }
 
-/// An argument table.
 pub(crate) type Table = Vec<(String, Value)>;
 
-/// Encodes frames.
+/// Encodes frames. The methods for fields can be chained.
 #[derive(Default)]
 pub(crate) struct Encoder {
     pub(crate) bytes: Vec<u8>,
@@ -35,88 +33,66 @@ pub(crate) struct Encoder {
 
 impl Encoder {
     /// Writes a frame; `fill` writes the payload.
-    pub(crate) fn frame(&mut self, kind: u8, channel: u16, fill: impl FnOnce(&mut Self)) {
-        self.u8(kind);
-        self.u16(channel);
-        self.sized(fill);
-        self.u8(FRAME_END);
+    pub(crate) fn frame(&mut self, kind: u8, channel: u16, fill: impl FnOnce(&mut Self) -> &mut Self) {
+        self.u8(kind).u16(channel).sized(fill).u8(FRAME_END);
     }
 
     /// Writes a method frame; `fill` writes the arguments.
-    pub(crate) fn method(&mut self, channel: u16, id: u32, fill: impl FnOnce(&mut Self)) {
-        self.frame(METHOD, channel, |to| {
-            to.u32(id);
-            fill(to);
-        });
+    pub(crate) fn method(&mut self, channel: u16, id: u32, fill: impl FnOnce(&mut Self) -> &mut Self) {
+        self.frame(METHOD, channel, |to| fill(to.u32(id)));
     }
 
     /// Writes a 32-bit length and the data that `fill` writes.
-    fn sized(&mut self, fill: impl FnOnce(&mut Self)) {
+    fn sized(&mut self, fill: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         let at = self.bytes.len();
-        self.u32(0);
-        fill(self);
+        fill(self.u32(0));
         let size = u32::try_from(self.bytes.len() - at - 4).unwrap_or(u32::MAX);
         self.bytes[at..at + 4].copy_from_slice(&size.to_be_bytes());
+        self
     }
 
-    pub(crate) fn u8(&mut self, v: u8) {
+    pub(crate) fn u8(&mut self, v: u8) -> &mut Self {
         self.bytes.push(v);
+        self
     }
 
-    pub(crate) fn u16(&mut self, v: u16) {
-        self.raw(&v.to_be_bytes());
+    pub(crate) fn u16(&mut self, v: u16) -> &mut Self {
+        self.raw(&v.to_be_bytes())
     }
 
-    pub(crate) fn u32(&mut self, v: u32) {
-        self.raw(&v.to_be_bytes());
+    pub(crate) fn u32(&mut self, v: u32) -> &mut Self {
+        self.raw(&v.to_be_bytes())
     }
 
-    pub(crate) fn u64(&mut self, v: u64) {
-        self.raw(&v.to_be_bytes());
+    pub(crate) fn u64(&mut self, v: u64) -> &mut Self {
+        self.raw(&v.to_be_bytes())
     }
 
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.bytes.extend_from_slice(bytes);
+        self
     }
 
     /// Writes a short string, truncated to 255 bytes.
-    pub(crate) fn short(&mut self, text: &str) {
-        let bytes = &text.as_bytes()[..text.len().min(255)];
-        self.u8(u8::try_from(bytes.len()).unwrap_or(u8::MAX));
-        self.raw(bytes);
+    pub(crate) fn short(&mut self, text: &str) -> &mut Self {
+        let length = u8::try_from(text.len()).unwrap_or(u8::MAX);
+        self.u8(length).raw(&text.as_bytes()[..usize::from(length)])
     }
 
-    pub(crate) fn long(&mut self, bytes: &[u8]) {
-        self.sized(|to| to.raw(bytes));
+    pub(crate) fn long(&mut self, text: &str) -> &mut Self {
+        self.sized(|to| to.raw(text.as_bytes()))
     }
 
-    pub(crate) fn table(&mut self, table: &Table) {
-        self.sized(|to| {
-            for (key, value) in table {
-                to.short(key);
-                to.value(value);
-            }
-        });
+    pub(crate) fn table(&mut self, table: &[(String, Value)]) -> &mut Self {
+        self.sized(|to| table.iter().fold(to, |to, (key, value)| to.short(key).value(value)))
     }
 
-    fn value(&mut self, value: &Value) {
+    fn value(&mut self, value: &Value) -> &mut Self {
         match value {
-            Value::Text(text) => {
-                self.u8(b'S');
-                self.long(text.as_bytes());
-            }
-            Value::Number(number) => {
-                self.u8(b'l');
-                self.raw(&number.to_be_bytes());
-            }
-            Value::Flag(flag) => {
-                self.u8(b't');
-                self.u8(u8::from(*flag));
-            }
-            Value::Table(table) => {
-                self.u8(b'F');
-                self.table(table);
-            }
+            Value::Text(text) => self.u8(b'S').long(text),
+            Value::Number(number) => self.u8(b'l').raw(&number.to_be_bytes()),
+            Value::Flag(flag) => self.u8(b't').u8(u8::from(*flag)),
+            Value::Table(table) => self.u8(b'F').table(table),
         }
     }
 }
@@ -172,10 +148,7 @@ mod tests {
     #[test]
     fn a_method_frame_is_encoded_correctly() {
         let mut to = Encoder::default();
-        to.method(3, crate::method::BASIC_ACK, |to| {
-            to.u64(7);
-            to.u8(1);
-        });
+        to.method(3, crate::method::BASIC_ACK, |to| to.u64(7).u8(1));
         let expected = [1, 0, 3, 0, 0, 0, 13, 0, 60, 0, 80, 0, 0, 0, 0, 0, 0, 0, 7, 1, 0xce];
         assert_eq!(to.bytes, expected);
     }
@@ -184,7 +157,7 @@ mod tests {
     fn nested_tables_and_strings_are_encoded() {
         let mut to = Encoder::default();
         let inner = vec![("on".to_owned(), Value::Flag(true))];
-        to.table(&vec![("n".to_owned(), Value::Number(5)), ("t".to_owned(), Value::Table(inner))]);
+        to.table(&[("n".to_owned(), Value::Number(5)), ("t".to_owned(), Value::Table(inner))]);
         to.short("key");
         let mut from = Decoder(&to.bytes);
         assert_eq!(from.u32(), Some(23));

@@ -15,7 +15,7 @@ use crate::method::*;
 use crate::outcome::histogram;
 use crate::publish::Stamp;
 use crate::uri::Uri;
-use crate::wire::{BODY, Decoder, Encoder, HEADER, METHOD, Table};
+use crate::wire::{BODY, Decoder, Encoder, HEADER, METHOD};
 
 /// Options of a consumer.
 #[derive(Clone)]
@@ -300,27 +300,15 @@ fn channel_mut(channels: &mut [ConsumerChannel], channel: u16) -> Option<&mut Co
 fn acknowledge(to: &mut Encoder, channel: u16, consumer_channel: &mut ConsumerChannel) {
     let multiple = u8::from(consumer_channel.unacked > 1);
     consumer_channel.unacked = 0;
-    to.method(channel, BASIC_ACK, |to| {
-        to.u64(consumer_channel.tag);
-        to.u8(multiple);
-    });
+    to.method(channel, BASIC_ACK, |to| to.u64(consumer_channel.tag).u8(multiple));
 }
 
 /// Encodes basic.qos and basic.consume without waiting for replies.
 fn consume(to: &mut Encoder, channel: u16, queue: &str, options: &ConsumerOptions) {
     const NO_ACK: u8 = 1 << 1;
     if options.manual_ack && options.prefetch > 0 {
-        to.method(channel, BASIC_QOS, |to| {
-            to.u32(0);
-            to.u16(options.prefetch);
-            to.u8(0);
-        });
+        to.method(channel, BASIC_QOS, |to| to.u32(0).u16(options.prefetch).u8(0));
     }
-    to.method(channel, BASIC_CONSUME, |to| {
-        to.u16(0);
-        to.short(queue);
-        to.short("");
-        to.u8(if options.manual_ack { 0 } else { NO_ACK });
-        to.table(&Table::new());
-    });
+    let flags = if options.manual_ack { 0 } else { NO_ACK };
+    to.method(channel, BASIC_CONSUME, |to| to.u16(0).short(queue).short("").u8(flags).table(&[]));
 }

@@ -130,11 +130,8 @@ impl Forwarder {
         let mut to = Encoder::default();
         let mut tag_at = 0;
         to.method(endpoint.channel, BASIC_DELIVER, |to| {
-            to.short(&endpoint.name);
-            tag_at = to.bytes.len();
-            to.u64(0);
-            to.u8(0);
-            to.raw(address);
+            tag_at = to.short(&endpoint.name).bytes.len();
+            to.u64(0).u8(0).raw(address)
         });
         Target { endpoint, output, deliver: to.bytes, tag_at }
     }

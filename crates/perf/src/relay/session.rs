@@ -11,7 +11,7 @@ use crate::method::*;
 use crate::relay::forward::Forwarder;
 use crate::relay::topology::ConsumerEndpoint;
 use crate::relay::{Shared, lock};
-use crate::wire::{Decoder, Encoder, METHOD, PROTOCOL_HEADER, Table};
+use crate::wire::{Decoder, Encoder, METHOD, PROTOCOL_HEADER};
 
 /// Timeout after which a consumer that does not read is disconnected, together with its publisher.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -112,12 +112,7 @@ impl Session<'_> {
     }
 
     fn start(&mut self) {
-        self.replies.method(0, CONNECTION_START, |to| {
-            to.raw(&[0, 9]);
-            to.table(&Table::new());
-            to.long(b"PLAIN");
-            to.long(b"en_US");
-        });
+        self.replies.method(0, CONNECTION_START, |to| to.raw(&[0, 9]).table(&[]).long("PLAIN").long("en_US"));
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -125,10 +120,7 @@ impl Session<'_> {
         if self.confirms && self.confirmed < self.published {
             self.confirmed = self.published;
             let tag = self.published;
-            self.replies.method(1, BASIC_ACK, |to| {
-                to.u64(tag);
-                to.u8(1);
-            });
+            self.replies.method(1, BASIC_ACK, |to| to.u64(tag).u8(1));
         }
         if !self.replies.bytes.is_empty() {
             lock(&self.socket).write_all(&self.replies.bytes)?;
@@ -174,21 +166,14 @@ impl Session<'_> {
     fn reply(&mut self, channel: u16, id: u32, name: &str) {
         let to = &mut self.replies;
         match id {
-            CONNECTION_START_OK => to.method(0, CONNECTION_TUNE, |to| {
-                to.u16(2047);
-                to.u32(131_072);
-                to.u16(0);
-            }),
+            CONNECTION_START_OK => to.method(0, CONNECTION_TUNE, |to| to.u16(2047).u32(131_072).u16(0)),
             CONNECTION_OPEN => to.method(0, CONNECTION_OPEN_OK, |to| to.u8(0)),
-            CONNECTION_CLOSE => to.method(0, CONNECTION_CLOSE_OK, |_| {}),
+            CONNECTION_CLOSE => to.method(0, CONNECTION_CLOSE_OK, |to| to),
             CHANNEL_OPEN => to.method(channel, CHANNEL_OPEN_OK, |to| to.u32(0)),
             CHANNEL_CLOSE | EXCHANGE_DECLARE | EXCHANGE_DELETE | QUEUE_BIND | BASIC_QOS | CONFIRM_SELECT => {
-                to.method(channel, id + 1, |_| {});
+                to.method(channel, id + 1, |to| to);
             }
-            QUEUE_DECLARE => to.method(channel, QUEUE_DECLARE_OK, |to| {
-                to.short(name);
-                to.u64(0);
-            }),
+            QUEUE_DECLARE => to.method(channel, QUEUE_DECLARE_OK, |to| to.short(name).u64(0)),
             QUEUE_DELETE => to.method(channel, QUEUE_DELETE_OK, |to| to.u32(0)),
             BASIC_CONSUME => to.method(channel, BASIC_CONSUME_OK, |to| to.short(&format!("c{channel}"))),
             _ => {}

@@ -20,7 +20,6 @@ use crate::publish::{Block, MessageFormat, Route};
 use crate::scenario::Target;
 use crate::scenario::throughput::positive;
 use crate::temporary_objects::TemporaryObjects;
-use crate::wire::Table;
 
 /// Broker and disk are measured alternately for this time, so that both are exposed to the same disturbances.
 const TURN_NS: u64 = 250_000_000;
@@ -51,7 +50,7 @@ impl ConfirmLatencyOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let queue = objects.name("confirmed");
-        objects.declare_queue(&queue, true, &Table::new())?;
+        objects.declare_queue(&queue, true, &[])?;
         objects.wait_for_replies()?;
         let mut publisher = Publisher::open(target, &queue, self.size)?;
         let mut disk = self.disk.as_deref().map(Disk::create).transpose()?;

@@ -9,7 +9,6 @@ use crate::meter::{cpu_us_each, rss_each};
 use crate::outcome::{Outcome, byte_size, number};
 use crate::scenario::Target;
 use crate::temporary_objects::TemporaryObjects;
-use crate::wire::Table;
 
 /// Declares N durable queues, binds each to a topic exchange, and deletes them
 #[derive(Args, Clone, Debug)]
@@ -42,7 +41,7 @@ impl DeclareOptions {
                 control.wait(0, || false)?;
             }
             let queue = objects.name(&format!("declared-{number}"));
-            objects.declare_queue(&queue, !self.transient, &Table::new())?;
+            objects.declare_queue(&queue, !self.transient, &[])?;
             objects.bind(&queue, &exchange, &format!("*.queue.n{number}.#"))?;
         }
         objects.wait_for_replies()?;

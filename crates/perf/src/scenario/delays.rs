@@ -16,7 +16,7 @@ use crate::outcome::{Outcome, byte_size, duration, histogram};
 use crate::publish::{MessageFormat, Route, STAMP, Stamp, encode};
 use crate::scenario::Target;
 use crate::temporary_objects::TemporaryObjects;
-use crate::wire::{Encoder, Table, Value};
+use crate::wire::{Encoder, Value};
 
 /// Stamps contain a time this much before the due time, because the histogram cannot record negative
 /// lateness.
@@ -183,7 +183,7 @@ fn declare(objects: &mut TemporaryObjects) -> Result<(String, String)> {
         ("x-dead-letter-exchange".to_owned(), Value::Text(String::new())),
         ("x-dead-letter-routing-key".to_owned(), Value::Text(due.clone())),
     ];
-    objects.declare_queue(&due, true, &Table::new())?;
+    objects.declare_queue(&due, true, &[])?;
     objects.declare_queue(&waiting, true, &arguments)?;
     objects.wait_for_replies()?;
     Ok((waiting, due))

@@ -12,7 +12,6 @@ use crate::outcome::{Outcome, byte_size, number};
 use crate::scenario::Target;
 use crate::scenario::throughput::positive;
 use crate::temporary_objects::TemporaryObjects;
-use crate::wire::Table;
 
 /// Opens N idle connections with one channel and one consumer each
 #[derive(Args, Clone, Debug)]
@@ -78,7 +77,7 @@ impl IdleOptions {
         let count = if self.own_queues { self.connections } else { 1 };
         let queues: Vec<_> = (0..count).map(|n| objects.name(&format!("idle-{n}"))).collect();
         for queue in &queues {
-            objects.declare_queue(queue, false, &Table::new())?;
+            objects.declare_queue(queue, false, &[])?;
         }
         objects.wait_for_replies()?;
         Ok(queues)
@@ -88,13 +87,7 @@ impl IdleOptions {
 fn open(target: &Target, queue: &str) -> Result<Connection> {
     let mut connection = Connection::with_channel(&target.uri)?;
     connection.call(BASIC_CONSUME_OK, "basic.consume", |to| {
-        to.method(1, BASIC_CONSUME, |to| {
-            to.u16(0);
-            to.short(queue);
-            to.short("");
-            to.u8(0);
-            to.table(&Table::new());
-        });
+        to.method(1, BASIC_CONSUME, |to| to.u16(0).short(queue).short("").u8(0).table(&[]));
     })?;
     Ok(connection)
 }
