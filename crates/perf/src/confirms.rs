@@ -1,7 +1,8 @@
 //! Tracks the publisher confirms of a producer.
 
 use crate::Result;
-use crate::connection::{Connection, check_not_closed, error};
+use crate::connection::check_not_closed;
+use crate::input::Frame;
 use crate::method::{BASIC_ACK, BASIC_NACK};
 use crate::wire::Decoder;
 
@@ -36,15 +37,12 @@ impl Confirms {
         if self.window == 0 { 0 } else { self.sent - self.settled }
     }
 
-    /// Handles the received frames.
-    pub(crate) fn handle_all(&mut self, connection: &mut Connection) -> Result<()> {
-        let broker = connection.broker();
-        while let Some(frame) = connection.input.next_frame().map_err(|reason| error(&broker, reason))? {
-            check_not_closed(&broker, &frame)?;
-            let Some(method @ (BASIC_ACK | BASIC_NACK)) = frame.method() else { continue };
-            if !self.settle(method, frame.payload.get(4..).unwrap_or_default()) {
-                return Err(error(&broker, "received a confirm for an unknown message"));
-            }
+    pub(crate) fn handle_frame(&mut self, frame: &Frame<'_>) -> Result<()> {
+        check_not_closed(frame)?;
+        if let Some(method @ (BASIC_ACK | BASIC_NACK)) = frame.method()
+            && !self.settle(method, frame.arguments())
+        {
+            return Err("received a confirm for an unknown message".to_owned());
         }
         Ok(())
     }

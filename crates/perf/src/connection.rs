@@ -2,7 +2,6 @@
 
 use std::io::{self, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Result;
@@ -24,7 +23,8 @@ const FRAME_MAX: u32 = 131_072;
 pub(crate) struct Connection {
     stream: TcpStream,
     pub(crate) input: Input,
-    broker: Arc<str>,
+    /// Host and port, for errors.
+    broker: String,
     /// The negotiated maximum frame size.
     pub(crate) frame_max: usize,
 }
@@ -32,15 +32,11 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects and logs in without heartbeats.
     pub(crate) fn open(uri: &Uri) -> Result<Self> {
-        let stream = connect(uri)?;
-        let mut connection = Self {
-            stream,
-            input: Input::new(),
-            broker: uri.to_string().into(),
-            frame_max: FRAME_MAX as usize,
-        };
+        let stream = connect(uri).map_err(|error| format!("{uri}: cannot connect: {error}"))?;
+        let mut connection =
+            Self { stream, input: Input::new(), broker: uri.to_string(), frame_max: FRAME_MAX as usize };
         connection.send(PROTOCOL_HEADER, || false)?;
-        connection.receive_method(CONNECTION_START, "the protocol header")?;
+        connection.wait_for("the protocol header", |method| method == CONNECTION_START)?;
         connection.log_in(uri)?;
         Ok(connection)
     }
@@ -95,7 +91,7 @@ impl Connection {
         let mut request = Encoder::default();
         write_request(&mut request);
         self.send(&request.bytes, || false)?;
-        self.receive_method(reply, request_name)
+        self.wait_for(request_name, |method| method == reply)
     }
 
     /// Sends `count` requests at once and waits for as many replies.
@@ -107,18 +103,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits for the next method with this number.
-    fn receive_method(&mut self, id: u32, request_name: &str) -> Result<Vec<u8>> {
-        self.wait_for(request_name, |found| found == id)
-    }
-
     fn wait_for(&mut self, request_name: &str, is_expected: impl Fn(u32) -> bool) -> Result<Vec<u8>> {
         let until_ns = now_ns() + REPLY_TIMEOUT_NS;
         loop {
-            while let Some(frame) = self.input.next_frame().map_err(|reason| error(&self.broker, reason))? {
-                check_not_closed(&self.broker, &frame)?;
+            let broker = &self.broker;
+            while let Some(frame) = self.input.next_frame().map_err(|reason| format!("{broker}: {reason}"))? {
+                check_not_closed(&frame).map_err(|reason| format!("{broker}: {reason}"))?;
                 if frame.kind == METHOD && frame.method().is_some_and(&is_expected) {
-                    return Ok(frame.payload.get(4..).unwrap_or_default().to_vec());
+                    return Ok(frame.arguments().to_vec());
                 }
             }
             if self.receive()? == 0 && now_ns() > until_ns {
@@ -126,6 +118,15 @@ impl Connection {
                 return Err(self.error(&format!("no reply to {request_name} within {seconds} s")));
             }
         }
+    }
+
+    /// Passes all complete frames to `handle`, and adds the name of the broker to its errors.
+    pub(crate) fn handle_frames(&mut self, mut handle: impl FnMut(&Frame<'_>) -> Result<()>) -> Result<()> {
+        let broker = &self.broker;
+        while let Some(frame) = self.input.next_frame().map_err(|reason| format!("{broker}: {reason}"))? {
+            handle(&frame).map_err(|reason| format!("{broker}: {reason}"))?;
+        }
+        Ok(())
     }
 
     /// Reads once; 0 if no data arrived within the timeout.
@@ -161,8 +162,8 @@ impl Connection {
     fn closing_reason(&mut self, error: &io::Error) -> String {
         for _ in 0..100 {
             while let Ok(Some(frame)) = self.input.next_frame() {
-                if let Err(reason) = check_not_closed(&self.broker, &frame) {
-                    return reason;
+                if let Err(reason) = check_not_closed(&frame) {
+                    return self.error(&reason);
                 }
             }
             if !matches!(self.input.fill(&mut self.stream), Ok(1..)) {
@@ -178,7 +179,6 @@ impl Connection {
         self.close()
     }
 
-    /// Closes the connection.
     pub(crate) fn close(mut self) -> Result<()> {
         self.call(CONNECTION_CLOSE_OK, "connection.close", |to| {
             to.method(0, CONNECTION_CLOSE, close_arguments);
@@ -186,51 +186,37 @@ impl Connection {
         Ok(())
     }
 
-    /// Creates an error that names this broker.
-    pub(crate) fn error(&self, reason: &str) -> String {
-        error(&self.broker, reason)
+    fn error(&self, reason: &str) -> String {
+        format!("{}: {reason}", self.broker)
     }
-
-    /// Returns the address of the broker for errors.
-    pub(crate) fn broker(&self) -> Arc<str> {
-        Arc::clone(&self.broker)
-    }
-}
-
-/// Creates an error that names the broker.
-pub(crate) fn error(broker: &str, reason: &str) -> String {
-    format!("{broker}: {reason}")
 }
 
 /// Fails if the frame closes the channel or the connection, or cancels a consumer.
-pub(crate) fn check_not_closed(broker: &str, frame: &Frame<'_>) -> Result<()> {
+pub(crate) fn check_not_closed(frame: &Frame<'_>) -> Result<()> {
     if frame.kind != METHOD {
         return Ok(());
     }
     let scope = match frame.method() {
         Some(CONNECTION_CLOSE) => "connection",
         Some(CHANNEL_CLOSE) => "channel",
-        Some(BASIC_CANCEL) => {
-            return Err(error(broker, "a consumer was cancelled because its queue was deleted"));
-        }
+        Some(BASIC_CANCEL) => return Err("a consumer was cancelled because its queue was deleted".to_owned()),
         _ => return Ok(()),
     };
-    let mut from = Decoder(frame.payload.get(4..).unwrap_or_default());
+    let mut from = Decoder(frame.arguments());
     let code = from.u16().unwrap_or(0);
     let text = from.text().unwrap_or_default();
-    Err(error(broker, &format!("{scope} closed by the broker: {code} {text}")))
+    Err(format!("{scope} closed by the broker: {code} {text}"))
 }
 
-fn connect(uri: &Uri) -> Result<TcpStream> {
-    let failed = |reason: io::Error| error(&uri.to_string(), &format!("cannot connect: {reason}"));
+fn connect(uri: &Uri) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
-    for address in (uri.host.as_str(), uri.port).to_socket_addrs().map_err(failed)? {
+    for address in (uri.host.as_str(), uri.port).to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).and_then(configured) {
             Ok(stream) => return Ok(stream),
             Err(error) => last = error,
         }
     }
-    Err(failed(last))
+    Err(last)
 }
 
 fn configured(stream: TcpStream) -> io::Result<TcpStream> {

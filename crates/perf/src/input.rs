@@ -2,12 +2,11 @@
 
 use std::io::{self, Read};
 
-use crate::wire::{FRAME_END, FRAME_HEADER, FRAME_OVERHEAD};
+use crate::wire::{Decoder, FRAME_END, FRAME_HEADER, FRAME_OVERHEAD};
 
 const CAPACITY: usize = 256 * 1024;
 const FRAME_MAX: usize = 64 << 20;
 
-/// A frame in the buffer.
 #[derive(Clone, Copy)]
 pub(crate) struct Frame<'b> {
     pub(crate) kind: u8,
@@ -15,14 +14,23 @@ pub(crate) struct Frame<'b> {
     pub(crate) payload: &'b [u8],
 }
 
-impl Frame<'_> {
+impl<'b> Frame<'b> {
     /// Returns class and method number of a method frame.
     pub(crate) fn method(&self) -> Option<u32> {
-        self.payload.first_chunk().map(|id| u32::from_be_bytes(*id))
+        Decoder(self.payload).u32()
+    }
+
+    /// Returns the arguments of a method frame.
+    pub(crate) fn arguments(&self) -> &'b [u8] {
+        self.payload.get(4..).unwrap_or_default()
+    }
+
+    /// Returns the size of the body that a header frame announces.
+    pub(crate) fn body_size(&self) -> u64 {
+        Decoder(self.arguments()).u64().unwrap_or(0)
     }
 }
 
-/// A receive buffer.
 pub(crate) struct Input {
     buffer: Vec<u8>,
     start: usize,

@@ -1,7 +1,7 @@
 //! Encodes basic.publish: single messages, or a block that is encoded once and then reused with new stamps.
 
 use crate::method::BASIC_PUBLISH;
-use crate::wire::{BODY, Encoder, FLAG_DELIVERY_MODE, FLAG_EXPIRATION, FRAME_OVERHEAD, HEADER};
+use crate::wire::{BODY, Decoder, Encoder, FLAG_DELIVERY_MODE, FLAG_EXPIRATION, FRAME_OVERHEAD, HEADER};
 
 /// Bytes of a body that contain the stamp: stream and sequence number (32 bits each), time (64 bits).
 pub(crate) const STAMP: usize = 16;
@@ -24,7 +24,6 @@ pub(crate) struct MessageFormat {
     pub(crate) frame_max: usize,
 }
 
-/// The stamp of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) stream: u32,
@@ -36,11 +35,8 @@ pub(crate) struct Stamp {
 impl Stamp {
     /// Reads the stamp at the start of a body.
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
-        let stamp: &[u8; STAMP] = body.first_chunk()?;
-        let bits = u128::from_be_bytes(*stamp);
-        let [stream, sequence, ..] =
-            [bits >> 96, bits >> 64 & 0xffff_ffff].map(|n| u32::try_from(n).unwrap_or(0));
-        Some(Self { stream, sequence, time_ns: u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0) })
+        let mut from = Decoder(body.get(..STAMP)?);
+        Some(Self { stream: from.u32()?, sequence: from.u32()?, time_ns: from.u64()? })
     }
 
     pub(crate) fn to_bytes(self) -> [u8; STAMP] {

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 
 use crate::Result;
 use crate::clock::now_ns;
-use crate::connection::{Connection, check_not_closed, error};
+use crate::connection::{Connection, check_not_closed};
 use crate::input::Frame;
 use crate::ledger::Ledger;
 use crate::load::read_delay::ReadDelay;
@@ -103,16 +103,11 @@ impl Consumer {
 
     /// Receives messages until the run stops consumers.
     pub(crate) fn run(mut self, shared: &SharedRun) -> Result<Received> {
-        let broker = self.connection.broker();
         let mut read_delay = self.state.read_delay();
         while !shared.control.consumers_stop() {
             let read = self.connection.receive()?;
             self.state.begin_read(shared);
-            while let Some(frame) =
-                self.connection.input.next_frame().map_err(|reason| error(&broker, reason))?
-            {
-                self.state.handle_frame(&broker, &frame)?;
-            }
+            self.connection.handle_frames(|frame| self.state.handle_frame(frame))?;
             self.state.end_read(shared, self.number, read == 0);
             if !self.state.acks.bytes.is_empty() {
                 self.connection.send(&self.state.acks.bytes, || shared.control.is_over())?;
@@ -190,12 +185,12 @@ impl ConsumerState {
         }
     }
 
-    fn handle_frame(&mut self, broker: &str, frame: &Frame<'_>) -> Result<()> {
+    fn handle_frame(&mut self, frame: &Frame<'_>) -> Result<()> {
         match frame.kind {
             METHOD => match frame.method() {
-                Some(BASIC_DELIVER) => self.deliver(broker, frame)?,
+                Some(BASIC_DELIVER) => self.deliver(frame)?,
                 Some(BASIC_CONSUME_OK) => self.ready += 1,
-                _ => check_not_closed(broker, frame)?,
+                _ => check_not_closed(frame)?,
             },
             HEADER => self.header(frame),
             BODY => self.body(frame),
@@ -204,22 +199,18 @@ impl ConsumerState {
         Ok(())
     }
 
-    fn deliver(&mut self, broker: &str, frame: &Frame<'_>) -> Result<()> {
-        let Some(consumer_channel) = channel_mut(&mut self.channels, frame.channel) else {
-            return Err(error(broker, "received a message on a channel without a consumer"));
-        };
-        let mut from = Decoder(frame.payload.get(4..).unwrap_or_default());
-        let Some(tag) = from.short().and_then(|_| from.u64()) else {
-            return Err(error(broker, "received an incomplete basic.deliver"));
-        };
-        consumer_channel.tag = tag;
+    fn deliver(&mut self, frame: &Frame<'_>) -> Result<()> {
+        let consumer_channel = channel_mut(&mut self.channels, frame.channel)
+            .ok_or("received a message on a channel without a consumer")?;
+        let mut from = Decoder(frame.arguments());
+        consumer_channel.tag =
+            from.short().and_then(|_| from.u64()).ok_or("received an incomplete basic.deliver")?;
         Ok(())
     }
 
     fn header(&mut self, frame: &Frame<'_>) {
         let Some(consumer_channel) = channel_mut(&mut self.channels, frame.channel) else { return };
-        let mut from = Decoder(frame.payload);
-        let size = from.u32().and_then(|_| from.u64()).unwrap_or(0);
+        let size = frame.body_size();
         (consumer_channel.rest, consumer_channel.has_begun) = (size, false);
         if size != self.options.size as u64 {
             consumer_channel.ledger.note_damaged();

@@ -157,7 +157,7 @@ impl Producer {
         };
         while self.confirms.unconfirmed() > allowed && !shared.control.is_over() {
             let read = self.connection.receive()?;
-            self.confirms.handle_all(&mut self.connection)?;
+            self.connection.handle_frames(|frame| self.confirms.handle_frame(frame))?;
             if read > 0 && self.confirms.unconfirmed() > allowed {
                 read_delay.wait_after(read);
             }

@@ -131,7 +131,7 @@ impl Session<'_> {
 
     /// Executes a method and replies to it.
     fn method(&mut self, frame: &Frame<'_>) {
-        let arguments = Decoder(frame.payload.get(4..).unwrap_or_default());
+        let arguments = Decoder(frame.arguments());
         let id = frame.method().unwrap_or(0);
         let topology = &self.shared.topology;
         match id {
@@ -146,7 +146,7 @@ impl Session<'_> {
             _ => {}
         }
         let name = match id {
-            QUEUE_DECLARE => name_argument(Decoder(frame.payload.get(4..).unwrap_or_default())),
+            QUEUE_DECLARE => name_argument(Decoder(frame.arguments())),
             _ => String::new(),
         };
         self.reply(frame.channel, id, &name);
@@ -188,8 +188,7 @@ fn parse(bytes: &[u8]) -> io::Result<Option<(Frame<'_>, usize)>> {
 /// Returns the length of a content header and its bodies; `None` if they are incomplete.
 fn content_length(bytes: &[u8]) -> io::Result<Option<usize>> {
     let Some((header, mut length)) = parse(bytes)? else { return Ok(None) };
-    let mut from = Decoder(header.payload);
-    let mut rest = from.u32().and_then(|_| from.u64()).unwrap_or(0);
+    let mut rest = header.body_size();
     while rest > 0 {
         let Some((body, body_length)) = parse(&bytes[length..])? else { return Ok(None) };
         rest = rest.saturating_sub(body.payload.len() as u64);

@@ -129,7 +129,7 @@ impl Publisher {
     fn wait_for_confirm(&mut self, control: &Control) -> Result<()> {
         while self.confirms.unconfirmed() > 0 && !control.is_over() {
             self.connection.receive()?;
-            self.confirms.handle_all(&mut self.connection)?;
+            self.connection.handle_frames(|frame| self.confirms.handle_frame(frame))?;
         }
         Ok(())
     }

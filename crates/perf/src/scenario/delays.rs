@@ -198,7 +198,7 @@ fn settle(
 ) -> Result<()> {
     while confirms.unconfirmed() > allowed && !shared.control.is_over() {
         connection.receive()?;
-        confirms.handle_all(connection)?;
+        connection.handle_frames(|frame| confirms.handle_frame(frame))?;
     }
     Ok(())
 }
