@@ -74,12 +74,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Enables publisher confirms on channel 1.
-    pub(crate) fn select_confirms(&mut self) -> Result<()> {
-        self.call(CONFIRM_SELECT_OK, "confirm.select", |to| to.method(1, CONFIRM_SELECT, |to| to.u8(0)))?;
-        Ok(())
-    }
-
     /// Sends the request that `write_request` writes and returns the arguments of the method `reply`. Ignores
     /// other methods before it.
     pub(crate) fn call(

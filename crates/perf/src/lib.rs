@@ -4,9 +4,9 @@
 //! sockets are blocking, publishes are encoded once, and deliveries are parsed in place.
 //!
 //! From low to high level: `wire`, `method`, `input` (AMQP encoding), `connection`, `temporary_objects`
-//! (queues and exchanges of a run), `publish`, `confirms`, `ledger` (received messages), `load` (producers
-//! and consumers), `scenario` (measurements), `relay` (a broker that stores nothing), `suite` (all scenarios
-//! in one table).
+//! (queues and exchanges of a run), `publish`, `confirms`, `publisher`, `ledger` (received messages), `load`
+//! (producers and consumers), `scenario` (measurements), `relay` (a broker that stores nothing), `suite` (all
+//! scenarios in one table).
 
 mod clock;
 mod confirms;
@@ -19,6 +19,8 @@ mod meter;
 mod method;
 mod outcome;
 mod publish;
+mod publisher;
+mod read_delay;
 mod relay;
 mod scenario;
 mod suite;

@@ -9,11 +9,11 @@ use crate::clock::now_ns;
 use crate::connection::{Connection, check_not_closed};
 use crate::input::Frame;
 use crate::ledger::Ledger;
-use crate::load::read_delay::ReadDelay;
 use crate::load::run::SharedRun;
 use crate::method::*;
 use crate::outcome::histogram;
 use crate::publish::Stamp;
+use crate::read_delay::ReadDelay;
 use crate::uri::Uri;
 use crate::wire::{BODY, Decoder, Encoder, HEADER, METHOD};
 
@@ -154,11 +154,11 @@ impl ConsumerState {
 
     fn read_delay(&self) -> ReadDelay {
         match &self.options {
-            ConsumerOptions { read_delay: false, .. } => ReadDelay::none(),
+            ConsumerOptions { read_delay: false, .. } => ReadDelay::within(0),
             ConsumerOptions { manual_ack: true, prefetch: 1.., .. } => {
                 ReadDelay::within(u64::from(self.options.prefetch) * self.channels.len() as u64)
             }
-            _ => ReadDelay::unlimited(),
+            _ => ReadDelay::within(u64::MAX),
         }
     }
 

@@ -5,7 +5,6 @@ pub(crate) mod consumer;
 pub(crate) mod options;
 pub(crate) mod plan;
 pub(crate) mod producer;
-mod read_delay;
 pub(crate) mod run;
 
 use crate::Result;

@@ -6,12 +6,10 @@ use hdrhistogram::Histogram;
 
 use crate::Result;
 use crate::clock::{now_ns, sleep_ns};
-use crate::confirms::Confirms;
-use crate::connection::Connection;
-use crate::load::read_delay::ReadDelay;
 use crate::load::run::SharedRun;
 use crate::outcome::histogram;
 use crate::publish::{Block, MessageFormat, Route};
+use crate::publisher::Publisher;
 use crate::uri::Uri;
 
 /// Options of a producer.
@@ -56,9 +54,8 @@ impl Schedule {
 /// A connected producer.
 pub(crate) struct Producer {
     number: usize,
-    connection: Connection,
+    publisher: Publisher,
     block: Block,
-    confirms: Confirms,
     options: ProducerOptions,
     sent: u64,
     lateness: Histogram<u64>,
@@ -81,18 +78,14 @@ impl Producer {
         first_stream: u32,
         options: ProducerOptions,
     ) -> Result<Self> {
-        let mut connection = Connection::with_channel(uri)?;
-        if options.confirm > 0 {
-            connection.select_confirms()?;
-        }
+        let publisher = Publisher::open(uri, options.confirm, options.read_delay)?;
         let format = MessageFormat {
             size: options.size,
             persistent: options.persistent,
-            frame_max: connection.frame_max,
+            frame_max: publisher.connection.frame_max,
         };
         let block = Block::new(routes, &format, first_stream);
-        let confirms = Confirms::new(options.confirm);
-        Ok(Self { number, connection, block, confirms, options, sent: 0, lateness: histogram() })
+        Ok(Self { number, publisher, block, options, sent: 0, lateness: histogram() })
     }
 
     /// Publishes until the run stops producers, waits for all confirms and closes the connection.
@@ -106,12 +99,16 @@ impl Producer {
                 self.publish(shared, now, due)?;
             }
         }
-        self.settle(shared, 0)?;
+        self.publisher.settle(0, &shared.control)?;
         if !shared.control.is_over() {
-            self.connection.finish()?;
+            self.publisher.connection.finish()?;
         }
         shared.producers_done.fetch_add(1, Relaxed);
-        Ok(Sent { streams: self.block.sent(), rejected: self.confirms.rejected, lateness: self.lateness })
+        Ok(Sent {
+            streams: self.block.sent(),
+            rejected: self.publisher.confirms.rejected,
+            lateness: self.lateness,
+        })
     }
 
     /// Returns how many messages may be sent now according to schedule and quota.
@@ -129,38 +126,21 @@ impl Producer {
     }
 
     fn publish(&mut self, shared: &SharedRun, now: u64, due: u64) -> Result<()> {
-        let limit = due.min(self.options.per_write).min(self.confirms.window_left()).max(1);
+        let limit = due.min(self.options.per_write).min(self.publisher.confirms.window_left()).max(1);
         let (schedule, sent) = (self.options.schedule, self.sent);
         let due_ns = |index| schedule.map_or(now, |schedule| schedule.due_ns(sent + index));
         let (bytes, count) = self.block.take(limit, due_ns);
-        self.connection.send(bytes, || shared.control.is_over())?;
+        self.publisher.send(bytes, count, &shared.control)?;
         if schedule.is_some() {
             let _ = self.lateness.record(now.saturating_sub(due_ns(0)));
         }
         self.sent += count;
-        self.confirms.note_sent(count);
         shared.sent[self.number].store(self.sent, Relaxed);
-        if self.confirms.window_left() == 0 {
+        if self.publisher.confirms.window_left() == 0 {
             // Continue before the window is empty again, so that broker and producer do not alternate in
             // steps of one message.
-            self.settle(shared, self.options.confirm - self.options.confirm.div_ceil(4))?;
-        }
-        Ok(())
-    }
-
-    /// Reads until at most `allowed` messages are unconfirmed.
-    fn settle(&mut self, shared: &SharedRun, allowed: u64) -> Result<()> {
-        let mut read_delay = if self.options.read_delay {
-            ReadDelay::within(self.options.confirm / 4)
-        } else {
-            ReadDelay::none()
-        };
-        while self.confirms.unconfirmed() > allowed && !shared.control.is_over() {
-            let read = self.connection.receive()?;
-            self.connection.handle_frames(|frame| self.confirms.handle_frame(frame))?;
-            if read > 0 && self.confirms.unconfirmed() > allowed {
-                read_delay.wait_after(read);
-            }
+            self.publisher
+                .settle(self.options.confirm - self.options.confirm.div_ceil(4), &shared.control)?;
         }
         Ok(())
     }

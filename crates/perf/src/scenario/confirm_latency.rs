@@ -10,13 +10,12 @@ use hdrhistogram::Histogram;
 
 use crate::Result;
 use crate::clock::{now_ns, seconds, seconds_ns};
-use crate::confirms::Confirms;
-use crate::connection::Connection;
 use crate::control::Control;
 use crate::load::options::body_size;
 use crate::meter::cpu_us_each;
 use crate::outcome::{Outcome, duration, histogram};
 use crate::publish::{Block, MessageFormat, Route};
+use crate::publisher::Publisher;
 use crate::scenario::Target;
 use crate::scenario::throughput::positive;
 use crate::temporary_objects::TemporaryObjects;
@@ -39,20 +38,17 @@ pub(crate) struct ConfirmLatencyOptions {
     pub(crate) disk: Option<PathBuf>,
 }
 
-struct Publisher {
-    connection: Connection,
-    block: Block,
-    confirms: Confirms,
-    times: Histogram<u64>,
-}
-
 impl ConfirmLatencyOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let queue = objects.name("confirmed");
         objects.declare_queue(&queue, true, &[])?;
         objects.wait_for_replies()?;
-        let mut publisher = Publisher::open(target, &queue, self.size)?;
+        let mut publisher = Publisher::open(&target.uri, 1, false)?;
+        let format =
+            MessageFormat { size: self.size, persistent: true, frame_max: publisher.connection.frame_max };
+        let mut block = Block::new(&[Route { exchange: String::new(), key: queue.clone() }], &format, 0);
+        let mut times = histogram();
         let mut disk = self.disk.as_deref().map(Disk::create).transpose()?;
         let control = Control::new(target.timeout_ns);
 
@@ -61,13 +57,21 @@ impl ConfirmLatencyOptions {
         while published_ns < seconds_ns(self.duration) {
             control.wait(0, || false)?;
             let start_ns = now_ns();
-            publisher.publish_until(start_ns + TURN_NS, &control)?;
+            let mut now = now_ns();
+            while now < start_ns + TURN_NS && !control.is_over() {
+                let (bytes, count) = block.take(1, |_| now);
+                publisher.send(bytes, count, &control)?;
+                publisher.settle(0, &control)?;
+                let confirmed = now_ns();
+                times.saturating_record(confirmed - now);
+                now = confirmed;
+            }
             published_ns += now_ns() - start_ns;
             if let Some(disk) = &mut disk {
                 disk.append_until(now_ns() + TURN_NS, self.size)?;
             }
         }
-        let count = publisher.times.len();
+        let count = times.len();
         let cpu_us = cpu_us_each(before, target.meter.read(), count);
         publisher.connection.finish()?;
 
@@ -80,7 +84,7 @@ impl ConfirmLatencyOptions {
         (outcome.rate, outcome.score) = (Some(rate), Some(rate));
         outcome.add_figure("confirmed", rate, "/s");
         outcome.add_figure_if("broker CPU per message", cpu_us, "us");
-        describe(&mut outcome, &publisher.times, disk.as_ref());
+        describe(&mut outcome, &times, disk.as_ref());
         objects.delete_all()?;
         Ok(outcome)
     }
@@ -95,43 +99,6 @@ fn describe(outcome: &mut Outcome, times: &Histogram<u64>, disk: Option<&Disk>) 
             outcome.remark += &format!("; fdatasync p50 {}", duration(disk_p50));
         }
         None => outcome.notes.push("not compared with the disk, use --disk DIR".to_owned()),
-    }
-}
-
-impl Publisher {
-    fn open(target: &Target, queue: &str, size: usize) -> Result<Self> {
-        let mut connection = Connection::with_channel(&target.uri)?;
-        connection.select_confirms()?;
-        let format = MessageFormat { size, persistent: true, frame_max: connection.frame_max };
-        let route = Route { exchange: String::new(), key: queue.to_owned() };
-        Ok(Self {
-            connection,
-            block: Block::new(&[route], &format, 0),
-            confirms: Confirms::new(1),
-            times: histogram(),
-        })
-    }
-
-    fn publish_until(&mut self, until_ns: u64, control: &Control) -> Result<()> {
-        let mut now = now_ns();
-        while now < until_ns && !control.is_over() {
-            let (bytes, count) = self.block.take(1, |_| now);
-            self.connection.send(bytes, || control.is_over())?;
-            self.confirms.note_sent(count);
-            self.wait_for_confirm(control)?;
-            let confirmed = now_ns();
-            self.times.saturating_record(confirmed - now);
-            now = confirmed;
-        }
-        Ok(())
-    }
-
-    fn wait_for_confirm(&mut self, control: &Control) -> Result<()> {
-        while self.confirms.unconfirmed() > 0 && !control.is_over() {
-            self.connection.receive()?;
-            self.connection.handle_frames(|frame| self.confirms.handle_frame(frame))?;
-        }
-        Ok(())
     }
 }
 

@@ -5,8 +5,6 @@ use hdrhistogram::Histogram;
 
 use crate::Result;
 use crate::clock::{now_ns, seconds};
-use crate::confirms::Confirms;
-use crate::connection::Connection;
 use crate::ledger::{DeliveryErrors, find_errors};
 use crate::load::consumer::{Consumer, ConsumerOptions};
 use crate::load::options::body_size;
@@ -14,6 +12,7 @@ use crate::load::run::SharedRun;
 use crate::meter::{Usage, cpu_us_each, rss_each};
 use crate::outcome::{Outcome, byte_size, duration, histogram};
 use crate::publish::{MessageFormat, Route, STAMP, Stamp, encode};
+use crate::publisher::Publisher;
 use crate::scenario::Target;
 use crate::temporary_objects::TemporaryObjects;
 use crate::wire::{Encoder, Value};
@@ -107,21 +106,18 @@ impl DelaysOptions {
     }
 
     fn publish(&self, target: &Target, shared: &SharedRun, queue: &str) -> Result<u64> {
-        let mut connection = Connection::with_channel(&target.uri)?;
-        connection.select_confirms()?;
-        let format = MessageFormat { size: self.size, persistent: true, frame_max: connection.frame_max };
+        let mut publisher = Publisher::open(&target.uri, WINDOW, false)?;
+        let format =
+            MessageFormat { size: self.size, persistent: true, frame_max: publisher.connection.frame_max };
         let route = Route { exchange: String::new(), key: queue.to_owned() };
-        let mut confirms = Confirms::new(WINDOW);
         let mut random = Random(0x9e37_79b9_7f4a_7c15);
         let mut out = Encoder::default();
         let mut sequence = 0;
         while sequence < self.messages {
             let now = now_ns();
             out.bytes.clear();
-            let end = self
-                .messages
-                .min(sequence + u32::try_from(PER_WRITE.min(confirms.window_left())).unwrap_or(1));
-            confirms.note_sent(u64::from(end - sequence));
+            let count = u32::try_from(PER_WRITE.min(publisher.confirms.window_left())).unwrap_or(1);
+            let end = self.messages.min(sequence + count);
             for number in sequence..end {
                 let delay_ms = self.min + random.below(self.max - self.min + 1);
                 let at = encode(&mut out, &route, &format, Some(&delay_ms.to_string()));
@@ -129,15 +125,15 @@ impl DelaysOptions {
                 let stamp = Stamp { stream: 0, sequence: number, time_ns };
                 out.bytes[at..at + STAMP].copy_from_slice(&stamp.to_bytes());
             }
+            publisher.send(&out.bytes, u64::from(end - sequence), &shared.control)?;
             sequence = end;
-            connection.send(&out.bytes, || shared.control.is_over())?;
-            if confirms.window_left() < PER_WRITE {
-                settle(&mut connection, &mut confirms, shared, WINDOW - WINDOW / 4)?;
+            if publisher.confirms.window_left() < PER_WRITE {
+                publisher.settle(WINDOW - WINDOW / 4, &shared.control)?;
             }
         }
-        settle(&mut connection, &mut confirms, shared, 0)?;
-        connection.finish()?;
-        Ok(confirms.rejected)
+        publisher.settle(0, &shared.control)?;
+        publisher.connection.finish()?;
+        Ok(publisher.confirms.rejected)
     }
 
     fn outcome(&self, times: &Histogram<u64>, measurements: &Measurements) -> Outcome {
@@ -187,20 +183,6 @@ fn declare(objects: &mut TemporaryObjects) -> Result<(String, String)> {
     objects.declare_queue(&waiting, true, &arguments)?;
     objects.wait_for_replies()?;
     Ok((waiting, due))
-}
-
-/// Reads until at most `allowed` messages are unconfirmed.
-fn settle(
-    connection: &mut Connection,
-    confirms: &mut Confirms,
-    shared: &SharedRun,
-    allowed: u64,
-) -> Result<()> {
-    while confirms.unconfirmed() > allowed && !shared.control.is_over() {
-        connection.receive()?;
-        connection.handle_frames(|frame| confirms.handle_frame(frame))?;
-    }
-    Ok(())
 }
 
 /// A random number generator (xorshift64) with the same sequence in each run, so that runs are comparable.

@@ -9,27 +9,18 @@ const STEP_NS: u64 = 50_000;
 const WAIT_MAX_NS: u64 = 500_000;
 
 /// Increases the delay while reads are small and reduces it when they are large.
+#[derive(Clone, Copy)]
 pub(crate) struct ReadDelay {
     wait_ns: u64,
     wait_max_ns: u64,
 }
 
 impl ReadDelay {
-    /// For a reader that the broker never waits for.
-    pub(crate) fn unlimited() -> Self {
-        Self { wait_ns: 0, wait_max_ns: WAIT_MAX_NS }
-    }
-
     /// For a reader whose broker waits for a reply after `window` messages. The delay must be shorter than a
-    /// fast broker needs for the window.
+    /// fast broker needs for the window. 0 disables delays; `u64::MAX` is for a broker that never waits.
     pub(crate) fn within(window: u64) -> Self {
-        let longest_ns = (window * 50).min(WAIT_MAX_NS);
+        let longest_ns = window.saturating_mul(50).min(WAIT_MAX_NS);
         Self { wait_ns: 0, wait_max_ns: if longest_ns < STEP_NS { 0 } else { longest_ns } }
-    }
-
-    /// Disables delays.
-    pub(crate) fn none() -> Self {
-        Self { wait_ns: 0, wait_max_ns: 0 }
     }
 
     /// Records the size of a read, and waits if that is useful.
