@@ -5,58 +5,52 @@ use std::sync::atomic::Ordering::Relaxed;
 use hdrhistogram::Histogram;
 
 use crate::Result;
-use crate::clock::{now_ns, sleep_ns};
+use crate::clock::{now_ns, seconds_ns, sleep_ns};
+use crate::load::Load;
+use crate::load::plan::Plan;
 use crate::load::run::SharedRun;
 use crate::outcome::histogram;
-use crate::publish::{Block, MessageFormat, Route};
+use crate::publish::{Block, MessageFormat};
 use crate::publisher::Publisher;
-use crate::uri::Uri;
-
-/// Options of a producer.
-#[derive(Clone)]
-pub(crate) struct ProducerOptions {
-    pub(crate) size: usize,
-    pub(crate) persistent: bool,
-    pub(crate) confirm: u64,
-    /// Maximum number of messages per write.
-    pub(crate) per_write: u64,
-    /// When to send; `None` means at full speed.
-    pub(crate) schedule: Option<Schedule>,
-    /// Number of messages after which the producer stops.
-    pub(crate) quota: u64,
-    pub(crate) read_delay: bool,
-}
 
 /// A schedule: message n is due at `start_ns` + n * `interval_ns`.
 #[derive(Clone, Copy)]
-pub(crate) struct Schedule {
-    pub(crate) start_ns: u64,
-    pub(crate) interval_ns: f64,
+struct Schedule {
+    start_ns: u64,
+    interval_ns: f64,
 }
 
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "all are positive and fit")]
 impl Schedule {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "times are positive and fit")]
+    /// Distributes the schedules of the producers evenly, so that they do not all write at the same time.
+    fn new(rate: f64, start_ns: u64, number: usize, count: usize) -> Self {
+        let interval_ns = 1e9 * count as f64 / rate;
+        let offset_ns = seconds_ns(interval_ns / 1e9 * number as f64 / count as f64);
+        Self { start_ns: start_ns + offset_ns, interval_ns }
+    }
+
     fn due_ns(self, number: u64) -> u64 {
         self.start_ns + (number as f64 * self.interval_ns) as u64
     }
 
     /// Returns the number of messages that are due at `now_ns`.
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "counts are positive and fit"
-    )]
     fn due_by(self, now_ns: u64) -> u64 {
         now_ns.checked_sub(self.start_ns).map_or(0, |since| (since as f64 / self.interval_ns) as u64 + 1)
     }
 }
 
-/// A connected producer.
 pub(crate) struct Producer {
     number: usize,
     publisher: Publisher,
     block: Block,
-    options: ProducerOptions,
+    /// Maximum number of unconfirmed messages.
+    window: u64,
+    /// Maximum number of messages per write.
+    per_write: u64,
+    /// When to send; `None` means at full speed.
+    schedule: Option<Schedule>,
+    /// Number of messages after which the producer stops.
+    quota: u64,
     sent: u64,
     lateness: Histogram<u64>,
 }
@@ -71,26 +65,28 @@ pub(crate) struct Sent {
 }
 
 impl Producer {
-    pub(crate) fn open(
-        uri: &Uri,
-        number: usize,
-        routes: &[Route],
-        first_stream: u32,
-        options: ProducerOptions,
-    ) -> Result<Self> {
-        let publisher = Publisher::open(uri, options.confirm, options.read_delay)?;
-        let format = MessageFormat {
-            size: options.size,
-            persistent: options.persistent,
-            frame_max: publisher.connection.frame_max,
-        };
-        let block = Block::new(routes, &format, first_stream);
-        Ok(Self { number, publisher, block, options, sent: 0, lateness: histogram() })
+    pub(super) fn open(load: &Load<'_>, plan: &Plan, number: usize, start_ns: u64) -> Result<Self> {
+        let (options, count) = (load.options, plan.producers.len());
+        let publisher = Publisher::open(&load.target.uri, options.confirm, load.delays_reads())?;
+        let frame_max = publisher.connection.frame_max;
+        let format = MessageFormat { size: load.size, persistent: options.persistent, frame_max };
+        let share = |total: u64| total / count as u64 + u64::from((number as u64) < total % count as u64);
+        Ok(Self {
+            number,
+            publisher,
+            block: Block::new(&plan.producers[number], &format, plan.first_stream(number)),
+            window: options.confirm,
+            per_write: if options.small_writes { 1 } else { u64::MAX },
+            schedule: load.rate.map(|rate| Schedule::new(rate, start_ns, number, count)),
+            quota: load.messages.map_or(u64::MAX, share),
+            sent: 0,
+            lateness: histogram(),
+        })
     }
 
     /// Publishes until the run stops producers, waits for all confirms and closes the connection.
     pub(crate) fn run(mut self, shared: &SharedRun) -> Result<Sent> {
-        while self.sent < self.options.quota && !shared.control.producers_stop() {
+        while self.sent < self.quota && !shared.control.producers_stop() {
             let now = now_ns();
             let due = self.due(now);
             if due == 0 {
@@ -113,21 +109,20 @@ impl Producer {
 
     /// Returns how many messages may be sent now according to schedule and quota.
     fn due(&self, now: u64) -> u64 {
-        let remaining = self.options.quota - self.sent;
-        self.options
-            .schedule
+        let remaining = self.quota - self.sent;
+        self.schedule
             .map_or(remaining, |schedule| schedule.due_by(now).saturating_sub(self.sent).min(remaining))
     }
 
     fn wait_until_due(&self, now: u64) {
         const LONGEST_NS: u64 = 50_000_000;
-        let due = self.options.schedule.map_or(now, |schedule| schedule.due_ns(self.sent));
+        let due = self.schedule.map_or(now, |schedule| schedule.due_ns(self.sent));
         sleep_ns(due.saturating_sub(now).min(LONGEST_NS));
     }
 
     fn publish(&mut self, shared: &SharedRun, now: u64, due: u64) -> Result<()> {
-        let limit = due.min(self.options.per_write).min(self.publisher.confirms.window_left()).max(1);
-        let (schedule, sent) = (self.options.schedule, self.sent);
+        let limit = due.min(self.per_write).min(self.publisher.confirms.window_left()).max(1);
+        let (schedule, sent) = (self.schedule, self.sent);
         let due_ns = |index| schedule.map_or(now, |schedule| schedule.due_ns(sent + index));
         let (bytes, count) = self.block.take(limit, due_ns);
         self.publisher.send(bytes, count, &shared.control)?;
@@ -139,8 +134,7 @@ impl Producer {
         if self.publisher.confirms.window_left() == 0 {
             // Continue before the window is empty again, so that broker and producer do not alternate in
             // steps of one message.
-            self.publisher
-                .settle(self.options.confirm - self.options.confirm.div_ceil(4), &shared.control)?;
+            self.publisher.settle(self.window - self.window.div_ceil(4), &shared.control)?;
         }
         Ok(())
     }

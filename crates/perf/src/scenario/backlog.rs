@@ -8,7 +8,7 @@ use crate::load::options::LoadOptions;
 use crate::load::plan::Plan;
 use crate::load::producer::Sent;
 use crate::load::run::SharedRun;
-use crate::load::{Amount, delivery_errors};
+use crate::load::{Load, delivery_errors};
 use crate::meter::{Usage, cpu_us_each, rss_each};
 use crate::outcome::{Outcome, byte_size, number};
 use crate::scenario::Target;
@@ -41,9 +41,9 @@ impl BacklogOptions {
         }
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let plan = Plan::declare(&self.load, &mut objects)?;
-        let amount =
-            Amount { size: self.load.size.unwrap_or(1024), messages: Some(self.messages), rate: None };
-        let (fill, sent) = self.fill(target, &plan, amount)?;
+        let size = self.load.size.unwrap_or(1024);
+        let load = Load { target, options: &self.load, size, messages: Some(self.messages), rate: None };
+        let (fill, sent) = self.fill(&load, &plan)?;
         let expected = self.messages * plan.deliveries_per_message();
         wait_until_stored(target, &mut objects, &plan, expected)?;
         let full = target.meter.read();
@@ -51,7 +51,7 @@ impl BacklogOptions {
         let shared = SharedRun::new(target.timeout_ns, 0, plan.consumers.len());
         let before = target.meter.read();
         let start_ns = now_ns();
-        let consumers = amount.consumers(&target.uri, &plan, &self.load)?;
+        let consumers = load.consumers(&plan)?;
         let results = shared.run(consumers, Vec::new(), |shared| {
             let last_ns = shared.wait_for_deliveries(expected, target.idle_timeout_ns)?;
             shared.control.stop_consumers();
@@ -67,9 +67,10 @@ impl BacklogOptions {
         Ok(outcome)
     }
 
-    fn fill(&self, target: &Target, plan: &Plan, amount: Amount) -> Result<(Phase, Vec<Sent>)> {
+    fn fill(&self, load: &Load<'_>, plan: &Plan) -> Result<(Phase, Vec<Sent>)> {
+        let target = load.target;
         let shared = SharedRun::new(target.timeout_ns, plan.producers.len(), 0);
-        let producers = amount.producers(&target.uri, plan, &self.load, 0)?;
+        let producers = load.producers(plan, 0)?;
         let before = target.meter.read();
         let start_ns = now_ns();
         // Producers finish after the broker has confirmed that their channels are closed, so it has processed

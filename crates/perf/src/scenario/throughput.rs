@@ -10,8 +10,8 @@ use crate::clock::{now_ns, request_precise_sleep, seconds, seconds_ns};
 use crate::load::options::LoadOptions;
 use crate::load::plan::Plan;
 use crate::load::run::{RunResults, SharedRun};
-use crate::load::{Amount, delivery_errors};
-use crate::meter::{Usage, cpu_us_each};
+use crate::load::{Load, delivery_errors};
+use crate::meter::{Meter, Usage, cpu_us_each};
 use crate::outcome::{Outcome, byte_size, duration, histogram};
 use crate::scenario::Target;
 use crate::temporary_objects::TemporaryObjects;
@@ -59,23 +59,16 @@ struct Times {
 
 impl ThroughputOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
-        let amount = Amount { size: self.load.size.unwrap_or(16), messages: self.messages, rate: self.rate };
-        Run { load: &self.load, times: self.times, amount, target }.run()
+        let size = self.load.size.unwrap_or(16);
+        run(&Load { target, options: &self.load, size, messages: self.messages, rate: self.rate }, self.times)
     }
 }
 
 impl LatencyOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
-        let amount = Amount { size: self.load.size.unwrap_or(1024), messages: None, rate: Some(self.rate) };
-        Run { load: &self.load, times: self.times, amount, target }.run()
+        let size = self.load.size.unwrap_or(1024);
+        run(&Load { target, options: &self.load, size, messages: None, rate: Some(self.rate) }, self.times)
     }
-}
-
-struct Run<'r> {
-    load: &'r LoadOptions,
-    times: Times,
-    amount: Amount,
-    target: &'r Target,
 }
 
 /// Measurements while producers and consumers were running.
@@ -90,130 +83,122 @@ struct Window {
     rss_peak: u64,
 }
 
-impl Run<'_> {
-    fn run(&self) -> Result<Outcome> {
-        let uri = &self.target.uri;
-        let mut objects = TemporaryObjects::new(uri)?;
-        let plan = Plan::declare(self.load, &mut objects)?;
-        if self.amount.rate.is_some() {
-            request_precise_sleep();
-        }
-        let consumers = self.amount.consumers(uri, &plan, self.load)?;
-        let start_ns = now_ns() + 50_000_000;
-        let producers = self.amount.producers(uri, &plan, self.load, start_ns)?;
-        let shared = SharedRun::new(self.target.timeout_ns, producers.len(), consumers.len());
-        let results =
-            shared.run(consumers, producers, |shared| self.measure(shared, plan.deliveries_per_message()))?;
-        let outcome = self.outcome(&plan, results);
-        objects.delete_all()?;
-        Ok(outcome)
+fn run(load: &Load<'_>, times: Times) -> Result<Outcome> {
+    let mut objects = TemporaryObjects::new(&load.target.uri)?;
+    let plan = Plan::declare(load.options, &mut objects)?;
+    if load.rate.is_some() {
+        request_precise_sleep();
     }
+    let consumers = load.consumers(&plan)?;
+    let start_ns = now_ns() + 50_000_000;
+    let producers = load.producers(&plan, start_ns)?;
+    let shared = SharedRun::new(load.target.timeout_ns, producers.len(), consumers.len());
+    let results = shared
+        .run(consumers, producers, |shared| measure(load, times, shared, plan.deliveries_per_message()))?;
+    let outcome = outcome(load, &plan, results);
+    objects.delete_all()?;
+    Ok(outcome)
+}
 
-    /// Waits for the warm-up and the measured time, then until all messages have arrived.
-    fn measure(&self, shared: &SharedRun, deliveries_per_message: u64) -> Result<Window> {
-        let before = self.target.meter.read();
-        let mut rss_peak = 0;
-        let start_ns = now_ns();
-        let from_ns =
-            start_ns + if self.amount.messages.is_some() { 0 } else { seconds_ns(self.times.warmup) };
-        let until_ns = match self.amount.messages {
-            Some(_) => u64::MAX,
-            None => from_ns + seconds_ns(self.times.duration),
-        };
-        self.set_measured_period(shared, from_ns, until_ns);
-        self.watch_memory(shared, from_ns, &mut rss_peak)?;
-        let (window_start_ns, sent, received) = (now_ns(), shared.sent(), shared.received());
-        self.watch_memory(shared, until_ns, &mut rss_peak)?;
-        let mut ended_ns = now_ns();
-        let (mut sent, mut received) = (shared.sent() - sent, shared.received() - received);
-        shared.control.stop_producers();
-        shared.wait_for_producers()?;
-        let published = shared.sent();
-        if !shared.received.is_empty() {
-            let last_ns = shared
-                .wait_for_deliveries(published * deliveries_per_message, self.target.idle_timeout_ns)?;
-            if self.amount.messages.is_some() {
-                (ended_ns, sent, received) = (last_ns, published, shared.received());
-            }
-            shared.control.wait(now_ns() + DUPLICATE_WAIT_NS, || false)?;
+/// Waits for the warm-up and the measured time, then until all messages have arrived.
+fn measure(load: &Load<'_>, times: Times, shared: &SharedRun, deliveries_per_message: u64) -> Result<Window> {
+    let before = load.target.meter.read();
+    let mut rss_peak = 0;
+    let start_ns = now_ns();
+    let from_ns = start_ns + if load.messages.is_some() { 0 } else { seconds_ns(times.warmup) };
+    let until_ns = match load.messages {
+        Some(_) => u64::MAX,
+        None => from_ns + seconds_ns(times.duration),
+    };
+    shared.measured_from_ns.store(from_ns, Relaxed);
+    shared.measured_until_ns.store(until_ns, Relaxed);
+    watch_memory(&load.target.meter, shared, from_ns, &mut rss_peak)?;
+    let (window_start_ns, sent, received) = (now_ns(), shared.sent(), shared.received());
+    watch_memory(&load.target.meter, shared, until_ns, &mut rss_peak)?;
+    let mut ended_ns = now_ns();
+    let (mut sent, mut received) = (shared.sent() - sent, shared.received() - received);
+    shared.control.stop_producers();
+    shared.wait_for_producers()?;
+    let published = shared.sent();
+    if !shared.received.is_empty() {
+        let last_ns =
+            shared.wait_for_deliveries(published * deliveries_per_message, load.target.idle_timeout_ns)?;
+        if load.messages.is_some() {
+            (ended_ns, sent, received) = (last_ns, published, shared.received());
         }
-        let after = self.target.meter.read();
-        shared.control.stop_consumers();
-        let duration_s = seconds(ended_ns.saturating_sub(window_start_ns)).max(1e-9);
-        Ok(Window {
-            published_per_s: sent as f64 / duration_s,
-            delivered_per_s: received as f64 / duration_s,
-            before,
-            after,
-            published,
-            delivered: shared.received(),
-            rss_peak,
-        })
+        shared.control.wait(now_ns() + DUPLICATE_WAIT_NS, || false)?;
     }
+    let after = load.target.meter.read();
+    shared.control.stop_consumers();
+    let duration_s = seconds(ended_ns.saturating_sub(window_start_ns)).max(1e-9);
+    Ok(Window {
+        published_per_s: sent as f64 / duration_s,
+        delivered_per_s: received as f64 / duration_s,
+        before,
+        after,
+        published,
+        delivered: shared.received(),
+        rss_peak,
+    })
+}
 
-    fn set_measured_period(&self, shared: &SharedRun, from_ns: u64, until_ns: u64) {
-        shared.measured_from_ns.store(from_ns, Relaxed);
-        shared.measured_until_ns.store(until_ns, Relaxed);
-    }
+/// Records the peak memory until a time or until all producers have finished.
+fn watch_memory(meter: &Meter, shared: &SharedRun, until_ns: u64, rss_peak: &mut u64) -> Result<()> {
+    let mut next_ns = 0;
+    shared.control.wait(until_ns, || {
+        if now_ns() >= next_ns {
+            next_ns = now_ns() + MEMORY_INTERVAL_NS;
+            *rss_peak = (*rss_peak).max(meter.read().map_or(0, |usage| usage.rss));
+        }
+        let done = shared.producers_done.load(Relaxed);
+        done == shared.sent.len() as u64
+    })
+}
 
-    /// Records the peak memory until a time or until all producers have finished.
-    fn watch_memory(&self, shared: &SharedRun, until_ns: u64, rss_peak: &mut u64) -> Result<()> {
-        let mut next_ns = 0;
-        shared.control.wait(until_ns, || {
-            if now_ns() >= next_ns {
-                next_ns = now_ns() + MEMORY_INTERVAL_NS;
-                *rss_peak = (*rss_peak).max(self.target.meter.read().map_or(0, |usage| usage.rss));
-            }
-            let done = shared.producers_done.load(Relaxed);
-            done == shared.sent.len() as u64
-        })
+fn outcome(load: &Load<'_>, plan: &Plan, results: RunResults<Window>) -> Outcome {
+    let mut outcome = Outcome::default();
+    let window = &results.measured;
+    let consumed = !plan.consumers.is_empty();
+    let (rate, count) = if consumed {
+        (window.delivered_per_s, window.delivered)
+    } else {
+        (window.published_per_s, window.published)
+    };
+    outcome.add_figure("messages published", window.published as f64, "");
+    outcome.add_figure("published", window.published_per_s, "/s");
+    if consumed {
+        outcome.add_figure("delivered", window.delivered_per_s, "/s");
+    } else {
+        outcome.notes.push("deliveries were not checked, because there were no consumers".to_owned());
     }
+    let bytes_per_s = rate * load.size as f64;
+    outcome.add_figure("bodies", bytes_per_s / f64::from(1 << 20), "MiB/s");
+    outcome.rate = Some(rate);
+    outcome.score = Some(rate);
+    outcome.cpu_us = cpu_us_each(window.before, window.after, count);
+    outcome.add_figure_if("broker CPU per message", outcome.cpu_us, "us");
+    if window.rss_peak > 0 {
+        outcome.add_figure("broker RSS peak", window.rss_peak as f64 / f64::from(1 << 20), "MiB");
+    }
+    outcome.remark = format!("{}/s of bodies", byte_size(bytes_per_s));
+    if load.rate.is_some() {
+        add_latencies(&mut outcome, &results);
+    }
+    if consumed {
+        outcome.checked = true;
+        outcome.delivery_errors = delivery_errors(plan, &results.sent, results.received);
+    }
+    outcome
+}
 
-    fn outcome(&self, plan: &Plan, results: RunResults<Window>) -> Outcome {
-        let mut outcome = Outcome::default();
-        let window = &results.measured;
-        let consumed = !plan.consumers.is_empty();
-        let (rate, count) = if consumed {
-            (window.delivered_per_s, window.delivered)
-        } else {
-            (window.published_per_s, window.published)
-        };
-        outcome.add_figure("messages published", window.published as f64, "");
-        outcome.add_figure("published", window.published_per_s, "/s");
-        if consumed {
-            outcome.add_figure("delivered", window.delivered_per_s, "/s");
-        } else {
-            outcome.notes.push("deliveries were not checked, because there were no consumers".to_owned());
-        }
-        let bytes_per_s = rate * self.amount.size as f64;
-        outcome.add_figure("bodies", bytes_per_s / f64::from(1 << 20), "MiB/s");
-        outcome.rate = Some(rate);
-        outcome.score = Some(rate);
-        outcome.cpu_us = cpu_us_each(window.before, window.after, count);
-        outcome.add_figure_if("broker CPU per message", outcome.cpu_us, "us");
-        if window.rss_peak > 0 {
-            outcome.add_figure("broker RSS peak", window.rss_peak as f64 / f64::from(1 << 20), "MiB");
-        }
-        outcome.remark = format!("{}/s of bodies", byte_size(bytes_per_s));
-        if self.amount.rate.is_some() {
-            self.latencies(&mut outcome, &results);
-        }
-        if consumed {
-            outcome.checked = true;
-            outcome.delivery_errors = delivery_errors(plan, &results.sent, results.received);
-        }
-        outcome
-    }
-
-    fn latencies(&self, outcome: &mut Outcome, results: &RunResults<Window>) {
-        let latencies = merged(results.received.iter().map(|consumer| &consumer.latencies));
-        let lateness = merged(results.sent.iter().map(|producer| &producer.lateness));
-        let (p50, p99) = outcome.percentiles("latency", &latencies);
-        outcome.percentiles("send delay", &lateness);
-        outcome.score = (p99 > 0.0).then(|| 1e6 / p99);
-        let max = duration(latencies.max() as f64 / 1e3);
-        outcome.remark = format!("p50 {}, p99 {}, max {max}", duration(p50), duration(p99));
-    }
+fn add_latencies(outcome: &mut Outcome, results: &RunResults<Window>) {
+    let latencies = merged(results.received.iter().map(|consumer| &consumer.latencies));
+    let lateness = merged(results.sent.iter().map(|producer| &producer.lateness));
+    let (p50, p99) = outcome.percentiles("latency", &latencies);
+    outcome.percentiles("send delay", &lateness);
+    outcome.score = (p99 > 0.0).then(|| 1e6 / p99);
+    let max = duration(latencies.max() as f64 / 1e3);
+    outcome.remark = format!("p50 {}, p99 {}, max {max}", duration(p50), duration(p99));
 }
 
 fn merged<'h>(all: impl Iterator<Item = &'h Histogram<u64>>) -> Histogram<u64> {
