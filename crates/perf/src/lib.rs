@@ -76,50 +76,25 @@ pub struct Arguments {
 }
 
 #[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Options of all scenarios")]
 struct Common {
     /// AMQP address of the broker: amqp://USER:PASSWORD@HOST:PORT/VHOST
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Options of all scenarios",
-        value_name = "URI",
-        default_value = "amqp://guest:guest@127.0.0.1:5672/%2f"
-    )]
+    #[arg(long, global = true, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
     uri: Uri,
     /// Process ID of the broker, to report its CPU time and memory (Linux, same machine)
-    #[arg(long, global = true, help_heading = "Options of all scenarios", value_name = "PID")]
+    #[arg(long, global = true, value_name = "PID")]
     pid: Option<u32>,
     /// Output format
-    #[arg(
-        long,
-        short,
-        global = true,
-        help_heading = "Options of all scenarios",
-        value_enum,
-        default_value = "text"
-    )]
+    #[arg(long, short, global = true, value_enum, default_value = "text")]
     output: OutputFormat,
     /// Maximum seconds for a run
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Options of all scenarios",
-        value_name = "S",
-        default_value_t = 300
-    )]
+    #[arg(long, global = true, value_name = "S", default_value_t = 300)]
     timeout: u64,
     /// Missing messages count as lost after this number of seconds without a delivery
-    #[arg(
-        long,
-        global = true,
-        help_heading = "Options of all scenarios",
-        value_name = "S",
-        default_value_t = 5
-    )]
+    #[arg(long, global = true, value_name = "S", default_value_t = 5)]
     idle_timeout: u64,
 }
 
-/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum OutputFormat {
     /// For people
@@ -147,15 +122,8 @@ struct RelayOptions {
     /// Local port of the listener; 0 selects a free one
     #[arg(long, value_name = "PORT", default_value_t = 0)]
     port: u16,
-    /// Drop every N-th message
-    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
-    drop_every: u64,
-    /// Deliver every N-th message twice
-    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
-    duplicate_every: u64,
-    /// Deliver every N-th message after the next one
-    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
-    swap_every: u64,
+    #[command(flatten)]
+    faults: Faults,
 }
 
 /// Runs a command and writes the results to `out`.
@@ -171,8 +139,12 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
         scenario => {
             let target = arguments.common.target();
             let outcome = scenario.measure(&target)?;
-            write_outcome(scenario.name(), &target, &outcome, arguments.common.output, out)?;
-            outcome.check(&target.uri.to_string())
+            let broker = target.uri.to_string();
+            match arguments.common.output {
+                OutputFormat::Json => write_line(out, &outcome.json(scenario.name(), &broker))?,
+                OutputFormat::Text => outcome.lines().iter().try_for_each(|line| write_line(out, line))?,
+            }
+            outcome.check(&broker)
         }
     }
 }
@@ -220,9 +192,9 @@ impl Scenario {
 
 impl RelayOptions {
     fn run(&self, out: &mut dyn Write) -> Result<()> {
-        let Self { port, drop_every, duplicate_every, swap_every } = *self;
-        let relay = Relay::start(port, Faults { drop_every, duplicate_every, swap_every })
-            .map_err(|error| format!("cannot listen on port {port}: {error}"))?;
+        let Self { port, faults } = *self;
+        let relay =
+            Relay::start(port, faults).map_err(|error| format!("cannot listen on port {port}: {error}"))?;
         write_line(out, &format!("the relay is listening on 127.0.0.1:{}", relay.port()))?;
         while !interrupted() {
             clock::sleep_ns(50_000_000);
@@ -231,20 +203,6 @@ impl RelayOptions {
     }
 }
 
-fn write_outcome(
-    name: &str,
-    target: &Target,
-    outcome: &Outcome,
-    output: OutputFormat,
-    out: &mut dyn Write,
-) -> Result<()> {
-    if output == OutputFormat::Json {
-        return write_line(out, &outcome.json(name, &target.uri.to_string()));
-    }
-    outcome.write_text(out).map_err(|error| format!("cannot write the results: {error}"))
-}
-
-/// Writes a line.
 fn write_line(out: &mut dyn Write, line: &str) -> Result<()> {
     let written = writeln!(out, "{line}").and_then(|()| out.flush());
     written.map_err(|error| format!("cannot write the results: {error}"))

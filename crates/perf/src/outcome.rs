@@ -1,7 +1,6 @@
 //! The results of a run and their output.
 
 use std::fmt::Write as _;
-use std::io::Write;
 
 use hdrhistogram::Histogram;
 
@@ -54,21 +53,14 @@ impl Outcome {
         self.delivery_errors.summary().map_or(Ok(()), |errors| Err(format!("{broker}: {errors}")))
     }
 
-    /// Writes aligned lines with name and value.
-    pub(crate) fn write_text(&self, to: &mut dyn Write) -> std::io::Result<()> {
+    /// Formats the results as aligned lines with name and value.
+    pub(crate) fn lines(&self) -> Vec<String> {
         let width = self.figures.iter().map(|(name, ..)| name.chars().count()).max().unwrap_or(0);
-        for (name, value, unit) in &self.figures {
-            let line = format!("{name:width$}  {:>12} {unit}", number(*value));
-            writeln!(to, "{}", line.trim_end())?;
-        }
-        for note in &self.notes {
-            writeln!(to, "{note}")?;
-        }
-        match self.delivery_errors.summary() {
-            Some(errors) => writeln!(to, "{errors}"),
-            None if self.checked => writeln!(to, "all messages delivered once and in order"),
-            None => Ok(()),
-        }
+        let figures = self.figures.iter().map(|(name, value, unit)| {
+            format!("{name:width$}  {:>12} {unit}", number(*value)).trim_end().to_owned()
+        });
+        let success = self.checked.then(|| "all messages delivered once and in order".to_owned());
+        figures.chain(self.notes.iter().cloned()).chain(self.delivery_errors.summary().or(success)).collect()
     }
 
     /// Formats the results as one JSON object; field names contain the units.

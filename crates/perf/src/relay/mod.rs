@@ -16,17 +16,22 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
+use clap::Args;
+
 use crate::uri::Uri;
 use topology::Topology;
 
 /// Injected errors, used to test the message checks. 0 disables an error.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Drops every n-th message.
+    /// Drop every N-th message
+    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
     pub drop_every: u64,
-    /// Delivers every n-th message twice.
+    /// Deliver every N-th message twice
+    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
     pub duplicate_every: u64,
-    /// Delivers every n-th message after the next one.
+    /// Deliver every N-th message after the next one
+    #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
     pub swap_every: u64,
 }
 
