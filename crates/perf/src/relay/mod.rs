@@ -45,6 +45,7 @@ struct Handle {
 }
 
 /// State shared by all threads.
+#[derive(Default)]
 struct Shared {
     faults: Faults,
     is_stopping: AtomicBool,
@@ -67,13 +68,7 @@ impl Relay {
     pub fn start(port: u16, faults: Faults) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(Shared {
-            faults,
-            is_stopping: AtomicBool::new(false),
-            topology: Topology::default(),
-            sockets: Mutex::default(),
-            threads: Mutex::default(),
-        });
+        let shared = Arc::new(Shared { faults, ..Shared::default() });
         let thread_shared = Arc::clone(&shared);
         thread::Builder::new().name("relay".to_owned()).spawn(move || accept(&listener, &thread_shared))?;
         Ok(Self(Arc::new(Handle { shared, address })))
@@ -117,9 +112,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             lock(&shared.sockets).push(copy);
         }
         let shared = Arc::clone(shared);
-        let started =
-            thread::Builder::new().stack_size(256 * 1024).spawn(move || serve_timed(&shared, socket));
-        drop(started);
+        let _ = thread::Builder::new().stack_size(256 * 1024).spawn(move || serve_timed(&shared, socket));
     }
 }
 

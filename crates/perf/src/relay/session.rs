@@ -30,12 +30,6 @@ struct Session<'s> {
     is_closed: bool,
 }
 
-/// The result of processing the start of the input.
-enum InputStep {
-    More,
-    Done(usize),
-}
-
 /// Serves a connection until it is closed.
 pub(super) fn serve(shared: &Shared, mut socket: TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
@@ -66,7 +60,7 @@ impl Session<'_> {
             }
         }
         input.consume(PROTOCOL_HEADER.len());
-        self.start();
+        self.replies.method(0, CONNECTION_START, |to| to.raw(&[0, 9]).table(&[]).long("PLAIN").long("en_US"));
         while !self.is_closed {
             self.handle_all(&mut input)?;
             self.flush()?;
@@ -83,36 +77,30 @@ impl Session<'_> {
     fn handle_all(&mut self, input: &mut Input) -> io::Result<()> {
         self.forward.refresh(self.shared);
         while !self.is_closed {
-            match self.handle_next(input.rest())? {
-                InputStep::More => break,
-                InputStep::Done(length) => input.consume(length),
-            }
+            let Some(length) = self.handle_next(input.rest())? else { break };
+            input.consume(length);
         }
         Ok(())
     }
 
-    /// Handles a method or a complete message.
-    fn handle_next(&mut self, bytes: &[u8]) -> io::Result<InputStep> {
-        let Some((frame, length)) = parse(bytes)? else { return Ok(InputStep::More) };
+    /// Handles a method or a complete message and returns its length; `None` if more data is needed.
+    fn handle_next(&mut self, bytes: &[u8]) -> io::Result<Option<usize>> {
+        let Some((frame, length)) = parse(bytes)? else { return Ok(None) };
         if frame.kind != METHOD {
-            return Ok(InputStep::Done(length));
+            return Ok(Some(length));
         }
         if frame.method() != Some(BASIC_PUBLISH) {
             self.method(&frame);
-            return Ok(InputStep::Done(length));
+            return Ok(Some(length));
         }
         let content = &bytes[length..];
-        let Some(content_length) = content_length(content)? else { return Ok(InputStep::More) };
+        let Some(content_length) = content_length(content)? else { return Ok(None) };
         // The publish contains class, method and a reserved field, then exchange and routing key, then one
         // byte of flags.
         let address = frame.payload.get(6..frame.payload.len() - 1).unwrap_or_default();
         self.published += 1;
         self.forward.message(self.shared, address, &content[..content_length]);
-        Ok(InputStep::Done(length + content_length))
-    }
-
-    fn start(&mut self) {
-        self.replies.method(0, CONNECTION_START, |to| to.raw(&[0, 9]).table(&[]).long("PLAIN").long("en_US"));
+        Ok(Some(length + content_length))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -131,52 +119,59 @@ impl Session<'_> {
 
     /// Executes a method and replies to it.
     fn method(&mut self, frame: &Frame<'_>) {
-        let arguments = Decoder(frame.arguments());
-        let id = frame.method().unwrap_or(0);
-        let topology = &self.shared.topology;
-        match id {
-            EXCHANGE_DECLARE => declare_exchange(self.shared, arguments),
-            EXCHANGE_DELETE => topology.delete_exchange(&name_argument(arguments)),
-            QUEUE_DECLARE => topology.declare_queue(name_argument(arguments)),
-            QUEUE_DELETE => topology.delete_queue(&name_argument(arguments)),
-            QUEUE_BIND => bind(self.shared, arguments),
-            BASIC_CONSUME => self.consume(frame.channel, &name_argument(arguments)),
-            CONFIRM_SELECT => self.confirms = true,
-            CONNECTION_CLOSE => self.is_closed = true,
-            _ => {}
-        }
-        let name = match id {
-            QUEUE_DECLARE => name_argument(Decoder(frame.arguments())),
-            _ => String::new(),
-        };
-        self.reply(frame.channel, id, &name);
-    }
-
-    fn consume(&self, channel: u16, queue: &str) {
-        let endpoint = ConsumerEndpoint {
-            connection: self.number,
-            socket: Arc::clone(&self.socket),
-            channel,
-            name: format!("c{channel}"),
-            next_tag: AtomicU64::new(1),
-        };
-        self.shared.topology.consume(queue, endpoint);
-    }
-
-    fn reply(&mut self, channel: u16, id: u32, name: &str) {
-        let to = &mut self.replies;
+        let (id, channel) = (frame.method().unwrap_or(0), frame.channel);
+        let (topology, to) = (&self.shared.topology, &mut self.replies);
+        // Methods for queues and exchanges start with a reserved field, followed by names.
+        let mut names = Decoder(frame.arguments().get(2..).unwrap_or_default());
+        let mut name = || names.text();
         match id {
             CONNECTION_START_OK => to.method(0, CONNECTION_TUNE, |to| to.u16(2047).u32(131_072).u16(0)),
             CONNECTION_OPEN => to.method(0, CONNECTION_OPEN_OK, |to| to.u8(0)),
-            CONNECTION_CLOSE => to.method(0, CONNECTION_CLOSE_OK, |to| to),
-            CHANNEL_OPEN => to.method(channel, CHANNEL_OPEN_OK, |to| to.u32(0)),
-            CHANNEL_CLOSE | EXCHANGE_DECLARE | EXCHANGE_DELETE | QUEUE_BIND | BASIC_QOS | CONFIRM_SELECT => {
-                to.method(channel, id + 1, |to| to);
+            CONNECTION_CLOSE => {
+                self.is_closed = true;
+                to.method(0, CONNECTION_CLOSE_OK, |to| to);
             }
-            QUEUE_DECLARE => to.method(channel, QUEUE_DECLARE_OK, |to| to.short(name).u64(0)),
-            QUEUE_DELETE => to.method(channel, QUEUE_DELETE_OK, |to| to.u32(0)),
-            BASIC_CONSUME => to.method(channel, BASIC_CONSUME_OK, |to| to.short(&format!("c{channel}"))),
+            CHANNEL_OPEN => to.method(channel, CHANNEL_OPEN_OK, |to| to.u32(0)),
+            EXCHANGE_DECLARE => {
+                if let (Some(exchange), Some(kind)) = (name(), name()) {
+                    topology.declare_exchange(exchange, kind);
+                }
+            }
+            EXCHANGE_DELETE => topology.delete_exchange(&name().unwrap_or_default()),
+            QUEUE_DECLARE => {
+                let queue = name().unwrap_or_default();
+                to.method(channel, QUEUE_DECLARE_OK, |to| to.short(&queue).u64(0));
+                topology.declare_queue(queue);
+            }
+            QUEUE_DELETE => {
+                topology.delete_queue(&name().unwrap_or_default());
+                to.method(channel, QUEUE_DELETE_OK, |to| to.u32(0));
+            }
+            QUEUE_BIND => {
+                if let (Some(queue), Some(exchange), Some(key)) = (name(), name(), name()) {
+                    topology.bind(queue, exchange, key);
+                }
+            }
+            BASIC_CONSUME => {
+                let endpoint = ConsumerEndpoint {
+                    connection: self.number,
+                    socket: Arc::clone(&self.socket),
+                    channel,
+                    name: format!("c{channel}"),
+                    next_tag: AtomicU64::new(1),
+                };
+                to.method(channel, BASIC_CONSUME_OK, |to| to.short(&endpoint.name));
+                topology.consume(name().unwrap_or_default(), endpoint);
+            }
+            CONFIRM_SELECT => self.confirms = true,
             _ => {}
+        }
+        // The replies to these methods have no arguments.
+        if matches!(
+            id,
+            CHANNEL_CLOSE | EXCHANGE_DECLARE | EXCHANGE_DELETE | QUEUE_BIND | BASIC_QOS | CONFIRM_SELECT
+        ) {
+            to.method(channel, id + 1, |to| to);
         }
     }
 }
@@ -195,23 +190,4 @@ fn content_length(bytes: &[u8]) -> io::Result<Option<usize>> {
         length += body_length;
     }
     Ok(Some(length))
-}
-
-/// Returns the name after the reserved field, with which most methods start.
-fn name_argument(mut arguments: Decoder<'_>) -> String {
-    arguments.u16().and_then(|_| arguments.text()).unwrap_or_default()
-}
-
-fn declare_exchange(shared: &Shared, mut arguments: Decoder<'_>) {
-    arguments.u16();
-    if let (Some(name), Some(kind)) = (arguments.text(), arguments.text()) {
-        shared.topology.declare_exchange(name, kind);
-    }
-}
-
-fn bind(shared: &Shared, mut arguments: Decoder<'_>) {
-    arguments.u16();
-    if let (Some(queue), Some(exchange), Some(key)) = (arguments.text(), arguments.text(), arguments.text()) {
-        shared.topology.bind(queue, exchange, key);
-    }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::relay::lock;
 
@@ -43,35 +43,31 @@ impl Topology {
     }
 
     pub(super) fn declare_exchange(&self, name: String, kind: String) {
-        self.change(|state| drop(state.exchanges.insert(name, kind)));
+        self.change().exchanges.insert(name, kind);
     }
 
     pub(super) fn delete_exchange(&self, name: &str) {
-        self.change(|state| {
-            state.exchanges.remove(name);
-            state.bindings.retain(|binding| binding.exchange != name);
-        });
+        let mut state = self.change();
+        state.exchanges.remove(name);
+        state.bindings.retain(|binding| binding.exchange != name);
     }
 
     pub(super) fn declare_queue(&self, name: String) {
-        self.change(|state| {
-            state.queues.entry(name).or_default();
-        });
+        self.change().queues.entry(name).or_default();
     }
 
     pub(super) fn delete_queue(&self, name: &str) {
-        self.change(|state| {
-            state.queues.remove(name);
-            state.bindings.retain(|binding| binding.queue != name);
-        });
+        let mut state = self.change();
+        state.queues.remove(name);
+        state.bindings.retain(|binding| binding.queue != name);
     }
 
     pub(super) fn bind(&self, queue: String, exchange: String, key: String) {
-        self.change(|state| state.bindings.push(Binding { exchange, key, queue }));
+        self.change().bindings.push(Binding { exchange, key, queue });
     }
 
-    pub(super) fn consume(&self, queue: &str, endpoint: ConsumerEndpoint) {
-        self.change(|state| state.queues.entry(queue.to_owned()).or_default().push(Arc::new(endpoint)));
+    pub(super) fn consume(&self, queue: String, endpoint: ConsumerEndpoint) {
+        self.change().queues.entry(queue).or_default().push(Arc::new(endpoint));
     }
 
     /// Removes the consumers of a closed connection.
@@ -80,11 +76,9 @@ impl Topology {
             state.queues.values().flatten().any(|consumer| consumer.connection == connection)
         };
         if has_consumers(&lock(&self.state)) {
-            self.change(|state| {
-                for endpoints in state.queues.values_mut() {
-                    endpoints.retain(|endpoint| endpoint.connection != connection);
-                }
-            });
+            for endpoints in self.change().queues.values_mut() {
+                endpoints.retain(|endpoint| endpoint.connection != connection);
+            }
         }
     }
 
@@ -98,9 +92,11 @@ impl Topology {
             .collect()
     }
 
-    fn change(&self, change: impl FnOnce(&mut TopologyState)) {
-        change(&mut lock(&self.state));
+    /// Locks the state for a change. A connection that sees the new version waits for the lock before it routes.
+    fn change(&self) -> MutexGuard<'_, TopologyState> {
+        let state = lock(&self.state);
         self.version.fetch_add(1, Relaxed);
+        state
     }
 }
 
