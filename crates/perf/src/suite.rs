@@ -19,7 +19,7 @@ use crate::{Common, OutputFormat, Scenario, write_line};
 /// measured in the same run. x other: result relative to the broker of --against; above 1 is better than the
 /// other broker (compares rates; for latencies and delays the 99th percentiles, for idle the memory). Memory
 /// figures need a broker that was just started.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct SuiteOptions {
     /// Run only these scenarios; comma-separated names from --list
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
@@ -50,16 +50,14 @@ struct Case {
     options: &'static str,
     full: &'static str,
     quick: &'static str,
-    relay: bool,
 }
 
 const fn case(name: &'static str, options: &'static str, full: &'static str, quick: &'static str) -> Case {
-    Case { name, options, full, quick, relay: false }
+    Case { name, options, full, quick }
 }
 
-/// A throughput scenario, which the relay supports too.
 const fn load(name: &'static str, options: &'static str) -> Case {
-    Case { name, options, full: "--duration 5", quick: "--duration 1 --warmup 0.3", relay: true }
+    case(name, options, "--duration 5", "--duration 1 --warmup 0.3")
 }
 
 /// Scenarios that measure memory come first.
@@ -84,13 +82,7 @@ const CASES: [Case; 18] = [
         "throughput --size 1024 --durable --persistent --confirm 10 --manual-ack -P 100 -C 100 -Q 100",
     ),
     case("confirm-latency", "confirm-latency --size 1024", "--duration 5", "--duration 1"),
-    Case {
-        name: "latency",
-        options: "latency --size 1024 --rate 10000",
-        full: "--duration 10",
-        quick: "--duration 1",
-        relay: true,
-    },
+    case("latency", "latency --size 1024 --rate 10000", "--duration 10", "--duration 1"),
 ];
 
 const BACKLOG: &str = "backlog --size 1024 --durable --persistent --confirm 1000";
@@ -115,15 +107,31 @@ pub(crate) fn run(options: &SuiteOptions, common: &Common, out: &mut dyn Write) 
     if common.output == OutputFormat::Text {
         write_line(out, &header_line(other.is_some()))?;
     }
+    let own_name = target.uri.to_string();
+    let other_name = options.against.as_ref().map(Uri::to_string).unwrap_or_default();
     let mut problems = Vec::new();
     for case in cases {
         let row = CaseResult {
             own: case.measure(options, &target),
             other: other.as_ref().map(|other| case.measure(options, other)),
-            relay: (case.relay && !options.no_relay).then(|| case.measure_relay(options, &target)),
+            relay: (case.runs_on_relay() && !options.no_relay).then(|| case.measure_relay(options, &target)),
         };
-        row.write(case, &target, other.as_ref(), common.output, out)?;
-        problems.extend(row.problems(case, &target, other.as_ref()));
+        if common.output == OutputFormat::Text {
+            write_line(out, &row.line(case))?;
+        }
+        // JSON and errors name the relay differently.
+        for (result, json_name, error_name) in [
+            (Some(row.own), own_name.as_str(), own_name.as_str()),
+            (row.other, other_name.as_str(), other_name.as_str()),
+            (row.relay, "relay", "the relay"),
+        ] {
+            let Some(result) = result else { continue };
+            if let (Ok(outcome), OutputFormat::Json) = (&result, common.output) {
+                write_line(out, &outcome.json(case.name, json_name))?;
+            }
+            let problem = result.and_then(|outcome| outcome.check(error_name)).err();
+            problems.extend(problem.map(|problem| format!("{}: {problem}", case.name)));
+        }
         if crate::control::interrupted() {
             break;
         }
@@ -150,6 +158,10 @@ impl SuiteOptions {
 }
 
 impl Case {
+    fn runs_on_relay(&self) -> bool {
+        self.options.starts_with("throughput") || self.options.starts_with("latency")
+    }
+
     fn line(&self, quick: bool) -> String {
         format!("{} {}", self.options, if quick { self.quick } else { self.full })
     }
@@ -179,26 +191,7 @@ impl Case {
 }
 
 impl CaseResult {
-    fn write(
-        &self,
-        case: &Case,
-        target: &Target,
-        other: Option<&Target>,
-        output: OutputFormat,
-        out: &mut dyn Write,
-    ) -> Result<()> {
-        if output == OutputFormat::Text {
-            return write_line(out, &self.line(case, other.is_some()));
-        }
-        let own = self.own.as_ref().ok().map(|outcome| outcome.json(case.name, &target.uri.to_string()));
-        let other = self.other.as_ref().zip(other).and_then(|(outcome, other)| {
-            outcome.as_ref().ok().map(|outcome| outcome.json(case.name, &other.uri.to_string()))
-        });
-        let relay = self.relay.iter().flatten().map(|outcome| outcome.json(case.name, "relay"));
-        own.into_iter().chain(other).chain(relay).try_for_each(|line| write_line(out, &line))
-    }
-
-    fn line(&self, case: &Case, has_other: bool) -> String {
+    fn line(&self, case: &Case) -> String {
         let own = self.own.as_ref().ok();
         let text = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), number);
         let ratio = |to: Option<&Result<Outcome>>| {
@@ -212,7 +205,7 @@ impl CaseResult {
             text(own.and_then(|own| own.cpu_us)),
             text(ratio(self.relay.as_ref())),
         );
-        if has_other {
+        if self.other.is_some() {
             let cpu_us = self.other.iter().flatten().find_map(|other| other.cpu_us);
             line += &format!(" {:>8} {:>12}", text(ratio(self.other.as_ref())), text(cpu_us));
         }
@@ -224,20 +217,6 @@ impl CaseResult {
             Err(error) => format!("FAILED: {error}"),
         };
         format!("{line}  {remark}")
-    }
-
-    fn problems(&self, case: &Case, target: &Target, other: Option<&Target>) -> Vec<String> {
-        let other = other.map_or(String::new(), |other| other.uri.to_string());
-        let runs = [
-            (Some(&self.own), target.uri.to_string()),
-            (self.other.as_ref(), other),
-            (self.relay.as_ref(), "the relay".to_owned()),
-        ];
-        let problems = runs.iter().filter_map(|(outcome, broker)| match outcome.as_ref()? {
-            Ok(outcome) => outcome.check(broker).err(),
-            Err(error) => Some(error.clone()),
-        });
-        problems.map(|problem| format!("{}: {problem}", case.name)).collect()
     }
 }
 
@@ -256,15 +235,7 @@ mod tests {
     #[test]
     fn every_case_can_be_parsed() {
         for quick in [false, true] {
-            let options = SuiteOptions {
-                only: Vec::new(),
-                quick,
-                list: false,
-                against: None,
-                against_pid: None,
-                no_relay: false,
-                disk: None,
-            };
+            let options = SuiteOptions { quick, ..SuiteOptions::default() };
             for case in &CASES {
                 case.scenario(&options).unwrap();
             }
