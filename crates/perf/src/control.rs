@@ -28,6 +28,7 @@ pub(crate) fn interrupted() -> bool {
 }
 
 /// Stop flags shared by the threads of a run.
+#[derive(Default)]
 pub(crate) struct Control {
     enough_sent: AtomicBool,
     enough_received: AtomicBool,
@@ -38,21 +39,13 @@ pub(crate) struct Control {
 
 impl Control {
     pub(crate) fn new(timeout_ns: u64) -> Self {
-        Self {
-            enough_sent: AtomicBool::new(false),
-            enough_received: AtomicBool::new(false),
-            failed: AtomicBool::new(false),
-            deadline_ns: now_ns().saturating_add(timeout_ns),
-            timeout_ns,
-        }
+        Self { deadline_ns: now_ns().saturating_add(timeout_ns), timeout_ns, ..Self::default() }
     }
 
-    /// Stops the producers.
     pub(crate) fn stop_producers(&self) {
         self.enough_sent.store(true, Relaxed);
     }
 
-    /// Stops the consumers.
     pub(crate) fn stop_consumers(&self) {
         self.enough_received.store(true, Relaxed);
     }
@@ -88,7 +81,8 @@ impl Control {
         self.check()
     }
 
-    fn check(&self) -> Result<()> {
+    /// Fails after a signal or the time limit.
+    pub(crate) fn check(&self) -> Result<()> {
         if interrupted() {
             return Err("interrupted".to_owned());
         }

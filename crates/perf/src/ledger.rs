@@ -14,14 +14,14 @@ pub(crate) struct Ledger {
     track_indexes: Vec<u32>,
     tracks: Vec<Track>,
     damaged: u64,
+    duplicated: u64,
+    out_of_order: u64,
 }
 
 struct Track {
     stream: u32,
     /// One more than the highest sequence number so far.
     next: u32,
-    duplicated: u64,
-    out_of_order: u64,
     seen: Bits,
 }
 
@@ -36,7 +36,13 @@ impl Ledger {
             self.damaged += 1;
             return;
         };
-        track.note(sequence);
+        let is_duplicate = track.seen.set(sequence);
+        self.duplicated += u64::from(is_duplicate);
+        if sequence >= track.next {
+            track.next = sequence + 1;
+        } else {
+            self.out_of_order += u64::from(!is_duplicate);
+        }
     }
 
     /// Records a message that does not have the expected format.
@@ -55,20 +61,8 @@ impl Ledger {
         }
         let index = self.tracks.len();
         self.track_indexes[stream as usize] = u32::try_from(index).unwrap_or(UNKNOWN);
-        self.tracks.push(Track { stream, next: 0, duplicated: 0, out_of_order: 0, seen: Bits::default() });
+        self.tracks.push(Track { stream, next: 0, seen: Bits::default() });
         index
-    }
-}
-
-impl Track {
-    fn note(&mut self, sequence: u32) {
-        let is_duplicate = self.seen.set(sequence);
-        self.duplicated += u64::from(is_duplicate);
-        if sequence >= self.next {
-            self.next = sequence + 1;
-        } else {
-            self.out_of_order += u64::from(!is_duplicate);
-        }
     }
 }
 
@@ -155,9 +149,9 @@ pub(crate) fn find_errors(
     let mut received: HashMap<(usize, u32), Bits> = HashMap::new();
     for (queue, ledger) in ledgers {
         errors.damaged += ledger.damaged;
+        errors.duplicated += ledger.duplicated;
+        errors.out_of_order += ledger.out_of_order;
         for track in ledger.tracks {
-            errors.duplicated += track.duplicated;
-            errors.out_of_order += track.out_of_order;
             errors.duplicated += received.entry((queue, track.stream)).or_default().merge(&track.seen);
         }
     }

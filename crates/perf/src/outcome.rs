@@ -26,7 +26,6 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Adds a figure.
     pub(crate) fn add_figure(&mut self, name: impl Into<String>, value: f64, unit: &'static str) {
         self.figures.push((name.into(), value, unit));
     }
@@ -85,6 +84,13 @@ impl Outcome {
 /// Creates a histogram for times up to five minutes, in nanoseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1_000, 300_000_000_000, 3).unwrap_or_else(|_| unreachable!("valid bounds"))
+}
+
+pub(crate) fn merged<'h>(all: impl Iterator<Item = &'h Histogram<u64>>) -> Histogram<u64> {
+    all.fold(histogram(), |mut sum, one| {
+        let _ = sum.add(one);
+        sum
+    })
 }
 
 /// Formats a number: three significant digits below 100, groups of three digits above.

@@ -17,7 +17,6 @@ use crate::read_delay::ReadDelay;
 use crate::uri::Uri;
 use crate::wire::{BODY, Decoder, Encoder, HEADER, METHOD};
 
-/// Options of a consumer.
 #[derive(Clone)]
 pub(crate) struct ConsumerOptions {
     /// Size of each body in bytes.
@@ -55,6 +54,7 @@ struct ConsumerState {
 }
 
 /// A channel that consumes from one queue.
+#[derive(Default)]
 struct ConsumerChannel {
     queue: usize,
     ledger: Ledger,
@@ -92,7 +92,10 @@ impl Consumer {
             consume(&mut requests, channel, queue, &options);
         }
         connection.send(&requests.bytes, || false)?;
-        let channels = queues.iter().map(|(queue, _)| ConsumerChannel::new(*queue)).collect();
+        let channels = queues
+            .iter()
+            .map(|&(queue, _)| ConsumerChannel { queue, ..ConsumerChannel::default() })
+            .collect();
         Ok(Self { number, connection, state: ConsumerState::new(options, channels) })
     }
 
@@ -126,12 +129,8 @@ impl Consumer {
             self.connection.send(&self.state.acks.bytes, || shared.control.is_over())?;
             self.connection.close()?;
         }
-        let ledgers = self
-            .state
-            .channels
-            .into_iter()
-            .map(|consumer_channel| (consumer_channel.queue, consumer_channel.ledger))
-            .collect();
+        let ledgers =
+            self.state.channels.into_iter().map(|channel| (channel.queue, channel.ledger)).collect();
         Ok(Received { ledgers, latencies: self.state.latencies })
     }
 }
@@ -275,12 +274,6 @@ impl ConsumerState {
         if count > 0 && (self.from_ns..self.until_ns).contains(&time_ns) {
             self.latencies.saturating_record_n(self.now_ns.saturating_sub(time_ns), count);
         }
-    }
-}
-
-impl ConsumerChannel {
-    fn new(queue: usize) -> Self {
-        Self { queue, ledger: Ledger::default(), tag: 0, unacked: 0, rest: 0, has_begun: false }
     }
 }
 

@@ -105,12 +105,13 @@ impl Plan {
 
     fn assign(&mut self, options: &LoadOptions, exchange: &str) {
         let groups = self.queues.len() / self.fanout;
-        let keys = if options.exchange == Exchange::Default { 1 } else { options.keys };
+        let is_default = options.exchange == Exchange::Default;
         for producer in 0..usize::from(options.producers) {
             let mut routes = Vec::new();
             for group in shares(producer, usize::from(options.producers), groups) {
-                for key in 0..keys {
-                    routes.push(self.route(options, exchange, group, key));
+                for key in 0..options.keys {
+                    let key = if is_default { self.queues[group].clone() } else { routing_key(group, key) };
+                    routes.push(Route { exchange: exchange.to_owned(), key });
                     self.streams.push(group);
                 }
             }
@@ -118,14 +119,6 @@ impl Plan {
         }
         let consumers = usize::from(options.consumers);
         self.consumers = (0..consumers).map(|worker| shares(worker, consumers, self.queues.len())).collect();
-    }
-
-    fn route(&self, options: &LoadOptions, exchange: &str, group: usize, key: u16) -> Route {
-        let key = match options.exchange {
-            Exchange::Default => self.queues[group].clone(),
-            Exchange::Direct | Exchange::Topic | Exchange::Fanout => routing_key(group, key),
-        };
-        Route { exchange: exchange.to_owned(), key }
     }
 }
 

@@ -56,9 +56,12 @@ impl SharedRun {
         self.received.iter().map(|count| count.load(Relaxed)).sum()
     }
 
-    /// Waits until all producers have finished.
+    pub(crate) fn are_producers_done(&self) -> bool {
+        self.producers_done.load(Relaxed) == self.sent.len() as u64
+    }
+
     pub(crate) fn wait_for_producers(&self) -> Result<()> {
-        self.control.wait(u64::MAX, || self.producers_done.load(Relaxed) == self.sent.len() as u64)
+        self.control.wait(u64::MAX, || self.are_producers_done())
     }
 
     /// Waits until `expected` messages were received, or none for `idle_timeout_ns`. Returns the time of the
@@ -86,20 +89,17 @@ impl SharedRun {
         thread::scope(|scope| {
             let consumers: Vec<_> = consumers
                 .into_iter()
-                .map(|consumer| scope.spawn(move || self.guard(|| consumer.run(self))))
+                .map(|consumer| scope.spawn(move || self.guard(consumer.run(self))))
                 .collect();
             let ready = self.wait_until_ready(channel_count);
             let producers: Vec<_> = producers
                 .into_iter()
                 .take(if ready.is_ok() { usize::MAX } else { 0 })
-                .map(|producer| scope.spawn(move || self.guard(|| producer.run(self))))
+                .map(|producer| scope.spawn(move || self.guard(producer.run(self))))
                 .collect();
-            let measured = ready.and_then(|()| measure(self));
-            if measured.is_err() {
-                self.control.fail();
-            }
-            let sent = collect(producers.into_iter().map(|thread| thread.join()));
-            let received = collect(consumers.into_iter().map(|thread| thread.join()));
+            let measured = self.guard(ready.and_then(|()| measure(self)));
+            let sent = join_all(producers);
+            let received = join_all(consumers);
             // The error of a thread is more precise than that of the measuring closure, which only noticed
             // missing messages.
             Ok(RunResults { sent: sent?, received: received?, measured: measured? })
@@ -112,18 +112,13 @@ impl SharedRun {
         if is_ready() { Ok(()) } else { Err("not all consumers were confirmed by the broker".to_owned()) }
     }
 
-    /// Stops the whole run if a thread fails.
-    fn guard<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        let result = work();
-        if result.is_err() {
-            self.control.fail();
-        }
-        result
+    /// Stops the whole run after an error.
+    fn guard<T>(&self, result: Result<T>) -> Result<T> {
+        result.inspect_err(|_| self.control.fail())
     }
 }
 
-fn collect<T>(threads: impl Iterator<Item = thread::Result<Result<T>>>) -> Result<Vec<T>> {
-    threads
-        .map(|result| result.unwrap_or_else(|_| Err("a thread of the load generator panicked".to_owned())))
-        .collect()
+fn join_all<T>(threads: Vec<thread::ScopedJoinHandle<'_, Result<T>>>) -> Result<Vec<T>> {
+    let panicked = |_| Err("a thread of the load generator panicked".to_owned());
+    threads.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).collect()
 }

@@ -4,6 +4,7 @@ use clap::Args;
 
 use crate::Result;
 use crate::clock::{now_ns, seconds};
+use crate::control::Control;
 use crate::load::options::LoadOptions;
 use crate::load::plan::Plan;
 use crate::load::producer::Sent;
@@ -94,11 +95,8 @@ impl BacklogOptions {
         outcome.add_figure_if("broker CPU per message, draining", drain_us, "us");
         let rss = rss_each(fill.before, full, count);
         outcome.add_figure_if("broker RSS per waiting message", rss, "B");
-        outcome.add_figure_if(
-            "broker RSS when full",
-            full.map(|usage| usage.rss as f64 / f64::from(1 << 20)),
-            "MiB",
-        );
+        let full_mib = full.map(|usage| usage.rss as f64 / f64::from(1 << 20));
+        outcome.add_figure_if("broker RSS when full", full_mib, "MiB");
         (outcome.rate, outcome.score) = (Some(fill.rate), Some(fill.rate));
         outcome.cpu_us = fill_us.zip(drain_us).map(|(fill, drain)| fill + drain);
         outcome.remark = format!("rate is filling; drained {}/s", number(drain.rate));
@@ -116,7 +114,7 @@ fn wait_until_stored(
     plan: &Plan,
     expected: u64,
 ) -> Result<()> {
-    let shared = SharedRun::new(target.timeout_ns, 0, 0);
+    let control = Control::new(target.timeout_ns);
     let (mut last, mut last_ns) = (0, now_ns());
     loop {
         let mut stored = 0;
@@ -127,8 +125,8 @@ fn wait_until_stored(
             (last, last_ns) = (stored, now_ns());
         }
         if stored >= expected || now_ns() - last_ns > target.idle_timeout_ns {
-            return shared.control.wait(now_ns() + SETTLE_TIME_NS, || false);
+            return control.wait(now_ns() + SETTLE_TIME_NS, || false);
         }
-        shared.control.wait(now_ns() + SETTLE_TIME_NS / 10, || false)?;
+        control.wait(now_ns() + SETTLE_TIME_NS / 10, || false)?;
     }
 }

@@ -55,7 +55,7 @@ impl ConfirmLatencyOptions {
         let before = target.meter.read();
         let mut published_ns = 0;
         while published_ns < seconds_ns(self.duration) {
-            control.wait(0, || false)?;
+            control.check()?;
             let start_ns = now_ns();
             let mut now = now_ns();
             while now < start_ns + TURN_NS && !control.is_over() {

@@ -38,7 +38,7 @@ impl DeclareOptions {
         let start_ns = now_ns();
         for number in 0..self.queues {
             if number % 1000 == 0 {
-                control.wait(0, || false)?;
+                control.check()?;
             }
             let queue = objects.name(&format!("declared-{number}"));
             objects.declare_queue(&queue, !self.transient, &[])?;

@@ -10,7 +10,7 @@ use crate::load::consumer::{Consumer, ConsumerOptions};
 use crate::load::options::body_size;
 use crate::load::run::SharedRun;
 use crate::meter::{Usage, cpu_us_each, rss_each};
-use crate::outcome::{Outcome, byte_size, duration, histogram};
+use crate::outcome::{Outcome, byte_size, duration, histogram, merged};
 use crate::publish::{MessageFormat, Route, STAMP, Stamp, encode};
 use crate::publisher::Publisher;
 use crate::scenario::Target;
@@ -72,12 +72,8 @@ impl DelaysOptions {
         let results =
             shared.run(vec![consumer], Vec::new(), |shared| self.measure(target, shared, &waiting))?;
 
-        let mut times = histogram();
-        let mut ledgers = Vec::new();
-        for consumer in results.received {
-            let _ = times.add(&consumer.latencies);
-            ledgers.extend(consumer.ledgers);
-        }
+        let times = merged(results.received.iter().map(|consumer| &consumer.latencies));
+        let ledgers = results.received.into_iter().flat_map(|consumer| consumer.ledgers).collect();
         let mut outcome = self.outcome(&times, &results.measured);
         outcome.checked = true;
         // The delays are random, so the order is too.

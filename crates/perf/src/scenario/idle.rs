@@ -38,12 +38,9 @@ impl IdleOptions {
         let start_ns = now_ns();
         let mut connections = Vec::new();
         for number in 0..self.connections as usize {
-            control.wait(0, || false)?;
-            connections.push(
-                open(target, &queues[number % queues.len()]).map_err(|error| {
-                    format!("{error} (connection {} of {})", number + 1, self.connections)
-                })?,
-            );
+            control.check()?;
+            let failed = |error| format!("{error} (connection {} of {})", number + 1, self.connections);
+            connections.push(open(target, &queues[number % queues.len()]).map_err(failed)?);
         }
         let rate = count as f64 / seconds(now_ns() - start_ns);
         let opened = target.meter.read();

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use clap::Args;
-use hdrhistogram::Histogram;
 
 use crate::Result;
 use crate::clock::{now_ns, request_precise_sleep, seconds, seconds_ns};
@@ -12,7 +11,7 @@ use crate::load::plan::Plan;
 use crate::load::run::{RunResults, SharedRun};
 use crate::load::{Load, delivery_errors};
 use crate::meter::{Meter, Usage, cpu_us_each};
-use crate::outcome::{Outcome, byte_size, duration, histogram};
+use crate::outcome::{Outcome, byte_size, duration, merged};
 use crate::scenario::Target;
 use crate::temporary_objects::TemporaryObjects;
 
@@ -150,8 +149,7 @@ fn watch_memory(meter: &Meter, shared: &SharedRun, until_ns: u64, rss_peak: &mut
             next_ns = now_ns() + MEMORY_INTERVAL_NS;
             *rss_peak = (*rss_peak).max(meter.read().map_or(0, |usage| usage.rss));
         }
-        let done = shared.producers_done.load(Relaxed);
-        done == shared.sent.len() as u64
+        shared.are_producers_done()
     })
 }
 
@@ -201,19 +199,12 @@ fn add_latencies(outcome: &mut Outcome, results: &RunResults<Window>) {
     outcome.remark = format!("p50 {}, p99 {}, max {max}", duration(p50), duration(p99));
 }
 
-fn merged<'h>(all: impl Iterator<Item = &'h Histogram<u64>>) -> Histogram<u64> {
-    all.fold(histogram(), |mut sum, one| {
-        let _ = sum.add(one);
-        sum
-    })
-}
-
 pub(crate) fn positive(text: &str) -> Result<f64> {
     not_negative(text)
         .and_then(|value| if value > 0.0 { Ok(value) } else { Err("must be greater than 0".to_owned()) })
 }
 
-pub(crate) fn not_negative(text: &str) -> Result<f64> {
+fn not_negative(text: &str) -> Result<f64> {
     match text.parse::<f64>() {
         Ok(value) if (0.0..=1e9).contains(&value) => Ok(value),
         _ => Err("expected a number from 0 to 1e9".to_owned()),
