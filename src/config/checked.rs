@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use super::ConfigError;
 use super::cluster::ClusterConfig;
 use super::effective::EffectiveConfig;
-use super::error::ConfigError;
 use super::network::{HttpConfig, ProxyProtocol, TlsConfig};
 use super::oauth2::Oauth2;
 use super::overlay::Overlay;
@@ -357,10 +357,9 @@ impl Config {
         path: Option<&Path>,
         overlays: &[Overlay],
     ) -> Result<(Self, EffectiveConfig), ConfigError> {
-        let text = path.map_or_else(|| Ok(String::new()), std::fs::read_to_string);
-        let text = text.map_err(|source| ConfigError::Unreadable {
-            file: path.map(Path::to_owned).unwrap_or_default(),
-            source,
+        let Some(file) = path else { return Self::from_text(None, "", overlays) };
+        let text = std::fs::read_to_string(file).map_err(|problem| {
+            ConfigError(format!("cannot read the configuration {}: {problem}", file.display()))
         })?;
         Self::from_text(path, &text, overlays)
     }
@@ -371,7 +370,7 @@ impl Config {
         Self::from_text(Some(file), text, &[]).map(|(config, _)| config)
     }
 
-    pub(super) fn from_text(
+    fn from_text(
         file: Option<&Path>,
         text: &str,
         overlays: &[Overlay],

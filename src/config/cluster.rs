@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::error::ConfigError;
+use super::ConfigError;
 use super::section::{BIND_ADDRESS, Section, TextForm};
 
 /// Shorter secrets are too easy to guess.

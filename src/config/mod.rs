@@ -8,7 +8,6 @@
 mod checked;
 mod cluster;
 mod effective;
-mod error;
 mod lines;
 mod network;
 mod oauth2;
@@ -21,12 +20,12 @@ pub use checked::{
 };
 pub use cluster::{ClusterConfig, Minority, PeerSecurity, Secret, TlsFiles};
 pub use effective::{ConfigChange, EffectiveConfig};
-pub use error::{ConfigError, ValueOrigin};
 pub use network::{
     CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, ProxyProtocol, TlsConfig, TlsVersion, Verify,
 };
 pub use oauth2::{Oauth2, TokenKey};
 pub use overlay::Overlay;
+pub use values::ConfigError;
 
 #[cfg(test)]
 mod cluster_tests;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use super::error::ConfigError;
+use super::ConfigError;
 use super::section::{BIND_ADDRESS, Section, TextForm};
 
 const HOST_NAME: TextForm<String> = TextForm {

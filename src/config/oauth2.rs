@@ -4,7 +4,7 @@ use std::fmt;
 
 use jsonwebtoken::DecodingKey;
 
-use super::error::ConfigError;
+use super::ConfigError;
 use super::section::{SHORT_STRING, Section, TextForm};
 
 /// Supported signature algorithms.

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use toml::{Table, Value};
 
-use super::error::ConfigError;
+use super::ConfigError;
 use super::values::Sources;
 
 /// A table with all its keys. The methods panic for a key that `config/warren.toml` does not have with this type.

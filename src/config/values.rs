@@ -1,11 +1,11 @@
 //! The values of all keys: the defaults, replaced by those of the file, then by overlays.
 
+use std::fmt;
 use std::path::Path;
 use std::sync::LazyLock;
 
 use toml::{Table, Value};
 
-use super::error::{ConfigError, ValueOrigin};
 use super::lines::line_of;
 use super::overlay::Overlay;
 
@@ -19,6 +19,18 @@ pub(super) static DEFAULTS: LazyLock<Table> = LazyLock::new(|| {
     lines.join("\n").parse().expect("the documented configuration is valid TOML")
 });
 
+/// An invalid configuration. The text contains the file, the key, its value and the allowed values.
+#[derive(Debug)]
+pub struct ConfigError(pub(super) String);
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ConfigError {}
+
 /// The places where values are set.
 pub(super) struct Sources<'a> {
     pub(super) file: Option<&'a Path>,
@@ -31,9 +43,9 @@ pub(super) struct Sources<'a> {
 impl Sources<'_> {
     /// Returns all keys, each with a value of the right type.
     pub(super) fn values(&self) -> Result<Table, ConfigError> {
-        let mut given = self.text.parse::<Table>().map_err(|problem| ConfigError::Malformed {
-            file: self.file.map(Path::to_owned).unwrap_or_default(),
-            detail: problem.to_string(),
+        let mut given = self.text.parse::<Table>().map_err(|problem| {
+            let file = self.file.unwrap_or_else(|| Path::new("")).display();
+            ConfigError(format!("configuration {file}: {}", problem.to_string().trim_end()))
         })?;
         // An overlay must not hide a mistake in the file.
         Sources { overlays: &[], ..*self }.with_defaults("", &given, &DEFAULTS)?;
@@ -94,27 +106,23 @@ impl Sources<'_> {
     }
 
     pub(super) fn invalid(&self, key: &str, found: &str, allowed: &str) -> ConfigError {
-        ConfigError::InvalidValue {
-            origin: self.origin(key),
-            key: key.to_owned(),
-            found: found.to_owned(),
-            allowed: allowed.to_owned(),
-        }
+        ConfigError(format!("{}: {key} is {found}, allowed is {allowed}", self.origin(key)))
     }
 
     fn unknown(&self, key: &str, known: &Table) -> ConfigError {
-        ConfigError::UnknownKey {
-            origin: self.origin(key),
-            key: key.to_owned(),
-            known: known.keys().cloned().collect(),
-        }
+        let known = known.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+        ConfigError(format!("{}: unknown key {key}, allowed is one of {known}", self.origin(key)))
     }
 
-    fn origin(&self, key: &str) -> ValueOrigin {
+    /// Names the place where the value of a key was set.
+    fn origin(&self, key: &str) -> String {
         match (self.overlays.iter().rfind(|overlay| overlay.key == key), self.file) {
-            (Some(overlay), _) => ValueOrigin::Overlay(overlay.setting.clone()),
-            (None, Some(file)) => ValueOrigin::File(file.to_owned(), line_of(self.text, key)),
-            (None, None) => ValueOrigin::Default,
+            (Some(overlay), _) => format!("configuration by {}", overlay.setting),
+            (None, Some(file)) => {
+                let line = line_of(self.text, key).map(|line| format!(", line {line}"));
+                format!("configuration {}{}", file.display(), line.unwrap_or_default())
+            }
+            (None, None) => "configuration".to_owned(),
         }
     }
 }
