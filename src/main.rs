@@ -12,22 +12,21 @@ mod settings;
 mod systemd;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
 use std::process::ExitCode;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use warren::config::{Config, EffectiveConfig, LogFormat};
+use warren::config::{Config, EffectiveConfig};
 use warren::management;
 use warren::node::{FileLimits, HttpListener, HttpListeners, Logging, Node, StartError};
 
 use cli::CliError;
 use reload::Reload;
+use settings::ServerArgs;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -75,54 +74,6 @@ enum Command {
     Client(Box<cli::ClientCommand>),
     /// Generates load on a broker, verifies every message and reports throughput, latency and cost
     Perf(Box<warren_perf::Arguments>),
-}
-
-/// Options of `warren server`. They override the configuration file.
-#[derive(Args)]
-struct ServerArgs {
-    /// Directory for all persistent data [default: ./data]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// Address and port for AMQP clients [default: 0.0.0.0:5672]
-    #[arg(long, value_name = "ADDR:PORT")]
-    bind: Option<SocketAddr>,
-    /// Address and port of the HTTP API and the web UI, or off [default: 0.0.0.0:15672]
-    #[arg(long, value_name = "ADDR:PORT|off")]
-    management_bind: Option<BindOrOff>,
-    /// Address and port of the Prometheus metrics, or off [default: 0.0.0.0:15692]
-    #[arg(long, value_name = "ADDR:PORT|off")]
-    metrics_bind: Option<BindOrOff>,
-    /// Configuration file; without it, the defaults apply
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Log filter: a level or a list such as warn,warren=debug [default: info]
-    #[arg(long, value_name = "FILTER")]
-    log: Option<String>,
-    /// Format of log lines: text or json [default: text]
-    #[arg(long, value_name = "FORMAT")]
-    log_format: Option<LogFormat>,
-    /// Start although data is damaged: skip and report damaged log records, and accept a missing log/ or
-    /// cold/ directory
-    #[arg(long)]
-    salvage: bool,
-}
-
-/// A listen address, or `off`.
-#[derive(Clone, Copy)]
-struct BindOrOff(Option<SocketAddr>);
-
-impl FromStr for BindOrOff {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "off" => Ok(Self(None)),
-            _ => text
-                .parse()
-                .map(|address| Self(Some(address)))
-                .map_err(|_| "expected an IP address and a port, or off".to_owned()),
-        }
-    }
 }
 
 fn main() -> ExitCode {

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use warren::config::EffectiveConfig;
 use warren::node::{Logging, Node, Tls};
 
-use crate::{ServerArgs, settings};
+use crate::settings::{self, ServerArgs};
 
 /// State needed to apply a changed configuration.
 pub(crate) struct Reload {

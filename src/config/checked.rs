@@ -3,7 +3,6 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use super::ConfigError;
 use super::cluster::ClusterConfig;
@@ -320,10 +319,7 @@ impl Logging {
     fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
             filter: section.parse("filter", &LOG_FILTER)?,
-            format: section
-                .text("format")
-                .parse()
-                .map_err(|allowed: String| section.invalid("format", &allowed))?,
+            format: section.choice("format", &[("text", LogFormat::Text), ("json", LogFormat::Json)])?,
             exchange: section.parse("exchange", &LOG_FILTER)?,
             client_lines_per_minute: section.number("client_lines_per_minute", 0..=1_000_000)?,
         })
@@ -408,28 +404,5 @@ impl fmt::Debug for Security {
             .field("default_user", &self.default_user)
             .field("loopback_users", &self.loopback_users)
             .finish_non_exhaustive()
-    }
-}
-
-impl LogFormat {
-    /// Returns the name used in the configuration.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Text => "text",
-            Self::Json => "json",
-        }
-    }
-}
-
-impl FromStr for LogFormat {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "text" => Ok(Self::Text),
-            "json" => Ok(Self::Json),
-            _ => Err("\"text\" or \"json\"".to_owned()),
-        }
     }
 }

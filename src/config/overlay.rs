@@ -33,12 +33,6 @@ impl Overlay {
         overlays
     }
 
-    /// Creates the overlay of a command-line option.
-    #[must_use]
-    pub fn from_option(option: &str, key: &str, value: &str) -> Self {
-        Self { setting: option.to_owned(), key: key.to_owned(), value: value.to_owned() }
-    }
-
     /// Parses the text as a value with the type of `default`.
     pub(super) fn parse_like(&self, default: &Value) -> Option<Value> {
         let text = self.value.trim();
