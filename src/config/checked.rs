@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::ConfigError;
 use super::cluster::ClusterConfig;
 use super::effective::EffectiveConfig;
-use super::network::{HttpConfig, ProxyProtocol, TlsConfig};
+use super::network::{HttpConfig, IP_NETWORK, IpNetwork, TlsConfig};
 use super::oauth2::Oauth2;
 use super::overlay::Overlay;
 use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
@@ -27,36 +27,26 @@ const LOG_FILTER: TextForm<String> = TextForm {
     parse: |filter| (!filter.trim().is_empty()).then(|| filter.to_owned()),
 };
 
-/// All settings of one node. Values of the command line have already replaced those of the file.
+/// All settings of one node, by their tables. Values of the command line have already replaced those of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// `[node]`
     pub node: Node,
-    /// `[listener]`
     pub listener: Listener,
     /// `[tls]`; `None` without certificates.
     pub tls: Option<TlsConfig>,
-    /// `[proxy_protocol]`
-    pub proxy_protocol: ProxyProtocol,
-    /// `[management]`
+    /// `proxy_protocol.trusted`: proxies that may set the client address with a PROXY header.
+    pub trusted_proxies: Vec<IpNetwork>,
     pub management: HttpConfig,
     /// `management.load_definitions`: a definitions file that is imported at each start.
     pub load_definitions: Option<PathBuf>,
     /// `management.requests_per_user`: maximum number of concurrent HTTP requests of one user.
     pub management_requests_per_user: usize,
-    /// `[metrics]`
     pub metrics: HttpConfig,
-    /// `[limits]`
     pub limits: Limits,
-    /// `[memory]`
     pub memory: Memory,
-    /// `[disk]`
     pub disk: Disk,
-    /// `[storage]`
     pub storage: Storage,
-    /// `[security]`
     pub security: Security,
-    /// `[logging]`
     pub logging: Logging,
     /// `[cluster]`; `None` for a single node.
     pub cluster: Option<ClusterConfig>,
@@ -160,16 +150,12 @@ impl Limits {
             transaction_bytes_max: section.number("transaction_bytes_max", 64 << 10..=512 << 20)?,
             routing_steps_max: section.number("routing_steps_max", 0..=1_000_000_000)?,
             policy_match_ms: section.number("policy_match_ms", 1..=60_000)?,
-            dead_letter_copies_max: section.number(
-                "dead_letter_copies_max",
-                // A record can hold higher numbers, so that exceeding the limit is noticed.
-                1..=16_000_000,
-            )?,
+            // A record can hold higher numbers, so that exceeding the limit is noticed.
+            dead_letter_copies_max: section.number("dead_letter_copies_max", 1..=16_000_000)?,
         })
     }
 }
 
-/// Memory limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Memory {
     /// Limit for message bodies in memory, over all queues. Further bodies are stored on disk only.
@@ -197,7 +183,6 @@ impl Memory {
     }
 }
 
-/// Disk space limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
     /// Free space in the file system of the data directory below which publishers are blocked.
@@ -249,7 +234,6 @@ pub struct Security {
     pub loopback_users: Vec<String>,
     /// User for clients that log in with ANONYMOUS; `None` disables the mechanism.
     pub anonymous_user: Option<String>,
-    /// Certificate field that contains the user name.
     pub certificate_user: CertificateUser,
     /// OAuth 2.0 settings; `None` disables tokens.
     pub oauth2: Option<Oauth2>,
@@ -302,12 +286,10 @@ pub enum CertificateUser {
     Email,
 }
 
-/// Logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Logging {
     /// Filter for standard error, in the syntax of `tracing`.
     pub filter: String,
-    /// Format of a log line.
     pub format: LogFormat,
     /// Filter for log lines that are published to the exchange `amq.rabbitmq.log`.
     pub exchange: String,
@@ -382,7 +364,7 @@ impl Config {
             node: Node::read(&root.table("node"), cluster.as_ref())?,
             listener: Listener::read(&root.table("listener"))?,
             tls: TlsConfig::read(root)?,
-            proxy_protocol: ProxyProtocol::read(&root.table("proxy_protocol"))?,
+            trusted_proxies: root.table("proxy_protocol").parse_list("trusted", &IP_NETWORK)?,
             management: HttpConfig::read(&management)?,
             load_definitions: management.optional_text("load_definitions"),
             management_requests_per_user: management.number("requests_per_user", 1..=10_000)?,

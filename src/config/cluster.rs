@@ -36,13 +36,11 @@ pub struct ClusterConfig {
     pub groups: u16,
     /// Number of replicas of each replicated queue, limited by the number of nodes.
     pub replicas: u16,
-    /// How nodes authenticate to each other.
     pub security: PeerSecurity,
     /// Interval between Raft ticks.
     pub tick_ms: u64,
     /// Minimum election timeout, a multiple of `tick_ms`. The maximum is twice that.
     pub election_timeout_ms: u64,
-    /// Behaviour towards publishers while a majority of the nodes is missing.
     pub minority: Minority,
     /// Time without a leader before publishers are blocked or rejected.
     pub leader_timeout_ms: u64,
@@ -183,11 +181,8 @@ fn read_secret(section: &Section<'_>) -> Result<Option<Secret>, ConfigError> {
         _ => return Err(section.invalid("secret_file", "empty, because cluster.secret is set")),
     };
     if !SECRET_BYTES.contains(&secret.len()) {
-        return Err(section.invalid_as(
-            key,
-            &format!("a secret of {} bytes", secret.len()),
-            "8 to 1024 bytes",
-        ));
+        let found = format!("a secret of {} bytes", secret.len());
+        return Err(section.invalid_as(key, &found, "8 to 1024 bytes"));
     }
     Ok(Some(Secret(secret)))
 }

@@ -20,9 +20,7 @@ pub use checked::{
 };
 pub use cluster::{ClusterConfig, Minority, PeerSecurity, Secret, TlsFiles};
 pub use effective::{ConfigChange, EffectiveConfig};
-pub use network::{
-    CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, ProxyProtocol, TlsConfig, TlsVersion, Verify,
-};
+pub use network::{CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, TlsConfig, TlsVersion, Verify};
 pub use oauth2::{Oauth2, TokenKey};
 pub use overlay::Overlay;
 pub use values::ConfigError;

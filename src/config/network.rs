@@ -15,6 +15,11 @@ const HOST_NAME: TextForm<String> = TextForm {
     },
 };
 
+pub(super) const IP_NETWORK: TextForm<IpNetwork> = TextForm {
+    allowed: "IP addresses and networks such as \"10.0.0.1\" or \"10.0.0.0/8\"",
+    parse: IpNetwork::parse,
+};
+
 /// TLS for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
@@ -26,7 +31,6 @@ pub struct TlsConfig {
     pub certificates: Vec<NamedCertificate>,
     /// The CAs of client certificates.
     pub ca: Option<PathBuf>,
-    /// Whether clients must present a certificate.
     pub verify: Verify,
     /// The oldest accepted TLS version.
     pub min_version: TlsVersion,
@@ -83,7 +87,6 @@ impl CertificateFiles {
 pub struct NamedCertificate {
     /// Host names in lower case; a leading `*.` matches one label.
     pub names: Vec<String>,
-    /// The files of the certificate.
     pub files: CertificateFiles,
 }
 
@@ -107,20 +110,10 @@ pub enum Verify {
     Required,
 }
 
-/// A TLS version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsVersion {
-    /// TLS 1.2.
     Tls12,
-    /// TLS 1.3.
     Tls13,
-}
-
-/// Proxies that may set the client address with a PROXY header.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProxyProtocol {
-    /// Addresses of the trusted proxies.
-    pub trusted: Vec<IpNetwork>,
 }
 
 /// An IP address range.
@@ -147,21 +140,7 @@ impl HttpConfig {
     }
 }
 
-impl ProxyProtocol {
-    pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
-        let allowed = "IP addresses and networks such as \"10.0.0.1\" or \"10.0.0.0/8\"";
-        Ok(Self { trusted: section.parse_list("trusted", &TextForm { allowed, parse: IpNetwork::parse })? })
-    }
-
-    /// Returns whether a PROXY header from this address is trusted.
-    #[must_use]
-    pub fn is_trusted(&self, address: IpAddr) -> bool {
-        self.trusted.iter().any(|network| network.contains(address))
-    }
-}
-
 impl IpNetwork {
-    /// Returns whether the network contains the address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {

@@ -90,7 +90,7 @@ async fn prepare(
         tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
     }
     let mut endpoint = ClientEndpoint::new(peer, socket.local_addr().ok());
-    if shared.live_config.load().proxy_protocol.is_trusted(peer.ip()) {
+    if shared.live_config.load().trusted_proxies.iter().any(|proxies| proxies.contains(peer.ip())) {
         match proxy::read(&mut socket).await {
             Ok(forwarded) => {
                 if let Some((source, destination)) = forwarded {
