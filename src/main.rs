@@ -176,7 +176,6 @@ async fn serve(
     let status = format!("accepting clients on {}", config.listener.bind);
     systemd::ready(&status);
     let reload = Reload { server, effective, logging, tls };
-    let watchdog = systemd::Watchdog::new();
     loop {
         tokio::select! {
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
@@ -188,7 +187,7 @@ async fn serve(
                 systemd::ready(&status);
                 continue;
             }
-            () = watchdog.ping_due() => {
+            () = systemd::ping_due() => {
                 systemd::ping_watchdog();
                 continue;
             }

@@ -26,28 +26,14 @@ pub(crate) fn status(status: &str) {
 
 /// Reports that the shutdown has begun and how long it may take.
 pub(crate) fn stopping(at_most: Duration) {
-    let at_most_us = u32::try_from(at_most.as_micros()).unwrap_or(u32::MAX);
-    notify(&[
-        NotifyState::Stopping,
-        NotifyState::Status("stopping"),
-        NotifyState::ExtendTimeoutUsec(at_most_us),
-    ]);
+    notify(&[NotifyState::Stopping, NotifyState::Status("stopping"), extension(at_most)]);
 }
 
-/// The watchdog of the service manager, if enabled.
-pub(crate) struct Watchdog(Option<Duration>);
-
-impl Watchdog {
-    pub(crate) fn new() -> Self {
-        Self(sd_notify::watchdog_enabled().map(|deadline| deadline / 3))
-    }
-
-    /// Completes when the next ping is due. Never completes without a watchdog.
-    pub(crate) async fn ping_due(&self) {
-        match self.0 {
-            Some(interval) => tokio::time::sleep(interval).await,
-            None => std::future::pending().await,
-        }
+/// Completes when the next ping of the watchdog is due. Never completes without a watchdog.
+pub(crate) async fn ping_due() {
+    match sd_notify::watchdog_enabled() {
+        Some(deadline) => tokio::time::sleep(deadline / 3).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -58,17 +44,17 @@ pub(crate) async fn extend_start_timeout<T>(starting: impl Future<Output = T>) -
     loop {
         match tokio::time::timeout(START_EXTENSION_INTERVAL, starting.as_mut()).await {
             Ok(started) => return started,
-            Err(_) => {
-                let us = u32::try_from((START_EXTENSION_INTERVAL * 3).as_micros()).unwrap_or(u32::MAX);
-                notify(&[NotifyState::ExtendTimeoutUsec(us)]);
-            }
+            Err(_) => notify(&[extension(START_EXTENSION_INTERVAL * 3)]),
         }
     }
 }
 
-/// Sends a watchdog ping.
 pub(crate) fn ping_watchdog() {
     notify(&[NotifyState::Watchdog]);
+}
+
+fn extension(time: Duration) -> NotifyState<'static> {
+    NotifyState::ExtendTimeoutUsec(u32::try_from(time.as_micros()).unwrap_or(u32::MAX))
 }
 
 fn notify(states: &[NotifyState<'_>]) {
