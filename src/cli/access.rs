@@ -2,6 +2,7 @@
 //! variables, which override `~/.config/warren/cli.toml`.
 
 use std::fmt::Display;
+use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -11,7 +12,7 @@ use warren::config::Config;
 use warren::node::control_socket_path;
 
 use super::error::CliError;
-use super::http::encode_segment;
+use super::http::{ApiClient, encode_segment};
 use crate::settings;
 
 const DEFAULT_NODE: &str = "http://127.0.0.1:15672";
@@ -19,7 +20,7 @@ const DEFAULT_USER: &str = "guest";
 
 /// Options that all commands share. No other argument may have the same field name, because clap identifies
 /// arguments by field name.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Debug)]
 #[command(next_help_heading = "Node and output")]
 pub(crate) struct Access {
     /// HTTP address of the node [env: WARREN_NODE] [default: http://127.0.0.1:15672]
@@ -48,14 +49,13 @@ pub(crate) struct Access {
     pub(crate) output: Output,
     /// Do not ask for confirmation
     #[arg(long, short = 'y', global = true)]
-    pub(crate) yes: bool,
+    yes: bool,
 }
 
 /// Output format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
     /// For people; tables fit the terminal
-    #[default]
     Text,
     /// JSON
     Json,
@@ -75,7 +75,6 @@ struct ConfigFile {
 }
 
 /// The address of a node and the credentials to use.
-#[derive(Clone, Debug)]
 pub(crate) struct Target {
     /// The URL, or the path of the socket.
     pub(crate) node: String,
@@ -119,6 +118,25 @@ impl VhostAccess {
 }
 
 impl Access {
+    pub(crate) fn client(&self) -> Result<ApiClient, CliError> {
+        self.target().map(ApiClient::new)
+    }
+
+    /// Asks for confirmation if standard input is a terminal.
+    pub(crate) fn confirm(&self, what: &str) -> Result<(), CliError> {
+        if self.yes || !std::io::stdin().is_terminal() {
+            return Ok(());
+        }
+        let mut err = std::io::stderr();
+        let _ = write!(err, "Really {what}? [y/N] ").and_then(|()| err.flush());
+        let mut line = String::new();
+        let read = std::io::stdin().read_line(&mut line);
+        if read.is_ok() && ["y", "yes"].contains(&line.trim().to_ascii_lowercase().as_str()) {
+            return Ok(());
+        }
+        Err(CliError::usage("cancelled; use --yes to skip this question"))
+    }
+
     /// Returns the configuration of the node on this machine.
     pub(super) fn node_config(&self) -> Result<Config, CliError> {
         let mut config = settings::for_file(self.config_file.as_deref()).map_err(CliError::usage)?;

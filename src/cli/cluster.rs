@@ -7,8 +7,11 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use warren::node::{ClusterStatus, join_cluster};
 
+use super::access::{Access, Output};
 use super::cluster_table::status_text;
-use super::{Access, ApiClient, CliError, Output, confirm, print_line, print_result, terminal_width};
+use super::error::CliError;
+use super::http::ApiClient;
+use super::output::{print_line, print_result, terminal_width};
 
 /// Interval for checking whether a leaving node has left.
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,11 +93,10 @@ enum ClusterCommand {
 }
 
 pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), CliError> {
-    let client = || access.target().map(ApiClient::new);
-    let send = |command, body| send(&client()?, command, &body);
+    let send = |command, body| send(&access.client()?, command, &body);
     let text = match command {
         ClusterCommand::Status { queues, wait, nodes } => {
-            let client = client()?;
+            let client = access.client()?;
             if let Some(seconds) = wait {
                 wait_until_in_sync(&client, Duration::from_secs(seconds), nodes)?;
             }
@@ -108,22 +110,22 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
         }
         ClusterCommand::Leave { node, force, no_wait } => {
             let name = node.as_deref().unwrap_or("the connected node");
-            confirm(&access, &format!("remove {name} from the cluster"))?;
-            leave(&client()?, node.as_deref(), force, no_wait)?
+            access.confirm(&format!("remove {name} from the cluster"))?;
+            leave(&access.client()?, node.as_deref(), force, no_wait)?
         }
         ClusterCommand::Forget { node } => {
-            confirm(&access, &format!("remove {node} from the cluster permanently"))?;
+            access.confirm(&format!("remove {node} from the cluster permanently"))?;
             send("forget", json!({"node": node}))?
         }
         ClusterCommand::ContinueAlone => {
             let loss = "remove all other nodes, and lose everything that the connected node did not receive";
-            confirm(&access, loss)?;
+            access.confirm(loss)?;
             send("continue-alone", json!({}))?
         }
         ClusterCommand::Transfer { group, node } => send("transfer", json!({"group": group, "node": node}))?,
         ClusterCommand::Rebalance => send("rebalance", json!({}))?,
         ClusterCommand::FinalizeUpgrade => {
-            confirm(&access, "finalize the upgrade, so that no node can return to the previous release")?;
+            access.confirm("finalize the upgrade, so that no node can return to the previous release")?;
             send("finalize-upgrade", json!({}))?
         }
         ClusterCommand::Drain { node, end } => send("drain", json!({"node": node, "on": !end}))?,

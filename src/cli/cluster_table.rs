@@ -2,7 +2,8 @@
 
 use warren::node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
 
-use super::{Output, text_table};
+use super::access::Output;
+use super::output::text_table;
 
 const NODE_COLUMNS: [&str; 8] =
     ["node", "name", "state", "leaders", "replicas", "address", "client address", "version"];

@@ -174,7 +174,7 @@ impl DestinationType {
 }
 
 pub(crate) fn run(Declare { object, scope }: Declare) -> Result<(), CliError> {
-    let node = ApiClient::new(scope.access.target()?);
+    let node = scope.access.client()?;
     let request = request(&node, object, &scope)?;
     let is_new = node.create(request.method, &request.path, &request.body)?;
     print_result(if is_new { &request.created } else { &request.updated }, scope.access.output);

@@ -73,7 +73,7 @@ pub(crate) struct Import {
 }
 
 pub(crate) fn export(export: &Export) -> Result<(), CliError> {
-    let node = ApiClient::new(export.access.target()?);
+    let node = export.access.client()?;
     let mut file = node.get(&definitions_path(export.vhost.as_deref()))?;
     let mut warnings = Vec::new();
     if let Some(Importer::Rabbitmq) = export.importer {
@@ -186,7 +186,7 @@ pub(crate) fn import(import: &Import) -> Result<(), CliError> {
     // Some editors start a file with a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let file: Value = serde_json::from_str(text).map_err(|error| failed(&error))?;
-    let node = ApiClient::new(import.access.target()?);
+    let node = import.access.client()?;
     let (report, result) = send_import(&node, &file, import.vhost.as_deref(), import.dry_run)?;
     print_report(&report, import);
     result

@@ -1,7 +1,5 @@
 //! `warren delete`, `purge`, `pause`, `resume` and `close`. Destructive commands ask for confirmation.
 
-use std::io::{IsTerminal, Write};
-
 use clap::{Args, Subcommand};
 
 use super::access::{Access, VhostAccess};
@@ -101,7 +99,7 @@ enum CloseTarget {
 }
 
 pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
-    let node = ApiClient::new(scope.access.target()?);
+    let node = scope.access.client()?;
     let in_vhost = |path: &str, kind: &str, name: &str| (scope.path(path, name), scope.describe(kind, name));
     let (path, text) = match object {
         ObjectRef::Queue { name, if_empty, if_unused } => {
@@ -142,7 +140,7 @@ pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
             (format!("global-parameters/{}", encode_segment(&name)), format!("global parameter '{name}'"))
         }
     };
-    confirm(&scope.access, &format!("delete {text}"))?;
+    scope.access.confirm(&format!("delete {text}"))?;
     node.call("DELETE", &path, None)?;
     print_result(&format!("deleted {text}"), scope.access.output);
     Ok(())
@@ -158,7 +156,7 @@ fn unbind(node: &ApiClient, access: &Access, path: &str, names: [&String; 3]) ->
         let text = format!("no binding from '{source}' to '{destination}' with the key '{key}'");
         return Err(CliError::new(CliError::NOT_FOUND, text));
     }
-    confirm(access, &format!("delete {} binding(s) from '{source}' to '{destination}'", matching.len()))?;
+    access.confirm(&format!("delete {} binding(s) from '{source}' to '{destination}'", matching.len()))?;
     for binding in matching {
         let name = field(binding, "properties_key").as_str().unwrap_or("~");
         node.call("DELETE", &format!("{path}/{}", encode_segment(name)), None)?;
@@ -171,8 +169,8 @@ fn unbind(node: &ApiClient, access: &Access, path: &str, names: [&String; 3]) ->
 }
 
 pub(crate) fn purge(QueueArgs { queue, scope }: &QueueArgs) -> Result<(), CliError> {
-    let (node, text) = (ApiClient::new(scope.access.target()?), scope.describe("queue", queue));
-    confirm(&scope.access, &format!("delete all ready messages of {text}"))?;
+    let (node, text) = (scope.access.client()?, scope.describe("queue", queue));
+    scope.access.confirm(&format!("delete all ready messages of {text}"))?;
     node.call("DELETE", &format!("{}/contents", scope.path("queues", queue)), None)?;
     print_result(&format!("purged {text}"), scope.access.output);
     Ok(())
@@ -187,7 +185,7 @@ pub(crate) fn resume(queue: &QueueArgs) -> Result<(), CliError> {
 }
 
 fn change_state(QueueArgs { queue, scope }: &QueueArgs, what: &str, outcome: &str) -> Result<(), CliError> {
-    let node = ApiClient::new(scope.access.target()?);
+    let node = scope.access.client()?;
     node.call("PUT", &format!("{}/{what}", scope.path("queues", queue)), None)?;
     print_result(&format!("{} {outcome}", scope.describe("queue", queue)), scope.access.output);
     Ok(())
@@ -195,24 +193,9 @@ fn change_state(QueueArgs { queue, scope }: &QueueArgs, what: &str, outcome: &st
 
 pub(crate) fn close(close: &Close) -> Result<(), CliError> {
     let Close { target: CloseTarget::Connection { name, reason }, access } = close;
-    let node = ApiClient::new(access.target()?);
-    confirm(access, &format!("close connection '{name}'"))?;
+    let node = access.client()?;
+    access.confirm(&format!("close connection '{name}'"))?;
     node.delete_with_reason(&format!("connections/{}", encode_segment(name)), reason)?;
     print_result(&format!("closed connection '{name}'"), access.output);
     Ok(())
-}
-
-/// Asks for confirmation if standard input is a terminal.
-pub(crate) fn confirm(access: &Access, what: &str) -> Result<(), CliError> {
-    if access.yes || !std::io::stdin().is_terminal() {
-        return Ok(());
-    }
-    let mut err = std::io::stderr();
-    let _ = write!(err, "Really {what}? [y/N] ").and_then(|()| err.flush());
-    let mut line = String::new();
-    let read = std::io::stdin().read_line(&mut line);
-    if read.is_ok() && ["y", "yes"].contains(&line.trim().to_ascii_lowercase().as_str()) {
-        return Ok(());
-    }
-    Err(CliError::usage("cancelled; use --yes to skip this question"))
 }

@@ -105,7 +105,7 @@ impl ObjectKind {
 }
 
 pub(crate) fn run(list: &List) -> Result<(), CliError> {
-    let node = ApiClient::new(list.access.target()?);
+    let node = list.access.client()?;
     let (path, has_vhost, has_pages, default_columns) = list.kind.endpoint();
     let mut rows = match (list.kind, &list.vhost) {
         (ObjectKind::Limits, _) => limits(&node)?,

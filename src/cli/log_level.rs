@@ -5,7 +5,6 @@ use serde_json::{Map, Value};
 
 use super::access::Access;
 use super::error::CliError;
-use super::http::ApiClient;
 use super::output::{cell_text, field, print_object};
 
 /// Shows or changes the log filter of a running node.
@@ -21,7 +20,7 @@ pub(crate) struct LogLevel {
 }
 
 pub(crate) fn run(args: &LogLevel) -> Result<(), CliError> {
-    let node = ApiClient::new(args.access.target()?);
+    let node = args.access.client()?;
     let filters = [("filter", &args.filter), ("exchange", &args.exchange)].into_iter();
     let filters = filters.filter_map(|(name, value)| Some((name.to_owned(), value.clone()?.into())));
     let filters: Map<String, Value> = filters.collect();

@@ -11,9 +11,8 @@ use serde_json::{Map, Value, json};
 
 use super::access::{Access, Output, VhostAccess};
 use super::declare::property;
-use super::delete::confirm;
 use super::error::CliError;
-use super::http::{ApiClient, encode_segment};
+use super::http::encode_segment;
 use super::output::{cell_text, field, print_json, print_line, print_list, print_result};
 
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -159,7 +158,7 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
         "properties": properties, "routing_key": key, "payload": STANDARD.encode(&bytes),
         "payload_encoding": "base64",
     });
-    let node = ApiClient::new(access.target()?);
+    let node = access.client()?;
     // The API path of the default exchange needs a name.
     let name = if exchange.is_empty() { "amq.default" } else { &exchange };
     let path = format!("{}/publish", scope.path("exchanges", name));
@@ -177,7 +176,7 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
 }
 
 pub(crate) fn get(get: &Get) -> Result<(), CliError> {
-    let node = ApiClient::new(get.scope.access.target()?);
+    let node = get.scope.access.client()?;
     let mode = if get.ack { "ack_requeue_false" } else { "ack_requeue_true" };
     let body = json!({"count": get.count, "ackmode": mode, "encoding": "auto"});
     let path = format!("{}/get", get.scope.path("queues", &get.queue));
@@ -188,7 +187,7 @@ pub(crate) fn get(get: &Get) -> Result<(), CliError> {
 }
 
 pub(crate) fn peek(peek: &Peek) -> Result<(), CliError> {
-    let node = ApiClient::new(peek.scope.access.target()?);
+    let node = peek.scope.access.client()?;
     let queue = peek.scope.path("queues", &peek.queue);
     let response = node.get(&format!("{queue}/messages?count={}&offset={}", peek.count, peek.offset))?;
     let columns = ["id", "state", "exchange", "routing_key", "payload", "redelivered", "delivery_count"];
@@ -238,9 +237,9 @@ pub(crate) fn run_job(
     access: &Access,
 ) -> Result<(), CliError> {
     if !job.dry_run {
-        confirm(access, what)?;
+        access.confirm(what)?;
     }
-    let node = ApiClient::new(access.target()?);
+    let node = access.client()?;
     body["filter"]["routing_key"] = json!(job.routing_key);
     body["filter"]["text"] = json!(job.text);
     if let Some(id) = &job.message_id {

@@ -28,11 +28,8 @@ mod waiting;
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
 
-pub(crate) use access::{Access, Output};
-pub(crate) use delete::confirm;
 pub(crate) use error::{CliError, EXIT_CODES};
-pub(crate) use http::ApiClient;
-pub(crate) use output::{print_line, print_result, terminal_width, text_table};
+pub(crate) use output::print_line;
 
 /// Commands for a running node.
 #[derive(Debug, Subcommand)]

@@ -4,9 +4,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::access::VhostAccess;
-use super::delete::confirm;
 use super::error::CliError;
-use super::http::{ApiClient, encode_segment};
+use super::http::encode_segment;
 use super::output::{print_list, print_result};
 
 #[derive(Args, Debug)]
@@ -49,7 +48,7 @@ pub(crate) struct Producers {
 }
 
 pub(crate) fn offsets(Offsets { command, scope }: &Offsets) -> Result<(), CliError> {
-    let (node, output) = (ApiClient::new(scope.access.target()?), scope.access.output);
+    let (node, output) = (scope.access.client()?, scope.access.output);
     let all = |stream| format!("{}/offsets", scope.path("queues", stream));
     let one = |stream, name| format!("{}/{}", all(stream), encode_segment(name));
     match command {
@@ -62,14 +61,14 @@ pub(crate) fn offsets(Offsets { command, scope }: &Offsets) -> Result<(), CliErr
         }
         OffsetCommand::Set { stream, name, offset } => {
             let what = format!("set offset '{name}' of stream '{stream}' to {offset}");
-            confirm(&scope.access, &what)?;
+            scope.access.confirm(&what)?;
             node.call("PUT", &one(stream, name), Some(&json!({"offset": offset})))
                 .map_err(|error| scope.missing(&format!("stream '{stream}'"), error))?;
             print_result(&what, output);
         }
         OffsetCommand::Delete { stream, name } => {
             let object = format!("offset '{name}' of stream '{stream}'");
-            confirm(&scope.access, &format!("delete {object}"))?;
+            scope.access.confirm(&format!("delete {object}"))?;
             node.call("DELETE", &one(stream, name), None).map_err(|error| scope.missing(&object, error))?;
             print_result(&format!("deleted {object}"), output);
         }
@@ -78,7 +77,7 @@ pub(crate) fn offsets(Offsets { command, scope }: &Offsets) -> Result<(), CliErr
 }
 
 pub(crate) fn producers(Producers { queue, name, forget, count, scope }: &Producers) -> Result<(), CliError> {
-    let (node, output) = (ApiClient::new(scope.access.target()?), scope.access.output);
+    let (node, output) = (scope.access.client()?, scope.access.output);
     let all = format!("{}/producers", scope.path("queues", queue));
     let columns = [
         "name",
@@ -98,7 +97,7 @@ pub(crate) fn producers(Producers { queue, name, forget, count, scope }: &Produc
         (format!("{all}/{}", encode_segment(name)), format!("producer '{name}' of queue '{queue}'"));
     let call = |method| node.call(method, &path, None).map_err(|error| scope.missing(&object, error));
     if *forget {
-        confirm(&scope.access, &format!("forget {object}"))?;
+        scope.access.confirm(&format!("forget {object}"))?;
         call("DELETE")?;
         print_result(&format!("forgot {object}"), output);
     } else {

@@ -28,7 +28,7 @@ pub(crate) struct Health {
 const DEFAULT_CHECKS: [&str; 4] = ["alarms", "virtual-hosts", "node-is-quorum-critical", "is-in-service"];
 
 pub(crate) fn status(status: &Status) -> Result<(), CliError> {
-    let node = ApiClient::new(status.access.target()?);
+    let node = status.access.client()?;
     let overview = node.get("overview")?;
     let get = |path: &str| cell_text(field(&overview, path));
     let mut pairs = vec![("address", node.address().to_owned())];
@@ -73,7 +73,7 @@ fn alarm_names(response: &Value) -> String {
 }
 
 pub(crate) fn health(health: &Health) -> Result<(), CliError> {
-    let node = ApiClient::new(health.access.target()?);
+    let node = health.access.client()?;
     let defaults = || DEFAULT_CHECKS.iter().map(|check| (*check).to_owned()).collect();
     let checks: Vec<String> = if health.checks.is_empty() { defaults() } else { health.checks.clone() };
     let mut results = Vec::new();

@@ -4,9 +4,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::access::{Output, VhostAccess};
-use super::delete::confirm;
 use super::error::CliError;
-use super::http::{ApiClient, encode_segment};
+use super::http::encode_segment;
 use super::messages::{JobArgs, run_job};
 use super::output::{field, print_list, print_result, print_warning};
 
@@ -126,10 +125,10 @@ pub(crate) fn transactions(Transactions { command, scope }: &Transactions) -> Re
     };
     let object = format!("transaction '{id}' of exchange '{exchange}'");
     if let Some(verb) = question {
-        confirm(&scope.access, &format!("{verb} {object}"))?;
+        scope.access.confirm(&format!("{verb} {object}"))?;
     }
     let path = format!("{}/transactions/{}/{action}", scope.path("exchanges", exchange), encode_segment(id));
-    let node = ApiClient::new(scope.access.target()?);
+    let node = scope.access.client()?;
     node.call("POST", &path, Some(&json!({}))).map_err(|error| scope.missing(&object, error))?;
     print_result(&format!("{result} {object}"), scope.access.output);
     Ok(())
@@ -139,7 +138,7 @@ fn fetch_page(scope: &VhostAccess, page: &PageArgs, subject: &str, query: &str) 
     let PageArgs { exchange, count, offset } = page;
     let path =
         format!("{}/{subject}?count={count}&offset={offset}{query}", scope.path("exchanges", exchange));
-    let response = ApiClient::new(scope.access.target()?).get(&path)?;
+    let response = scope.access.client()?.get(&path)?;
     if field(&response, "timed_out") == true {
         print_warning("the list is incomplete: the search has reached its time limit");
     } else if scope.access.output == Output::Text && !field(&response, "next").is_null() {
