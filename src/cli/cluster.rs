@@ -11,7 +11,7 @@ use super::access::{Access, Output};
 use super::cluster_table::status_text;
 use super::error::CliError;
 use super::http::ApiClient;
-use super::output::{print_line, print_result, terminal_width};
+use super::output::{print_json, print_line, print_result, terminal_width};
 
 /// Interval for checking whether a leaving node has left.
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,7 +100,11 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
             if let Some(seconds) = wait {
                 wait_until_in_sync(&client, Duration::from_secs(seconds), nodes)?;
             }
-            print_status(&status(&client, queues)?, access.output);
+            let status = status(&client, queues)?;
+            match access.output {
+                Output::Json => print_json(&status),
+                output => print_line(&status_text(&status, output, terminal_width())),
+            }
             return Ok(());
         }
         ClusterCommand::Join { seed } => {
@@ -147,13 +151,6 @@ fn status(client: &ApiClient, queues: bool) -> Result<ClusterStatus, CliError> {
 
 fn unexpected_reply() -> CliError {
     CliError::usage("unexpected reply: the node runs another version of Warren")
-}
-
-fn print_status(status: &ClusterStatus, output: Output) {
-    match output {
-        Output::Json => print_line(&serde_json::to_string_pretty(status).unwrap_or_default()),
-        Output::Text | Output::Tsv => print_line(&status_text(status, output, terminal_width())),
-    }
 }
 
 fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Result<(), CliError> {

@@ -1,6 +1,6 @@
 //! The output of `warren cluster status` as text.
 
-use warren::node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
+use warren::node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview};
 
 use super::access::Output;
 use super::output::text_table;
@@ -37,7 +37,7 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
     let groups: Vec<_> = status.groups.iter().map(|group| group_cells(status, group).to_vec()).collect();
     let mut sections = vec![(NODE_COLUMNS.as_slice(), nodes), (GROUP_COLUMNS.as_slice(), groups)];
     if !status.queues.is_empty() {
-        let row = |queue: &warren::node::QueueOverview| {
+        let row = |queue: &QueueOverview| {
             let unknown = GroupOverview { group: queue.group, ..GroupOverview::default() };
             let group = status.groups.iter().find(|group| group.group == queue.group).unwrap_or(&unknown);
             let [group, leader, _, in_sync, lag, _, members] = group_cells(status, group);
@@ -49,7 +49,12 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
         if at > 0 {
             lines.push(String::new());
         }
-        lines.extend(section_lines(columns, rows, output, width));
+        if output == Output::Text {
+            lines.extend(text_table(columns, rows, width, true).lines);
+        } else {
+            lines.push(columns.join("\t"));
+            lines.extend(rows.iter().map(|row| row.join("\t")));
+        }
     }
     lines.join("\n")
 }
@@ -66,19 +71,6 @@ fn version_line(status: &ClusterStatus) -> String {
         }
         (Err(problem), _) => format!("{line} ({problem})"),
     }
-}
-
-fn section_lines(
-    columns: &[&str],
-    rows: &[Vec<String>],
-    output: Output,
-    width: Option<usize>,
-) -> Vec<String> {
-    let columns: Vec<_> = columns.iter().map(|column| (*column).to_owned()).collect();
-    if output == Output::Text {
-        return text_table(&columns, rows, width, true).lines;
-    }
-    std::iter::once(&columns).chain(rows).map(|row| row.join("\t")).collect()
 }
 
 /// Returns the row of a node. While a group has no leader, its members are unknown, so a count of 0 replicas
@@ -139,7 +131,6 @@ fn or_dash(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use warren::node::QueueOverview;
 
     fn status() -> ClusterStatus {
         let node = |node: u16, is_up| NodeStatus {

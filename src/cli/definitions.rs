@@ -13,7 +13,7 @@ use warren::protocol::uri::HIDDEN_PASSWORD;
 use super::access::{Access, Output};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment, reason};
-use super::output::{cell_text, field, print_json, print_line, print_warning};
+use super::output::{cell_text, field_text, items, print_json, print_line, print_warning};
 
 /// Value of `hashing_algorithm` for password hashes created by Warren.
 const WARREN_HASHES: &str = "argon2";
@@ -100,9 +100,9 @@ pub(crate) fn export(export: &Export) -> Result<(), CliError> {
 /// Returns a warning about users with Warren's password hashes. RabbitMQ imports them without an error, but
 /// cannot check the hashes, so these users could not log in.
 fn hash_warning(file: &Value) -> Option<String> {
-    let users = field(file, "users").as_array().into_iter().flatten();
-    let ours = users.filter(|user| field(user, "hashing_algorithm") == WARREN_HASHES);
-    let names: Vec<_> = ours.map(|user| cell_text(field(user, "name"))).collect();
+    let users = items(&file["users"]).iter();
+    let ours = users.filter(|user| user["hashing_algorithm"] == WARREN_HASHES);
+    let names: Vec<_> = ours.map(|user| field_text(user, "name")).collect();
     (!names.is_empty()).then(|| {
         format!(
             "for RabbitMQ, these users need new passwords after the import (rabbitmqctl change_password USER), because it \
@@ -114,10 +114,10 @@ fn hash_warning(file: &Value) -> Option<String> {
 
 /// Returns a warning about shovels that another broker cannot run, because their passwords are hidden.
 fn shovel_warning(file: &Value) -> Option<String> {
-    let parameters = field(file, "parameters").as_array().into_iter().flatten();
+    let parameters = items(&file["parameters"]).iter();
     let hidden =
         parameters.filter(|parameter| parameter.to_string().contains(&format!(":{HIDDEN_PASSWORD}@")));
-    let names = hidden.map(|shovel| cell_text(field(shovel, "name"))).collect::<Vec<_>>().join(", ");
+    let names = hidden.map(|shovel| field_text(shovel, "name")).collect::<Vec<_>>().join(", ");
     (!names.is_empty()).then(|| {
         format!("for another broker, replace {HIDDEN_PASSWORD} by the passwords of these shovels: {names}")
     })
@@ -139,24 +139,22 @@ fn replace_hash(file: &mut Value, name: &str, password: &str) -> Result<(), CliE
 
 /// Returns warnings about objects that RabbitMQ refuses or only partly supports. Its import stops at refused ones.
 fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
-    let objects = |section, is_refused: &dyn Fn(&Value) -> bool| {
-        let all = field(file, section).as_array().into_iter().flatten();
+    let objects = |section: &str, is_refused: &dyn Fn(&Value) -> bool| {
+        let all = items(&file[section]).iter();
         let name = |object: &Value| {
             let vhost = object.get("vhost").map(|vhost| format!(" in vhost '{}'", cell_text(vhost)));
-            format!("'{}'{}", cell_text(field(object, "name")), vhost.unwrap_or_default())
+            format!("'{}'{}", field_text(object, "name"), vhost.unwrap_or_default())
         };
         all.filter(|object| is_refused(object)).map(name).collect::<Vec<_>>().join(", ")
     };
     let plugins = EXCHANGE_PLUGINS.iter().map(|(kind, plugin)| {
-        let exchanges = objects("exchanges", &|exchange| field(exchange, "type") == kind);
+        let exchanges = objects("exchanges", &|exchange| exchange["type"] == *kind);
         (format!("exchanges of the type {kind} only with the plugin {plugin}"), exchanges)
     });
-    let has = |object: &Value, section, prefix: &str| {
-        let names = field(object, section).as_object().into_iter().flat_map(|map| map.keys());
-        names.into_iter().any(|name| name.starts_with(prefix))
+    let has = |object: &Value, section: &str, prefix: &str| {
+        object[section].as_object().is_some_and(|map| map.keys().any(|name| name.starts_with(prefix)))
     };
-    let has_limit =
-        |queue: &Value| field(queue, "type") == "classic" && has(queue, "arguments", "x-delivery-limit");
+    let has_limit = |queue: &Value| queue["type"] == "classic" && has(queue, "arguments", "x-delivery-limit");
     let retries = |queue: &Value| has(queue, "arguments", "x-delayed-retry-");
     let sets_retries = |policy: &Value| has(policy, "definition", "delayed-retry-");
     let has_own = |object: &Value| OWN_KEYS.iter().any(|key| has(object, "arguments", &format!("x-{key}")));
@@ -221,9 +219,9 @@ fn print_report(report: &Value, import: &Import) {
         print_json(report);
         return;
     }
-    let objects = field(report, "objects").as_array().map(Vec::as_slice).unwrap_or_default();
+    let objects = items(&report["objects"]);
     for object in objects.iter().filter(|object| import.all || object.get("reason").is_some()) {
-        let parts = ["outcome", "kind", "vhost", "name", "reason"].map(|part| cell_text(field(object, part)));
+        let parts = ["outcome", "kind", "vhost", "name", "reason"].map(|part| field_text(object, part));
         let [outcome, kind, vhost, name, reason] = parts;
         if import.access.output == Output::Tsv {
             print_line(&[outcome, kind, vhost, name, reason].join("\t"));
@@ -234,7 +232,7 @@ fn print_report(report: &Value, import: &Import) {
         print_line(&format!("{outcome:9}  {kind} '{name}'{vhost_text}{reason_text}"));
     }
     if import.access.output == Output::Text {
-        let counts = field(report, "counts").as_object().into_iter().flatten();
+        let counts = report["counts"].as_object().into_iter().flatten();
         let counts: Vec<_> = counts.map(|(name, count)| format!("{count} {name}")).collect();
         let prefix = if import.dry_run { "dry run, nothing was changed: " } else { "" };
         print_line(&format!("{prefix}{}", counts.join(", ")));

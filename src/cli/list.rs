@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::access::Access;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::{cell_text, field, print_rows};
+use super::output::{cell_text, field, field_text, print_rows};
 
 const PAGE_SIZE: usize = 500;
 
@@ -131,8 +131,8 @@ pub(crate) fn run(list: &List) -> Result<(), CliError> {
         });
     }
     let is_selected = !list.columns.is_empty();
-    let default_columns = || default_columns.split(',').map(str::to_owned).collect();
-    let columns: Vec<String> = if is_selected { list.columns.clone() } else { default_columns() };
+    let selected = || list.columns.iter().map(String::as_str).collect();
+    let columns: Vec<_> = if is_selected { selected() } else { default_columns.split(',').collect() };
     print_rows(&rows, &columns, is_selected, list.access.output);
     Ok(())
 }
@@ -179,7 +179,7 @@ type RowFilter = Box<dyn Fn(&Value) -> bool>;
 fn row_filter(filter: &str) -> Result<RowFilter, CliError> {
     if let Some((column, expected)) = filter.split_once('=') {
         let (column, expected) = (column.to_owned(), expected.to_owned());
-        return Ok(Box::new(move |row| cell_text(field(row, &column)) == expected));
+        return Ok(Box::new(move |row| field_text(row, &column) == expected));
     }
     let regex =
         Regex::new(filter).map_err(|error| CliError::usage(format!("--filter '{filter}': {error}")))?;

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use super::access::Access;
 use super::error::CliError;
-use super::output::{cell_text, field, print_object};
+use super::output::{field_text, print_object};
 
 /// Shows or changes the log filter of a running node.
 #[derive(Args, Debug)]
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &LogLevel) -> Result<(), CliError> {
     } else {
         node.call("PUT", "log-level", Some(&Value::Object(filters)))?
     };
-    let pairs = ["node", "filter", "exchange"].map(|name| (name, cell_text(field(&response, name))));
+    let pairs = ["node", "filter", "exchange"].map(|name| (name, field_text(&response, name)));
     print_object(&pairs, &response, args.access.output);
     Ok(())
 }

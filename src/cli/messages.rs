@@ -13,7 +13,7 @@ use super::access::{Access, Output, VhostAccess};
 use super::declare::property;
 use super::error::CliError;
 use super::http::encode_segment;
-use super::output::{cell_text, field, print_json, print_line, print_list, print_result};
+use super::output::{field, field_text, print_json, print_line, print_list, print_result};
 
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const JOB_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -153,9 +153,8 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
             bytes
         }
     };
-    let properties: Map<_, _> = properties.into_iter().collect();
     let body = json!({
-        "properties": properties, "routing_key": key, "payload": STANDARD.encode(&bytes),
+        "properties": Map::from_iter(properties), "routing_key": key, "payload": STANDARD.encode(&bytes),
         "payload_encoding": "base64",
     });
     let node = access.client()?;
@@ -166,7 +165,7 @@ pub(crate) fn publish(publish: Publish) -> Result<(), CliError> {
     if access.output == Output::Json {
         print_json(&response);
     }
-    if response.get("routed") == Some(&Value::Bool(false)) {
+    if response["routed"] == false {
         let text =
             format!("not routed to any queue of vhost '{vhost}': exchange '{exchange}', routing key '{key}'");
         return Err(CliError::new(CliError::NOT_FOUND, text));
@@ -182,7 +181,7 @@ pub(crate) fn get(get: &Get) -> Result<(), CliError> {
     let path = format!("{}/get", get.scope.path("queues", &get.queue));
     let response = node.call("POST", &path, Some(&body))?;
     let columns = ["exchange", "routing_key", "payload", "redelivered", "message_count"];
-    print_list(response, &columns, get.scope.access.output);
+    print_list(&response, &columns, get.scope.access.output);
     Ok(())
 }
 
@@ -191,7 +190,7 @@ pub(crate) fn peek(peek: &Peek) -> Result<(), CliError> {
     let queue = peek.scope.path("queues", &peek.queue);
     let response = node.get(&format!("{queue}/messages?count={}&offset={}", peek.count, peek.offset))?;
     let columns = ["id", "state", "exchange", "routing_key", "payload", "redelivered", "delivery_count"];
-    print_list(field(&response, "messages").clone(), &columns, peek.scope.access.output);
+    print_list(&response["messages"], &columns, peek.scope.access.output);
     Ok(())
 }
 
@@ -249,7 +248,7 @@ pub(crate) fn run_job(
     body["limit"] = json!(job.limit);
     body["rate"] = json!(job.rate);
     let mut state = node.call("POST", path, Some(&body))?;
-    let id = cell_text(field(&state, "id"));
+    let id = field_text(&state, "id");
     let started = Instant::now();
     while !job.no_wait && field(&state, "state") == "running" && started.elapsed() < JOB_WAIT_MAX {
         std::thread::sleep(JOB_POLL_INTERVAL);
@@ -258,7 +257,7 @@ pub(crate) fn run_job(
     if access.output == Output::Json {
         print_json(&state);
     } else {
-        let value = |name: &str| cell_text(field(&state, name));
+        let value = |name: &str| field_text(&state, name);
         let (matched, done, failed) = (value("matched"), value("done"), value("failed"));
         let result = match matched.as_str() {
             "0" => "no message matches".to_owned(),
@@ -267,7 +266,7 @@ pub(crate) fn run_job(
         };
         print_line(&format!("job {id} {}: {result}", value("state")));
     }
-    let reason = cell_text(field(&state, "reason"));
+    let reason = field_text(&state, "reason");
     if field(&state, "state") == "failed" {
         return Err(CliError::new(CliError::REJECTED, format!("{what}: {reason}")));
     }

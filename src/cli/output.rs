@@ -3,7 +3,8 @@
 use std::io::{IsTerminal, Write};
 use std::process::{Command, Stdio};
 
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::access::Output;
 
@@ -25,7 +26,7 @@ const NAME_COLUMNS: [&str; 10] = [
 ];
 
 /// A table as text.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct TextTable {
     /// The header and the rows.
     pub(crate) lines: Vec<String>,
@@ -34,33 +35,31 @@ pub(crate) struct TextTable {
 }
 
 /// Prints objects with these columns. JSON contains all fields unless the user has selected columns.
-pub(crate) fn print_rows(rows: &[Value], columns: &[String], is_selected: bool, output: Output) {
+pub(crate) fn print_rows(rows: &[Value], columns: &[&str], is_selected: bool, output: Output) {
     match output {
         Output::Json if is_selected => {
             let selected = |row: &Value| -> Value {
-                let fields = columns.iter().map(|column| (column.clone(), field(row, column).clone()));
-                Value::Object(fields.collect::<Map<_, _>>())
+                columns.iter().map(|&column| (column, field(row, column).clone())).collect()
             };
-            print_json(&Value::Array(rows.iter().map(selected).collect()));
+            print_json(&rows.iter().map(selected).collect::<Value>());
         }
-        Output::Json => print_json(&Value::Array(rows.to_vec())),
+        Output::Json => print_json(&rows),
         Output::Tsv => {
             print_line(&columns.join("\t"));
             for row in rows {
-                let cells: Vec<_> =
-                    columns.iter().map(|column| escaped(&cell_text(field(row, column)))).collect();
+                let cells: Vec<_> = columns.iter().map(|column| escaped(&field_text(row, column))).collect();
                 print_line(&cells.join("\t"));
             }
         }
         Output::Text => {
-            let cells = |row: &Value| columns.iter().map(|column| cell_text(field(row, column))).collect();
+            let cells = |row: &Value| columns.iter().map(|column| field_text(row, column)).collect();
             let rows: Vec<Vec<String>> = rows.iter().map(cells).collect();
             let table = text_table(columns, &rows, terminal_width(), !is_selected);
             table.lines.iter().for_each(|line| print_line(line));
             if !table.hidden.is_empty() {
+                let hidden = table.hidden.join(", ");
                 print_warning(&format!(
-                    "the terminal is too narrow for: {} (--columns selects columns)",
-                    table.hidden.join(", ")
+                    "the terminal is too narrow for: {hidden} (--columns selects columns)"
                 ));
             }
         }
@@ -68,10 +67,8 @@ pub(crate) fn print_rows(rows: &[Value], columns: &[String], is_selected: bool, 
 }
 
 /// Prints a JSON list with fixed columns.
-pub(crate) fn print_list(list: Value, columns: &[&str], output: Output) {
-    let rows = if let Value::Array(rows) = list { rows } else { Vec::new() };
-    let columns: Vec<_> = columns.iter().map(|column| (*column).to_owned()).collect();
-    print_rows(&rows, &columns, false, output);
+pub(crate) fn print_list(list: &Value, columns: &[&str], output: Output) {
+    print_rows(items(list), columns, false, output);
 }
 
 /// Prints one object: `pairs` as text, `whole` as JSON.
@@ -88,7 +85,7 @@ pub(crate) fn print_object(pairs: &[(&str, String)], whole: &Value, output: Outp
     }
 }
 
-pub(crate) fn print_json(value: &Value) {
+pub(crate) fn print_json(value: &impl Serialize) {
     print_line(&serde_json::to_string_pretty(value).unwrap_or_default());
 }
 
@@ -118,6 +115,15 @@ pub(crate) fn field<'a>(row: &'a Value, path: &str) -> &'a Value {
     path.split('.').try_fold(row, |value, name| value.get(name)).unwrap_or(&Value::Null)
 }
 
+pub(crate) fn field_text(row: &Value, path: &str) -> String {
+    cell_text(field(row, path))
+}
+
+/// Returns the items of a JSON list; none for other values.
+pub(crate) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
 pub(crate) fn cell_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -137,7 +143,7 @@ fn escaped(text: &str) -> String {
 /// Formats rows as aligned columns. If they are wider than `width`, long values are shortened first, then
 /// columns are hidden from right to left if `may_hide` is set. Name columns always stay complete.
 pub(crate) fn text_table(
-    columns: &[String],
+    columns: &[&str],
     rows: &[Vec<String>],
     width: Option<usize>,
     may_hide: bool,
@@ -145,7 +151,8 @@ pub(crate) fn text_table(
     let printable =
         |text: &String| text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect::<String>();
     let rows = rows.iter().map(|row| row.iter().map(printable).collect());
-    let lines: Vec<Vec<String>> = std::iter::once(columns.to_vec()).chain(rows).collect();
+    let header = columns.iter().copied().map(str::to_owned).collect();
+    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
     let cell_width = |line: &Vec<String>, at: usize| line.get(at).map_or(0, |cell| cell.chars().count());
     let widest = |at: usize| lines.iter().map(|line| cell_width(line, at)).max().unwrap_or(0);
     let natural: Vec<(usize, usize)> = (0..columns.len()).map(|at| (at, widest(at))).collect();
@@ -158,20 +165,19 @@ pub(crate) fn text_table(
         cells.collect::<Vec<_>>().join(&" ".repeat(COLUMN_GAP)).trim_end().to_owned()
     };
     let is_hidden = |at: &usize| shown.iter().all(|(shown_at, _)| shown_at != at);
-    let hidden = (0..columns.len()).filter(is_hidden).filter_map(|at| columns.get(at).cloned()).collect();
+    let hidden = (0..columns.len()).filter(is_hidden).map(|at| columns[at].to_owned()).collect();
     TextTable { lines: lines.iter().map(write).collect(), hidden }
 }
 
 /// Returns the columns that fit, as pairs of index and width.
 fn fit(
-    columns: &[String],
-    natural: Vec<(usize, usize)>,
+    columns: &[&str],
+    mut shown: Vec<(usize, usize)>,
     width: usize,
     may_hide: bool,
 ) -> Vec<(usize, usize)> {
-    let is_name = |at: usize| columns.get(at).is_some_and(|column| NAME_COLUMNS.contains(&column.as_str()));
+    let is_name = |at: usize| columns.get(at).is_some_and(|column| NAME_COLUMNS.contains(column));
     let header_width = |at: usize| columns.get(at).map_or(0, |column| column.chars().count());
-    let mut shown = natural;
     loop {
         let mut fitted = shown.clone();
         let is_too_wide = |fitted: &[(usize, usize)]| {
@@ -224,7 +230,7 @@ mod tests {
 
     fn table(columns: &[&str], row: &[&str], width: Option<usize>, may_hide: bool) -> TextTable {
         let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-        text_table(&owned(columns), &[owned(row)], width, may_hide)
+        text_table(columns, &[owned(row)], width, may_hide)
     }
 
     #[test]

@@ -53,11 +53,8 @@ pub(crate) fn offsets(Offsets { command, scope }: &Offsets) -> Result<(), CliErr
     let one = |stream, name| format!("{}/{}", all(stream), encode_segment(name));
     match command {
         OffsetCommand::List { stream } => {
-            print_list(
-                node.get(&all(stream))?,
-                &["name", "offset", "lag", "lag_seconds", "consumer"],
-                output,
-            );
+            let columns = ["name", "offset", "lag", "lag_seconds", "consumer"];
+            print_list(&node.get(&all(stream))?, &columns, output);
         }
         OffsetCommand::Set { stream, name, offset } => {
             let what = format!("set offset '{name}' of stream '{stream}' to {offset}");
@@ -90,7 +87,7 @@ pub(crate) fn producers(Producers { queue, name, forget, count, scope }: &Produc
         "last_seen_ms",
     ];
     let Some(name) = name else {
-        print_list(node.get(&format!("{all}?count={count}"))?, &columns, output);
+        print_list(&node.get(&format!("{all}?count={count}"))?, &columns, output);
         return Ok(());
     };
     let (path, object) =
@@ -101,7 +98,7 @@ pub(crate) fn producers(Producers { queue, name, forget, count, scope }: &Produc
         call("DELETE")?;
         print_result(&format!("forgot {object}"), output);
     } else {
-        print_list(json!([call("GET")?]), &columns, output);
+        print_list(&json!([call("GET")?]), &columns, output);
     }
     Ok(())
 }

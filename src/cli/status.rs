@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::access::{Access, Output};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment, reason};
-use super::output::{cell_text, field, print_json, print_line, print_object};
+use super::output::{field_text, items, print_json, print_line, print_object};
 
 /// Shows the state of a node.
 #[derive(Args, Debug)]
@@ -30,7 +30,6 @@ const DEFAULT_CHECKS: [&str; 4] = ["alarms", "virtual-hosts", "node-is-quorum-cr
 pub(crate) fn status(status: &Status) -> Result<(), CliError> {
     let node = status.access.client()?;
     let overview = node.get("overview")?;
-    let get = |path: &str| cell_text(field(&overview, path));
     let mut pairs = vec![("address", node.address().to_owned())];
     for (name, path) in [
         ("product", "product_name"),
@@ -47,7 +46,7 @@ pub(crate) fn status(status: &Status) -> Result<(), CliError> {
         ("publish rate", "message_stats.publish_details.rate"),
         ("deliver rate", "message_stats.deliver_get_details.rate"),
     ] {
-        pairs.push((name, get(path)));
+        pairs.push((name, field_text(&overview, path)));
     }
     pairs.push(("alarms", alarm_text(&node)?));
     print_object(&pairs, &overview, status.access.output);
@@ -66,10 +65,8 @@ fn alarm_text(node: &ApiClient) -> Result<String, CliError> {
 
 /// Describes the alarms in the response of a health check, such as `memory on node1`. Empty for other checks.
 fn alarm_names(response: &Value) -> String {
-    let alarms = field(response, "alarms").as_array().map(Vec::as_slice).unwrap_or_default();
-    let description =
-        |alarm| format!("{} on {}", cell_text(field(alarm, "resource")), cell_text(field(alarm, "node")));
-    alarms.iter().map(description).collect::<Vec<_>>().join(", ")
+    let description = |alarm| format!("{} on {}", field_text(alarm, "resource"), field_text(alarm, "node"));
+    items(&response["alarms"]).iter().map(description).collect::<Vec<_>>().join(", ")
 }
 
 pub(crate) fn health(health: &Health) -> Result<(), CliError> {
@@ -96,7 +93,7 @@ pub(crate) fn health(health: &Health) -> Result<(), CliError> {
         }
     }
     if health.access.output == Output::Json {
-        print_json(&Value::Array(results));
+        print_json(&results);
     }
     if failed.is_empty() {
         return Ok(());

@@ -89,7 +89,7 @@ pub(crate) fn delayed(Delayed { command, scope }: &Delayed) -> Result<(), CliErr
                 message["delay_id"] = field(message, "properties.headers.x-delay-id").clone();
             }
             let columns = ["id", "delay_id", "remaining_ms", "routing_key", "payload", "deliver_at_ms"];
-            print_list(messages, &columns, scope.access.output);
+            print_list(&messages, &columns, scope.access.output);
             return Ok(());
         }
         DelayedCommand::Delete(job) => ("delete", job, None),
@@ -114,7 +114,7 @@ pub(crate) fn transactions(Transactions { command, scope }: &Transactions) -> Re
         TransactionCommand::List { page, state } => {
             let query = state.as_ref().map(|state| format!("&state={state}")).unwrap_or_default();
             let columns = ["transaction_id", "state", "checks", "routing_key", "payload", "arrived_ms"];
-            print_list(fetch_page(scope, page, "transactions", &query)?, &columns, scope.access.output);
+            print_list(&fetch_page(scope, page, "transactions", &query)?, &columns, scope.access.output);
             return Ok(());
         }
         TransactionCommand::Commit { exchange, id } => (exchange, id, "commit", Some("commit"), "committed"),

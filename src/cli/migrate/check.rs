@@ -9,7 +9,7 @@ use super::{Migration, links};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
 use crate::cli::list::fetch_all;
-use crate::cli::output::cell_text;
+use crate::cli::output::{cell_text, items};
 
 pub(super) const COLUMNS: [&str; 5] = ["result", "kind", "vhost", "name", "details"];
 
@@ -38,10 +38,6 @@ fn finding(result: &str, kind: &str, object: &Value, details: &str) -> Value {
     json!({"result": result, "kind": kind, "vhost": object["vhost"], "name": object["name"], "details": details})
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 fn version(name: &str, overview: &Value) -> Value {
     let product = overview["product_name"].as_str().unwrap_or("RabbitMQ");
     let version = overview.get("product_version").unwrap_or_else(|| &overview["rabbitmq_version"]);
@@ -50,7 +46,7 @@ fn version(name: &str, overview: &Value) -> Value {
 
 fn listeners(overview: &Value) -> impl Iterator<Item = Value> {
     let names: BTreeSet<_> =
-        items(&overview["listeners"]).map(|listener| cell_text(&listener["protocol"])).collect();
+        items(&overview["listeners"]).iter().map(|listener| cell_text(&listener["protocol"])).collect();
     let missing = names.into_iter().filter(|name| MISSING_PROTOCOLS.iter().any(|part| name.contains(part)));
     missing
         .map(|name| finding(UNSUPPORTED, "listener", &json!({"name": name}), "clients must use AMQP 0-9-1"))
@@ -78,7 +74,7 @@ fn imports(report: &Value) -> Vec<Value> {
 fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
     let mut rows = Vec::new();
     let mut add = |kind: &str, details: &str, applies: &dyn Fn(&Value) -> bool| {
-        let objects = items(&definitions[format!("{kind}s")]).filter(|object| applies(object));
+        let objects = items(&definitions[format!("{kind}s")]).iter().filter(|object| applies(object));
         rows.extend(objects.map(|object| finding(DIFFERS, kind, object, details)));
     };
     add("parameter", "the shovel runs on both brokers until you delete the old one", &|parameter| {
@@ -94,6 +90,7 @@ fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
     let (link_user, _) = old_login.unwrap_or_default();
     add("vhost", "the user in AMQP_URI needs permissions here, or the links fail", &|vhost| {
         !items(&definitions["permissions"])
+            .iter()
             .any(|granted| granted["user"] == link_user && granted["vhost"] == vhost["name"])
     });
     rows

@@ -10,7 +10,7 @@ use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
 use crate::cli::list::fetch_all;
-use crate::cli::output::{cell_text, field};
+use crate::cli::output::field_text;
 
 /// The name of a link is this prefix and the name of its queue.
 const PREFIX: &str = "migrate:";
@@ -57,7 +57,7 @@ pub(super) fn is_stream(queue: &Value) -> bool {
 
 /// Returns whether a connection belongs to a link.
 pub(super) fn owns(connection: &Value) -> bool {
-    cell_text(field(connection, "client_properties.connection_name")).starts_with(&format!("Shovel {PREFIX}"))
+    field_text(connection, "client_properties.connection_name").starts_with(&format!("Shovel {PREFIX}"))
 }
 
 /// Returns the status of all links.

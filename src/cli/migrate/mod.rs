@@ -97,7 +97,7 @@ impl Migration {
     /// Prints the result of the check. Returns the definitions of the old broker.
     fn check(&self) -> Result<Value, CliError> {
         let definitions = self.old.api().get("definitions")?;
-        print_table(&check::findings(self, &definitions)?, &check::COLUMNS, self.output);
+        print_rows(&check::findings(self, &definitions)?, &check::COLUMNS, true, self.output);
         Ok(definitions)
     }
 
@@ -161,8 +161,4 @@ impl Migration {
 
 fn key_of(queue: &Value) -> QueueKey {
     (cell_text(&queue["vhost"]), cell_text(&queue["name"]))
-}
-
-fn print_table(rows: &[Value], columns: &[&str], output: Output) {
-    print_rows(rows, &columns.iter().copied().map(str::to_owned).collect::<Vec<_>>(), true, output);
 }

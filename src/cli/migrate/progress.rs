@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::links::{self, Direction};
-use super::{Migration, key_of, print_table};
+use super::{Migration, key_of};
 use crate::cli::access::Output;
 use crate::cli::error::CliError;
 use crate::cli::http::ApiClient;
 use crate::cli::list::fetch_all;
-use crate::cli::output::{cell_text, field, print_json, print_line, print_result};
+use crate::cli::output::{cell_text, field, print_json, print_line, print_result, print_rows};
 
 const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "state", "messages", "publish_rate", "moved", "link"];
 const CLIENT_COLUMNS: [&str; 5] = ["address", "user", "vhost", "protocol", "connections"];
@@ -63,14 +63,13 @@ impl Progress {
     pub(super) fn print(&self, output: Output) {
         if output == Output::Json {
             let reversed = self.direction == Direction::Back;
-            return print_json(
-                &json!({"reversed": reversed, "queues": self.queues, "clients": self.clients}),
-            );
+            let progress = json!({"reversed": reversed, "queues": self.queues, "clients": self.clients});
+            return print_json(&progress);
         }
-        print_table(&self.queues, &QUEUE_COLUMNS, output);
+        print_rows(&self.queues, &QUEUE_COLUMNS, true, output);
         if self.has_clients() {
             print_line("");
-            print_table(&self.clients, &CLIENT_COLUMNS, output);
+            print_rows(&self.clients, &CLIENT_COLUMNS, true, output);
         }
         print_result(&format!("\n{}", self.summary()), output);
     }
