@@ -149,7 +149,7 @@ pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
 fn unbind(node: &ApiClient, access: &Access, path: &str, names: [&String; 3]) -> Result<(), CliError> {
     let [source, destination, key] = names;
 
-    let found = super::list::fetch_all(node, path, false)?;
+    let found = node.list(path)?;
     let matching: Vec<_> =
         found.iter().filter(|binding| field(binding, "routing_key") == key.as_str()).collect();
     if matching.is_empty() {

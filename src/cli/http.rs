@@ -16,14 +16,13 @@ use super::error::CliError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const BODY_BYTES_MAX: u64 = 1 << 30;
+const PAGE_SIZE: usize = 500;
 
-/// A client for the HTTP API of one node.
 pub(crate) struct ApiClient {
     agent: Agent,
     target: Target,
 }
 
-/// The response of a node.
 pub(crate) struct ApiResponse {
     pub(crate) status: StatusCode,
     pub(crate) body: Value,
@@ -58,6 +57,25 @@ impl ApiClient {
         self.call("GET", path, None)
     }
 
+    /// Fetches all objects of a path without pages.
+    pub(crate) fn list(&self, path: &str) -> Result<Vec<Value>, CliError> {
+        self.get(path).map(as_rows)
+    }
+
+    /// Fetches all objects of a path page by page.
+    pub(crate) fn list_pages(&self, path: &str) -> Result<Vec<Value>, CliError> {
+        let mut rows = Vec::new();
+        for page in 1.. {
+            let response = self.get(&format!("{path}?page={page}&page_size={PAGE_SIZE}"))?;
+            let Some(items) = response.get("items").cloned() else { return Ok(as_rows(response)) };
+            rows.extend(as_rows(items));
+            if response["page_count"].as_u64().is_none_or(|pages| page >= pages) {
+                break;
+            }
+        }
+        Ok(rows)
+    }
+
     /// Sends a request. An error status becomes an error that names the object.
     pub(crate) fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value, CliError> {
         let response = self.request(method, path, body)?;
@@ -76,7 +94,7 @@ impl ApiClient {
     pub(crate) fn delete_with_reason(&self, path: &str, reason: &str) -> Result<Value, CliError> {
         // Headers allow only visible ASCII characters and spaces.
         let reason = reason.replace(|character: char| !(' '..='~').contains(&character), "?");
-        let response = self.send("DELETE", path, &[("x-reason", reason.as_str())], None)?;
+        let response = self.send("DELETE", path, Some(&reason), None)?;
         self.check("DELETE", path, response)
     }
 
@@ -94,14 +112,14 @@ impl ApiClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<ApiResponse, CliError> {
-        self.send(method, path, &[], body)
+        self.send(method, path, None, body)
     }
 
     fn send(
         &self,
         method: &str,
         path: &str,
-        headers: &[(&str, &str)],
+        reason: Option<&str>,
         body: Option<&Value>,
     ) -> Result<ApiResponse, CliError> {
         let Target { node, socket, token, user, password, .. } = &self.target;
@@ -112,20 +130,20 @@ impl ApiClient {
             let authorization = token.as_ref().map_or_else(basic, |token| format!("Bearer {token}"));
             request = request.header("authorization", authorization);
         }
-        let request = request.header("content-type", "application/json");
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        request = request.header("content-type", "application/json");
+        if let Some(reason) = reason {
+            request = request.header("x-reason", reason);
+        }
         let bytes = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
         let request = request.body(bytes).map_err(|error| CliError::usage(format!("{url}: {error}")))?;
-        let agent = &self.agent;
-        let sent = request.with_agent(agent).configure().allow_non_standard_methods(true).run();
+        let sent = request.with_agent(&self.agent).configure().allow_non_standard_methods(true).run();
         let mut response = sent.map_err(|error| self.unreachable(&error.to_string()))?;
         let read = response.body_mut().with_config().limit(BODY_BYTES_MAX).read_to_vec();
         let bytes = read.map_err(|error| self.unreachable(&error.to_string()))?;
-        let text = || Value::String(String::from_utf8_lossy(&bytes).into_owned());
-        let body = if bytes.is_empty() {
-            Value::Null
-        } else {
-            serde_json::from_slice(&bytes).unwrap_or_else(|_| text())
+        let body = match serde_json::from_slice(&bytes) {
+            Ok(json) => json,
+            Err(_) if bytes.is_empty() => Value::Null,
+            Err(_) => String::from_utf8_lossy(&bytes).into(),
         };
         Ok(ApiResponse { status: response.status(), body })
     }
@@ -170,6 +188,14 @@ impl ApiClient {
             }
             status => CliError::new(CliError::REJECTED, format!("{reason} ({what}: {status})")),
         }
+    }
+}
+
+fn as_rows(response: Value) -> Vec<Value> {
+    match response {
+        Value::Array(rows) => rows,
+        Value::Null => Vec::new(),
+        one => vec![one],
     }
 }
 

@@ -11,8 +11,6 @@ use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::output::{cell_text, field, field_text, print_rows};
 
-const PAGE_SIZE: usize = 500;
-
 /// Lists objects of one type.
 #[derive(Args, Debug)]
 pub(crate) struct List {
@@ -57,70 +55,57 @@ enum ObjectKind {
 }
 
 impl ObjectKind {
-    /// Returns the path, whether it accepts a virtual host, whether it is paginated, and the default columns.
-    fn endpoint(self) -> (&'static str, bool, bool, &'static str) {
+    fn default_columns(self) -> &'static str {
         match self {
-            Self::Queues => (
-                "queues",
-                true,
-                true,
-                "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy",
-            ),
-            Self::Exchanges => {
-                ("exchanges", true, true, "vhost,name,type,durable,auto_delete,internal,policy")
+            Self::Queues => {
+                "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy"
             }
-            Self::Bindings => {
-                ("bindings", true, false, "vhost,source,destination,destination_type,routing_key,arguments")
+            Self::Exchanges => "vhost,name,type,durable,auto_delete,internal,policy",
+            Self::Bindings => "vhost,source,destination,destination_type,routing_key,arguments",
+            Self::Connections => "name,user,vhost,state,channels,protocol,ssl",
+            Self::Channels => "name,user,vhost,prefetch_count,messages_unacknowledged,consumer_count,confirm",
+            Self::Consumers => {
+                "queue.vhost,queue.name,consumer_tag,channel_details.name,ack_required,prefetch_count,active"
             }
-            Self::Connections => ("connections", false, true, "name,user,vhost,state,channels,protocol,ssl"),
-            Self::Channels => (
-                "channels",
-                false,
-                true,
-                "name,user,vhost,prefetch_count,messages_unacknowledged,consumer_count,confirm",
-            ),
-            Self::Consumers => (
-                "consumers",
-                true,
-                false,
-                "queue.vhost,queue.name,consumer_tag,channel_details.name,ack_required,prefetch_count,active",
-            ),
-            Self::Users => ("users", false, false, "name,tags,hashing_algorithm"),
-            Self::Vhosts => ("vhosts", false, false, "name,description,tags,default_queue_type,messages"),
-            Self::Permissions => ("permissions", false, false, "user,vhost,configure,write,read"),
-            Self::TopicPermissions => ("topic-permissions", false, false, "user,vhost,exchange,write,read"),
-            Self::Policies => ("policies", true, false, "vhost,name,pattern,apply-to,priority,definition"),
-            Self::OperatorPolicies => {
-                ("operator-policies", true, false, "vhost,name,pattern,apply-to,priority,definition")
-            }
-            Self::Parameters => ("parameters", false, false, "vhost,component,name,value"),
-            Self::GlobalParameters => ("global-parameters", false, false, "name,value"),
-            Self::Shovels => ("shovels", true, false, "vhost,name,state,forwarded,pending,node,reason"),
-            Self::Limits => ("", false, false, "kind,name,limits"),
-            Self::Nodes => {
-                ("nodes", false, false, "name,type,running,mem_used,mem_alarm,disk_free_alarm,uptime")
-            }
+            Self::Users => "name,tags,hashing_algorithm",
+            Self::Vhosts => "name,description,tags,default_queue_type,messages",
+            Self::Permissions => "user,vhost,configure,write,read",
+            Self::TopicPermissions => "user,vhost,exchange,write,read",
+            Self::Policies | Self::OperatorPolicies => "vhost,name,pattern,apply-to,priority,definition",
+            Self::Parameters => "vhost,component,name,value",
+            Self::GlobalParameters => "name,value",
+            Self::Shovels => "vhost,name,state,forwarded,pending,node,reason",
+            Self::Limits => "kind,name,limits",
+            Self::Nodes => "name,type,running,mem_used,mem_alarm,disk_free_alarm,uptime",
         }
+    }
+
+    /// Fetches all objects, or those of one virtual host. The name of a type is also its path in the API.
+    fn fetch(self, node: &ApiClient, vhost: Option<&str>) -> Result<Vec<Value>, CliError> {
+        use ObjectKind::*;
+        let mut path = self.to_possible_value().unwrap_or_default().get_name().to_owned();
+        let has_vhost_path =
+            matches!(self, Queues | Exchanges | Bindings | Consumers | Policies | OperatorPolicies | Shovels);
+        if let Some(vhost) = vhost.filter(|_| has_vhost_path) {
+            path = format!("{path}/{}", encode_segment(vhost));
+        }
+        let mut rows = match self {
+            Limits => limits(node)?,
+            Queues | Exchanges | Connections | Channels => node.list_pages(&path)?,
+            _ => node.list(&path)?,
+        };
+        if let Some(vhost) = vhost.filter(|_| !has_vhost_path) {
+            let column = if self == Vhosts { "name" } else { "vhost" };
+            rows.retain(|row| row[column].as_str().is_none_or(|found| found == vhost));
+        }
+        Ok(rows)
     }
 }
 
 pub(crate) fn run(list: &List) -> Result<(), CliError> {
-    let node = list.access.client()?;
-    let (path, has_vhost, has_pages, default_columns) = list.kind.endpoint();
-    let mut rows = match (list.kind, &list.vhost) {
-        (ObjectKind::Limits, _) => limits(&node)?,
-        (_, Some(vhost)) if has_vhost => {
-            fetch_all(&node, &format!("{path}/{}", encode_segment(vhost)), has_pages)?
-        }
-        _ => fetch_all(&node, path, has_pages)?,
-    };
-    if let Some(vhost) = list.vhost.as_deref().filter(|_| !has_vhost) {
-        let vhost_column = if list.kind == ObjectKind::Vhosts { "name" } else { "vhost" };
-        rows.retain(|row| field(row, vhost_column).as_str().is_none_or(|found| found == vhost));
-    }
+    let mut rows = list.kind.fetch(&list.access.client()?, list.vhost.as_deref())?;
     if let Some(filter) = &list.filter {
-        let keeps = row_filter(filter)?;
-        rows.retain(|row| keeps(row));
+        rows.retain(row_filter(filter)?);
     }
     if let Some(sort) = &list.sort {
         let (column, is_reversed) =
@@ -132,42 +117,17 @@ pub(crate) fn run(list: &List) -> Result<(), CliError> {
     }
     let is_selected = !list.columns.is_empty();
     let selected = || list.columns.iter().map(String::as_str).collect();
-    let columns: Vec<_> = if is_selected { selected() } else { default_columns.split(',').collect() };
+    let columns: Vec<_> =
+        if is_selected { selected() } else { list.kind.default_columns().split(',').collect() };
     print_rows(&rows, &columns, is_selected, list.access.output);
     Ok(())
 }
 
-/// Fetches all objects of a path, page by page if it is paginated.
-pub(crate) fn fetch_all(node: &ApiClient, path: &str, has_pages: bool) -> Result<Vec<Value>, CliError> {
-    if !has_pages {
-        return Ok(as_rows(node.get(path)?));
-    }
-    let mut rows = Vec::new();
-    for page in 1.. {
-        let response = node.get(&format!("{path}?page={page}&page_size={PAGE_SIZE}"))?;
-        let pages = response.get("page_count").and_then(Value::as_u64);
-        let Some(items) = response.get("items").cloned() else { return Ok(as_rows(response)) };
-        rows.extend(as_rows(items));
-        if pages.is_none_or(|pages| page >= pages) {
-            break;
-        }
-    }
-    Ok(rows)
-}
-
-fn as_rows(response: Value) -> Vec<Value> {
-    match response {
-        Value::Array(rows) => rows,
-        Value::Null => Vec::new(),
-        one => vec![one],
-    }
-}
-
 fn limits(node: &ApiClient) -> Result<Vec<Value>, CliError> {
     let mut rows = Vec::new();
-    for (path, kind, name) in [("vhost-limits", "vhost", "vhost"), ("user-limits", "user", "user")] {
-        for limit in fetch_all(node, path, false)? {
-            rows.push(json!({"kind": kind, "name": field(&limit, name), "limits": field(&limit, "value")}));
+    for kind in ["vhost", "user"] {
+        for limit in node.list(&format!("{kind}-limits"))? {
+            rows.push(json!({"kind": kind, "name": limit[kind], "limits": limit["value"]}));
         }
     }
     Ok(rows)

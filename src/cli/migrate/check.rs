@@ -8,7 +8,6 @@ use super::progress::{clients, publish_rate};
 use super::{Migration, links};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
-use crate::cli::list::fetch_all;
 use crate::cli::output::{cell_text, items};
 
 pub(super) const COLUMNS: [&str; 5] = ["result", "kind", "vhost", "name", "details"];
@@ -29,7 +28,7 @@ pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec
     rows.extend(listeners(&overview));
     rows.extend(imports(&report));
     rows.extend(cautions(migration, definitions));
-    rows.extend(fetch_all(old, "queues", true)?.iter().map(queue));
+    rows.extend(old.list_pages("queues")?.iter().map(queue));
     rows.extend(clients(old)?.iter().map(client));
     Ok(rows)
 }

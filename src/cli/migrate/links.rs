@@ -9,7 +9,6 @@ use super::{Migration, QueueKey, key_of};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
-use crate::cli::list::fetch_all;
 use crate::cli::output::field_text;
 
 /// The name of a link is this prefix and the name of its queue.
@@ -66,7 +65,7 @@ pub(super) fn list(node: &ApiClient) -> Result<BTreeMap<QueueKey, Value>, CliErr
         let (vhost, name) = key_of(&shovel);
         Some(((vhost, name.strip_prefix(PREFIX)?.to_owned()), shovel))
     };
-    Ok(fetch_all(node, "shovels", false)?.into_iter().filter_map(with_key).collect())
+    Ok(node.list("shovels")?.into_iter().filter_map(with_key).collect())
 }
 
 /// Links the queues that exist on both brokers, and deletes other links. Returns the number of links.
@@ -84,10 +83,9 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
         });
         json!({"component": "shovel", "vhost": vhost, "name": format!("{PREFIX}{queue}"), "value": value})
     };
-    list(node)?
-        .keys()
-        .filter(|queue| !queues.contains(*queue))
-        .try_for_each(|queue| delete_one(node, queue))?;
+    for queue in list(node)?.keys().filter(|queue| !queues.contains(*queue)) {
+        delete_one(node, queue)?;
+    }
     // Imported shovels may use all vhosts, and keep the `user_id` of messages.
     let file = json!({"parameters": queues.iter().map(parameter).collect::<Value>()});
     let (_, result) = send_import(node, &file, None, false)?;
@@ -95,11 +93,8 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
 }
 
 fn linkable_queues(broker: &ApiClient) -> Result<BTreeSet<QueueKey>, CliError> {
-    Ok(fetch_all(broker, "queues", true)?
-        .iter()
-        .filter(|queue| obstacle(queue).is_none())
-        .map(key_of)
-        .collect())
+    let queues = broker.list_pages("queues")?;
+    Ok(queues.iter().filter(|queue| obstacle(queue).is_none()).map(key_of).collect())
 }
 
 /// Deletes all links.

@@ -9,7 +9,6 @@ use super::{Migration, key_of};
 use crate::cli::access::Output;
 use crate::cli::error::CliError;
 use crate::cli::http::ApiClient;
-use crate::cli::list::fetch_all;
 use crate::cli::output::{cell_text, field, print_json, print_line, print_result, print_rows};
 
 const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "state", "messages", "publish_rate", "moved", "link"];
@@ -27,9 +26,9 @@ impl Progress {
         let links = links::list(&migration.node)?;
         let direction = links.values().next().map_or(default, Direction::of);
         let (source, destination) = direction.order(migration.old.api(), &migration.node);
-        let targets = fetch_all(destination, "queues", true)?.into_iter();
+        let targets = destination.list_pages("queues")?.into_iter();
         let targets: BTreeMap<_, _> = targets.map(|queue| (key_of(&queue), queue)).collect();
-        let queues = fetch_all(source, "queues", true)?.into_iter().filter(|queue| !links::is_stream(queue));
+        let queues = source.list_pages("queues")?.into_iter().filter(|queue| !links::is_stream(queue));
         let row = |queue: Value| {
             let [link, target] =
                 [&links, &targets].map(|all| all.get(&key_of(&queue)).unwrap_or(&Value::Null));
@@ -104,9 +103,7 @@ pub(super) fn publish_rate(queue: &Value) -> f64 {
 /// Returns the connections of a broker except those of links, grouped by client.
 pub(super) fn clients(broker: &ApiClient) -> Result<Vec<Value>, CliError> {
     let mut counts = BTreeMap::<_, u64>::new();
-    for connection in
-        fetch_all(broker, "connections", true)?.iter().filter(|connection| !links::owns(connection))
-    {
+    for connection in broker.list_pages("connections")?.iter().filter(|connection| !links::owns(connection)) {
         let client = ["peer_host", "user", "vhost", "protocol"].map(|name| cell_text(&connection[name]));
         *counts.entry(client).or_default() += 1;
     }
