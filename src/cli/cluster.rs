@@ -18,7 +18,6 @@ const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking whether all replicas are in sync.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Arguments of `warren cluster`.
 #[derive(Args, Debug)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]

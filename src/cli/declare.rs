@@ -8,7 +8,6 @@ use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::output::print_result;
 
-/// Creates or updates an object.
 #[derive(Args, Debug)]
 pub(crate) struct Declare {
     #[command(subcommand)]
@@ -42,20 +41,13 @@ enum ObjectSpec {
     },
     /// A binding from an exchange to a queue or another exchange
     Binding {
-        source: String,
-        destination: String,
-        /// Binding key
-        #[arg(long, short, default_value = "")]
-        key: String,
-        /// Type of the destination
-        #[arg(long, value_enum, default_value = "queue")]
-        destination_type: DestinationType,
+        #[command(flatten)]
+        binding: BindingArgs,
         /// Argument as NAME=VALUE; VALUE is JSON or plain text
         #[arg(long = "argument", short, value_name = "NAME=VALUE", value_parser = argument)]
         arguments: Vec<(String, Value)>,
     },
     /// A virtual host
-    #[command(name = "vhost")]
     Vhost {
         name: String,
         /// Description
@@ -159,17 +151,30 @@ struct Policy {
     priority: i64,
 }
 
+#[derive(Args, Debug)]
+pub(crate) struct BindingArgs {
+    pub(crate) source: String,
+    pub(crate) destination: String,
+    /// Binding key
+    #[arg(long, short, default_value = "")]
+    pub(crate) key: String,
+    /// Type of the destination
+    #[arg(long, value_enum, default_value = "queue")]
+    destination_type: DestinationType,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum DestinationType {
+enum DestinationType {
     Queue,
     Exchange,
 }
 
-impl DestinationType {
-    /// Returns the API path of the bindings from an exchange to a destination of this type.
-    pub(crate) fn bindings_path(self, scope: &VhostAccess, source: &str, destination: &str) -> String {
-        let (vhost, kind) = (encode_segment(&scope.vhost), if self == Self::Queue { "q" } else { "e" });
-        format!("bindings/{vhost}/e/{}/{kind}/{}", encode_segment(source), encode_segment(destination))
+impl BindingArgs {
+    /// Returns the API path of all bindings from the source to the destination.
+    pub(crate) fn path(&self, vhost: &str) -> String {
+        let [vhost, source, destination] = [vhost, &self.source, &self.destination].map(encode_segment);
+        let kind = if self.destination_type == DestinationType::Queue { "q" } else { "e" };
+        format!("bindings/{vhost}/e/{source}/{kind}/{destination}")
     }
 }
 
@@ -229,11 +234,11 @@ fn request(node: &ApiClient, object: ObjectSpec, scope: &VhostAccess) -> Result<
             });
             ApiRequest::declare(scope.path("exchanges", &name), body, &scope.describe("exchange", &name))
         }
-        ObjectSpec::Binding { source, destination, key, destination_type, arguments } => {
-            let path = destination_type.bindings_path(scope, &source, &destination);
+        ObjectSpec::Binding { binding, arguments } => {
+            let BindingArgs { source, destination, key, .. } = &binding;
             let body = json!({"routing_key": key, "arguments": Map::from_iter(arguments)});
             let object = format!("binding from '{source}' to '{destination}' in vhost '{vhost}'");
-            ApiRequest { method: "POST", ..ApiRequest::declare(path, body, &object) }
+            ApiRequest { method: "POST", ..ApiRequest::declare(binding.path(vhost), body, &object) }
         }
         ObjectSpec::Vhost { name, description, tags, default_queue_type } => {
             let mut body = json!({"description": description, "tags": tags});

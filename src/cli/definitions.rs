@@ -33,7 +33,6 @@ const EXCHANGE_PLUGINS: [(&str, &str); 6] = [
 const OWN_KEYS: [&str; 6] =
     ["message-group-", "tenant-", "producer-sequences", "max-producers", "transaction-", "trace"];
 
-/// Exports definitions to a file.
 #[derive(Args, Debug)]
 pub(crate) struct Export {
     /// Output file; default or -: standard output
@@ -54,7 +53,6 @@ enum Importer {
     Rabbitmq,
 }
 
-/// Imports definitions from a file.
 #[derive(Args, Debug)]
 pub(crate) struct Import {
     /// Input file; -: standard input

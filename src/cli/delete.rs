@@ -3,12 +3,11 @@
 use clap::{Args, Subcommand};
 
 use super::access::{Access, VhostAccess};
-use super::declare::DestinationType;
+use super::declare::BindingArgs;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
-use super::output::{field, print_result};
+use super::output::print_result;
 
-/// Deletes an object.
 #[derive(Args, Debug)]
 pub(crate) struct Delete {
     #[command(subcommand)]
@@ -37,18 +36,8 @@ enum ObjectRef {
         if_unused: bool,
     },
     /// All bindings with this key from an exchange to a queue or another exchange
-    Binding {
-        source: String,
-        destination: String,
-        /// Binding key
-        #[arg(long, short, default_value = "")]
-        key: String,
-        /// Type of the destination
-        #[arg(long, value_enum, default_value = "queue")]
-        destination_type: DestinationType,
-    },
+    Binding(BindingArgs),
     /// A virtual host and all objects in it
-    #[command(name = "vhost")]
     Vhost { name: String },
     /// A user
     User { name: String },
@@ -78,7 +67,6 @@ pub(crate) struct QueueArgs {
     scope: VhostAccess,
 }
 
-/// Closes a connection.
 #[derive(Args, Debug)]
 pub(crate) struct Close {
     #[command(subcommand)]
@@ -111,10 +99,7 @@ pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
             (format!("{path}?if-unused={if_unused}"), text)
         }
         // The API deletes bindings by their `properties_key`, so `unbind` looks them up first.
-        ObjectRef::Binding { source, destination, key, destination_type } => {
-            let path = destination_type.bindings_path(&scope, &source, &destination);
-            return unbind(&node, &scope.access, &path, [&source, &destination, &key]);
-        }
+        ObjectRef::Binding(binding) => return unbind(&node, &scope, &binding),
         ObjectRef::Vhost { name } => {
             (format!("vhosts/{}", encode_segment(&name)), format!("vhost '{name}' and everything in it"))
         }
@@ -146,25 +131,20 @@ pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
     Ok(())
 }
 
-fn unbind(node: &ApiClient, access: &Access, path: &str, names: [&String; 3]) -> Result<(), CliError> {
-    let [source, destination, key] = names;
-
-    let found = node.list(path)?;
-    let matching: Vec<_> =
-        found.iter().filter(|binding| field(binding, "routing_key") == key.as_str()).collect();
+fn unbind(node: &ApiClient, scope: &VhostAccess, binding: &BindingArgs) -> Result<(), CliError> {
+    let BindingArgs { source, destination, key, .. } = binding;
+    let (path, ends) = (binding.path(&scope.vhost), format!("from '{source}' to '{destination}'"));
+    let mut matching = node.list(&path)?;
+    matching.retain(|binding| binding["routing_key"] == *key);
     if matching.is_empty() {
-        let text = format!("no binding from '{source}' to '{destination}' with the key '{key}'");
-        return Err(CliError::new(CliError::NOT_FOUND, text));
+        return Err(CliError::new(CliError::NOT_FOUND, format!("no binding {ends} with the key '{key}'")));
     }
-    access.confirm(&format!("delete {} binding(s) from '{source}' to '{destination}'", matching.len()))?;
+    scope.access.confirm(&format!("delete {} binding(s) {ends}", matching.len()))?;
     for binding in matching {
-        let name = field(binding, "properties_key").as_str().unwrap_or("~");
+        let name = binding["properties_key"].as_str().unwrap_or("~");
         node.call("DELETE", &format!("{path}/{}", encode_segment(name)), None)?;
     }
-    print_result(
-        &format!("deleted the binding from '{source}' to '{destination}' with the key '{key}'"),
-        access.output,
-    );
+    print_result(&format!("deleted the binding {ends} with the key '{key}'"), scope.access.output);
     Ok(())
 }
 
@@ -176,17 +156,12 @@ pub(crate) fn purge(QueueArgs { queue, scope }: &QueueArgs) -> Result<(), CliErr
     Ok(())
 }
 
-pub(crate) fn pause(queue: &QueueArgs) -> Result<(), CliError> {
-    change_state(queue, "pause", "accepts messages, but delivers none until 'warren resume'")
-}
-
-pub(crate) fn resume(queue: &QueueArgs) -> Result<(), CliError> {
-    change_state(queue, "resume", "delivers messages again")
-}
-
-fn change_state(QueueArgs { queue, scope }: &QueueArgs, what: &str, outcome: &str) -> Result<(), CliError> {
-    let node = scope.access.client()?;
-    node.call("PUT", &format!("{}/{what}", scope.path("queues", queue)), None)?;
+pub(crate) fn set_paused(QueueArgs { queue, scope }: &QueueArgs, is_paused: bool) -> Result<(), CliError> {
+    let (action, outcome) = match is_paused {
+        true => ("pause", "accepts messages, but delivers none until 'warren resume'"),
+        false => ("resume", "delivers messages again"),
+    };
+    scope.access.client()?.call("PUT", &format!("{}/{action}", scope.path("queues", queue)), None)?;
     print_result(&format!("{} {outcome}", scope.describe("queue", queue)), scope.access.output);
     Ok(())
 }

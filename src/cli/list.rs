@@ -11,7 +11,6 @@ use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::output::{cell_text, field, field_text, print_rows};
 
-/// Lists objects of one type.
 #[derive(Args, Debug)]
 pub(crate) struct List {
     /// Type of the objects

@@ -7,7 +7,6 @@ use super::access::Access;
 use super::error::CliError;
 use super::output::{field_text, print_object};
 
-/// Shows or changes the log filter of a running node.
 #[derive(Args, Debug)]
 pub(crate) struct LogLevel {
     /// New filter: off, error, warn, info, debug, trace, or a list such as info,warren::node=debug

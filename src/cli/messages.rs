@@ -18,7 +18,6 @@ use super::output::{field, field_text, print_json, print_line, print_list, print
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const JOB_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Publishes a message.
 #[derive(Args, Debug)]
 pub(crate) struct Publish {
     /// Exchange; "" is the default exchange, which routes to the queue named by the key
@@ -37,7 +36,6 @@ pub(crate) struct Publish {
     scope: VhostAccess,
 }
 
-/// Gets messages from a queue.
 #[derive(Args, Debug)]
 pub(crate) struct Get {
     queue: String,
@@ -51,7 +49,6 @@ pub(crate) struct Get {
     scope: VhostAccess,
 }
 
-/// Shows messages of a queue without changing them.
 #[derive(Args, Debug)]
 pub(crate) struct Peek {
     queue: String,
@@ -65,7 +62,6 @@ pub(crate) struct Peek {
     scope: VhostAccess,
 }
 
-/// Moves messages to another queue.
 #[derive(Args, Debug)]
 pub(crate) struct Move {
     queue: String,
@@ -77,7 +73,6 @@ pub(crate) struct Move {
     scope: VhostAccess,
 }
 
-/// Copies messages of a stream or queue to another queue.
 #[derive(Args, Debug)]
 pub(crate) struct CopyArgs {
     /// Stream or queue
@@ -102,7 +97,6 @@ pub(crate) struct CopyArgs {
     scope: VhostAccess,
 }
 
-/// Returns dead-lettered messages to the queues they came from.
 #[derive(Args, Debug)]
 pub(crate) struct Redrive {
     /// Queue that contains the dead-lettered messages

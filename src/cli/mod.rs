@@ -25,7 +25,7 @@ mod positions;
 mod status;
 mod waiting;
 
-use clap::{Args, Command, Subcommand};
+use clap::{Command, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use error::{CliError, EXIT_CODES};
@@ -40,7 +40,7 @@ pub(crate) enum ClientCommand {
     #[command(
         after_help = "Examples:\n  warren status\n  warren status --node http://10.0.0.7:15672 -u ops --output json"
     )]
-    Status(status::Status),
+    Status(access::Access),
     /// Runs health checks; the exit code is 5 if one fails
     #[command(after_help = "Examples:\n  warren health\n  warren health local-alarms port-listener/5672")]
     Health(status::Health),
@@ -100,11 +100,8 @@ pub(crate) enum ClientCommand {
     )]
     Peek(messages::Peek),
     /// Moves messages to another queue
-    #[command(
-        name = "move",
-        after_help = "Examples:\n  warren move orders parked --dry-run\n  \
-        warren move orders parked --routing-key 'order.eu.*' --limit 100"
-    )]
+    #[command(after_help = "Examples:\n  warren move orders parked --dry-run\n  \
+        warren move orders parked --routing-key 'order.eu.*' --limit 100")]
     Move(messages::Move),
     /// Copies messages of a stream or queue to another queue
     #[command(after_help = "Examples:\n  warren copy events orders --since 2h --before 1h --dry-run\n  \
@@ -160,18 +157,14 @@ pub(crate) enum ClientCommand {
     /// Prints a completion script for a shell
     #[command(after_help = "Examples:\n  warren completions bash > /etc/bash_completion.d/warren\n  \
         warren completions zsh > ~/.zfunc/_warren\n  warren completions fish > ~/.config/fish/completions/warren.fish")]
-    Completions(Completions),
-}
-
-/// Prints a completion script.
-#[derive(Args, Debug)]
-pub(crate) struct Completions {
-    #[arg(value_enum)]
-    shell: Shell,
+    Completions {
+        #[arg(value_enum)]
+        shell: Shell,
+    },
 }
 
 /// Runs a command. `program` is the complete command line interface, which completions need.
-pub(crate) fn run(command: ClientCommand, program: Command) -> Result<(), CliError> {
+pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), CliError> {
     match command {
         ClientCommand::Cluster(args) => cluster::run(args),
         ClientCommand::Status(args) => status::status(&args),
@@ -180,8 +173,8 @@ pub(crate) fn run(command: ClientCommand, program: Command) -> Result<(), CliErr
         ClientCommand::Declare(args) | ClientCommand::Set(args) => declare::run(*args),
         ClientCommand::Delete(args) => delete::run(args),
         ClientCommand::Purge(args) => delete::purge(&args),
-        ClientCommand::Pause(args) => delete::pause(&args),
-        ClientCommand::Resume(args) => delete::resume(&args),
+        ClientCommand::Pause(args) => delete::set_paused(&args, true),
+        ClientCommand::Resume(args) => delete::set_paused(&args, false),
         ClientCommand::Close(args) => delete::close(&args),
         ClientCommand::Publish(args) => messages::publish(args),
         ClientCommand::Get(args) => messages::get(&args),
@@ -197,8 +190,8 @@ pub(crate) fn run(command: ClientCommand, program: Command) -> Result<(), CliErr
         ClientCommand::Export(args) => definitions::export(&args),
         ClientCommand::Import(args) => definitions::import(&args),
         ClientCommand::Migrate(args) => migrate::run(&args),
-        ClientCommand::Completions(Completions { shell }) => {
-            let (mut program, mut script) = (program, Vec::new());
+        ClientCommand::Completions { shell } => {
+            let mut script = Vec::new();
             clap_complete::generate(shell, &mut program, "warren", &mut script);
             print_line(String::from_utf8_lossy(&script).trim_end());
             Ok(())

@@ -8,14 +8,6 @@ use super::error::CliError;
 use super::http::{ApiClient, encode_segment, reason};
 use super::output::{field_text, items, print_json, print_line, print_object};
 
-/// Shows the state of a node.
-#[derive(Args, Debug)]
-pub(crate) struct Status {
-    #[command(flatten)]
-    access: Access,
-}
-
-/// Runs health checks.
 #[derive(Args, Debug)]
 pub(crate) struct Health {
     /// Checks such as alarms, local-alarms, virtual-hosts, port-listener/5672, certificate-expiration/4/weeks
@@ -27,8 +19,8 @@ pub(crate) struct Health {
 
 const DEFAULT_CHECKS: [&str; 4] = ["alarms", "virtual-hosts", "node-is-quorum-critical", "is-in-service"];
 
-pub(crate) fn status(status: &Status) -> Result<(), CliError> {
-    let node = status.access.client()?;
+pub(crate) fn status(access: &Access) -> Result<(), CliError> {
+    let node = access.client()?;
     let overview = node.get("overview")?;
     let mut pairs = vec![("address", node.address().to_owned())];
     for (name, path) in [
@@ -49,7 +41,7 @@ pub(crate) fn status(status: &Status) -> Result<(), CliError> {
         pairs.push((name, field_text(&overview, path)));
     }
     pairs.push(("alarms", alarm_text(&node)?));
-    print_object(&pairs, &overview, status.access.output);
+    print_object(&pairs, &overview, access.output);
     Ok(())
 }
 

@@ -28,7 +28,6 @@ use progress::Progress;
 /// RabbitMQ updates its statistics in this interval.
 const POLL_INTERVAL_S: u64 = 5;
 
-/// Starts, shows or reverses a migration.
 #[derive(Args, Debug)]
 pub(crate) struct Migrate {
     /// AMQP address of the old broker as the nodes reach it, with an administrator's login; default: the last one
