@@ -24,7 +24,7 @@ use warren::config::{Config, EffectiveConfig};
 use warren::management;
 use warren::node::{FileLimits, HttpListener, HttpListeners, Logging, Node, StartError};
 
-use cli::CliError;
+use cli::{CliError, print_line, print_warning};
 use reload::Reload;
 use settings::ServerArgs;
 
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
         }
     };
     let Err(error) = run(arguments.command) else { return ExitCode::SUCCESS };
-    print_line(&mut std::io::stderr(), &format!("warren: {error}"));
+    print_warning(&error.text);
     ExitCode::from(error.code)
 }
 
@@ -96,7 +96,7 @@ fn run(command: Command) -> Result<(), CliError> {
         Command::Server(server) => run_server(server).map_err(CliError::usage),
         Command::Config { command } => {
             let text = settings::run_config_command(&command).map_err(CliError::usage)?;
-            print_line(&mut std::io::stdout(), &text);
+            print_line(&text);
             Ok(())
         }
         Command::Perf(arguments) => {
@@ -248,7 +248,7 @@ fn print_addresses(node: &Node, config: &Config) {
 }
 
 fn print_address(address: SocketAddr, protocol: &str) {
-    print_line(&mut std::io::stdout(), &format!("warren is listening on {address} ({protocol})"));
+    print_line(&format!("warren is listening on {address} ({protocol})"));
 }
 
 /// Prints where the web UI is and how to log in. The password is only shown if it is the public default.
@@ -267,10 +267,5 @@ async fn print_web_ui(node: &Node, config: &Config) {
         true => format!("log in as {user} with the configured password"),
         false => "log in as a user with the tag management or administrator".to_owned(),
     };
-    print_line(&mut std::io::stdout(), &format!("the web UI is at {scheme}://{address} ({login})"));
-}
-
-/// Writes a line and ignores errors, such as a closed pipe.
-fn print_line(to: &mut impl std::io::Write, line: &str) {
-    let _ = writeln!(to, "{line}").and_then(|()| to.flush());
+    print_line(&format!("the web UI is at {scheme}://{address} ({login})"));
 }

@@ -11,7 +11,7 @@ use super::access::{Access, Output};
 use super::cluster_table::status_text;
 use super::error::CliError;
 use super::http::ApiClient;
-use super::output::{print_json, print_line, print_result, terminal_width};
+use super::output::{print_json, print_line, print_progress, print_result, terminal_width};
 
 /// Interval for checking whether a leaving node has left.
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -187,25 +187,24 @@ fn leave(client: &ApiClient, node: Option<&str>, force: bool, no_wait: bool) -> 
     if no_wait {
         return Ok(text);
     }
-    let progress = |line: &str| crate::print_line(&mut std::io::stderr(), line);
-    progress(&text);
+    print_progress(&text);
     let is_connected_node =
         find_leaving(&before).is_some_and(|leaving| leaving.node == before.reporting_node);
-    let mut reported = None;
+    let mut reported = String::new();
     loop {
         sleep(LEAVE_POLL_INTERVAL);
         match status(client, false) {
-            Ok(status) => match find_leaving(&status) {
-                None => return Ok("the node has left the cluster".to_owned()),
-                Some(left) if reported != Some((left.replicas, left.leaders)) => {
-                    reported = Some((left.replicas, left.leaders));
-                    progress(&format!(
-                        "{} replicas and {} leaders left to move",
-                        left.replicas, left.leaders
-                    ));
+            Ok(status) => {
+                let Some(leaving) = find_leaving(&status) else {
+                    return Ok("the node has left the cluster".to_owned());
+                };
+                let line =
+                    format!("{} replicas and {} leaders left to move", leaving.replicas, leaving.leaders);
+                if line != reported {
+                    print_progress(&line);
+                    reported = line;
                 }
-                Some(_) => {}
-            },
+            }
             // The connected node stops once it has left.
             Err(_) if is_connected_node => return Ok("the node has left the cluster and stopped".to_owned()),
             Err(problem) => return Err(problem),

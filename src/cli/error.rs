@@ -1,7 +1,5 @@
 //! Errors of the commands, and the exit codes of the program.
 
-use std::fmt;
-
 /// Exit codes, as shown by `--help`.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success; 1 invalid usage or another error; 2 rejected by the node; \
      3 node unreachable; 4 object not found; 5 health check failed; 6 import or job incomplete.";
@@ -27,11 +25,5 @@ impl CliError {
 
     pub(crate) fn usage(text: impl Into<String>) -> Self {
         Self::new(Self::USAGE, text)
-    }
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }

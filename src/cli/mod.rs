@@ -29,7 +29,7 @@ use clap::{Command, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use error::{CliError, EXIT_CODES};
-pub(crate) use output::print_line;
+pub(crate) use output::{print_line, print_warning};
 
 /// Commands for a running node.
 #[derive(Debug, Subcommand)]

@@ -96,8 +96,12 @@ pub(crate) fn print_line(line: &str) {
 }
 
 /// Writes a line to standard error.
+pub(crate) fn print_progress(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
 pub(crate) fn print_warning(line: &str) {
-    let _ = writeln!(std::io::stderr(), "warren: {line}");
+    print_progress(&format!("warren: {line}"));
 }
 
 /// Prints a message about a change. Formats for programs contain only data, so it is omitted there.
