@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use serde::Deserialize;
 use ureq::tls::{Certificate, PemItem, parse_pem};
 use warren::config::Config;
@@ -95,6 +95,15 @@ pub(crate) struct VhostAccess {
     pub(crate) vhost: String,
     #[command(flatten)]
     pub(crate) access: Access,
+}
+
+/// A command with subcommands for objects in one virtual host.
+#[derive(Args, Debug)]
+pub(crate) struct VhostCommand<C: Subcommand> {
+    #[command(subcommand)]
+    pub(crate) command: C,
+    #[command(flatten)]
+    pub(crate) scope: VhostAccess,
 }
 
 impl VhostAccess {

@@ -3,21 +3,13 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
 
-use super::access::VhostAccess;
+use super::access::{VhostAccess, VhostCommand};
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::output::print_result;
 
-#[derive(Args, Debug)]
-pub(crate) struct Declare {
-    #[command(subcommand)]
-    object: ObjectSpec,
-    #[command(flatten)]
-    scope: VhostAccess,
-}
-
 #[derive(Debug, Subcommand)]
-enum ObjectSpec {
+pub(crate) enum ObjectSpec {
     /// A queue or stream
     Queue {
         name: String,
@@ -123,7 +115,7 @@ enum ObjectSpec {
 }
 
 #[derive(Args, Debug)]
-struct DeclareOptions {
+pub(crate) struct DeclareOptions {
     /// The object does not survive a restart
     #[arg(long)]
     transient: bool,
@@ -136,7 +128,7 @@ struct DeclareOptions {
 }
 
 #[derive(Args, Debug)]
-struct Policy {
+pub(crate) struct Policy {
     name: String,
     /// Regular expression for the names of queues and exchanges
     pattern: String,
@@ -178,9 +170,9 @@ impl BindingArgs {
     }
 }
 
-pub(crate) fn run(Declare { object, scope }: Declare) -> Result<(), CliError> {
+pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectSpec>) -> Result<(), CliError> {
     let node = scope.access.client()?;
-    let request = request(&node, object, &scope)?;
+    let request = request(&node, command, &scope)?;
     let is_new = node.create(request.method, &request.path, &request.body)?;
     print_result(if is_new { &request.created } else { &request.updated }, scope.access.output);
     Ok(())

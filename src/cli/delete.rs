@@ -2,22 +2,14 @@
 
 use clap::{Args, Subcommand};
 
-use super::access::{Access, VhostAccess};
+use super::access::{Access, VhostAccess, VhostCommand};
 use super::declare::BindingArgs;
 use super::error::CliError;
 use super::http::{ApiClient, encode_segment};
 use super::output::print_result;
 
-#[derive(Args, Debug)]
-pub(crate) struct Delete {
-    #[command(subcommand)]
-    object: ObjectRef,
-    #[command(flatten)]
-    scope: VhostAccess,
-}
-
 #[derive(Debug, Subcommand)]
-enum ObjectRef {
+pub(crate) enum ObjectRef {
     /// A queue and its messages
     Queue {
         name: String,
@@ -86,10 +78,10 @@ enum CloseTarget {
     },
 }
 
-pub(crate) fn run(Delete { object, scope }: Delete) -> Result<(), CliError> {
+pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<ObjectRef>) -> Result<(), CliError> {
     let node = scope.access.client()?;
     let in_vhost = |path: &str, kind: &str, name: &str| (scope.path(path, name), scope.describe(kind, name));
-    let (path, text) = match object {
+    let (path, text) = match command {
         ObjectRef::Queue { name, if_empty, if_unused } => {
             let (path, text) = in_vhost("queues", "queue", &name);
             (format!("{path}?if-empty={if_empty}&if-unused={if_unused}"), text)

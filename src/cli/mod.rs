@@ -28,6 +28,7 @@ mod waiting;
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
 
+use access::{Access, VhostCommand};
 pub(crate) use error::{CliError, EXIT_CODES};
 pub(crate) use output::{print_line, print_warning};
 
@@ -40,7 +41,7 @@ pub(crate) enum ClientCommand {
     #[command(
         after_help = "Examples:\n  warren status\n  warren status --node http://10.0.0.7:15672 -u ops --output json"
     )]
-    Status(access::Access),
+    Status(Access),
     /// Runs health checks; the exit code is 5 if one fails
     #[command(after_help = "Examples:\n  warren health\n  warren health local-alarms port-listener/5672")]
     Health(status::Health),
@@ -57,20 +58,20 @@ pub(crate) enum ClientCommand {
         warren declare exchange events topic\n  warren declare binding events orders --key 'order.#'\n  \
         warren declare user ann --password-stdin --tags monitoring\n  warren declare permissions ann '^ann' '.*' '.*'"
     )]
-    Declare(Box<declare::Declare>),
+    Declare(Box<VhostCommand<declare::ObjectSpec>>),
     /// Sets a policy, permissions, a limit or a parameter
     #[command(
         after_help = "Examples:\n  warren set policy limits '^orders' '{\"max-length\": 100000}' --apply-to queues\n  \
         warren set permissions ann '^ann' '.*' '.*' --vhost prod\n  warren set vhost-limit max-queues 500\n  \
         warren set global-parameter cluster_name '\"east\"'"
     )]
-    Set(Box<declare::Declare>),
+    Set(Box<VhostCommand<declare::ObjectSpec>>),
     /// Deletes an object
     #[command(
         after_help = "Examples:\n  warren delete queue orders --if-empty\n  warren delete vhost test --yes\n  \
         warren delete binding events orders --key 'order.#'"
     )]
-    Delete(delete::Delete),
+    Delete(VhostCommand<delete::ObjectRef>),
     /// Deletes all ready messages of a queue
     #[command(after_help = "Examples:\n  warren purge orders\n  warren purge orders --vhost test --yes")]
     Purge(delete::QueueArgs),
@@ -117,7 +118,7 @@ pub(crate) enum ClientCommand {
         after_help = "Examples:\n  warren offsets list events\n  warren offsets set events billing 1h\n  \
         warren offsets delete events billing"
     )]
-    Offsets(positions::Offsets),
+    Offsets(VhostCommand<positions::OffsetCommand>),
     /// Shows the sequence numbers that a queue has received from its producers
     #[command(
         after_help = "Examples:\n  warren producers invoices\n  warren producers invoices billing-1 --forget"
@@ -128,11 +129,11 @@ pub(crate) enum ClientCommand {
         after_help = "Examples:\n  warren delayed list later\n  warren delayed delete later --delay-id order-7\n  \
         warren delayed release later --routing-key 'mail.*' --rate 100\n  warren delayed move later parked --dry-run"
     )]
-    Delayed(waiting::Delayed),
+    Delayed(VhostCommand<waiting::DelayedCommand>),
     /// Lists and resolves the transactional messages of an exchange
     #[command(after_help = "Examples:\n  warren transactions list shop --state in_doubt\n  \
         warren transactions check shop order-7\n  warren transactions commit shop order-7")]
-    Transactions(waiting::Transactions),
+    Transactions(VhostCommand<waiting::TransactionCommand>),
     /// Shows or changes the log filter of a running node until it restarts
     #[command(after_help = "Examples:\n  warren log-level\n  warren log-level debug\n  \
         warren log-level info,warren::node::clients=debug\n  warren log-level --exchange warn")]

@@ -3,21 +3,13 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::access::VhostAccess;
+use super::access::{VhostAccess, VhostCommand};
 use super::error::CliError;
 use super::http::encode_segment;
 use super::output::{print_list, print_result};
 
-#[derive(Args, Debug)]
-pub(crate) struct Offsets {
-    #[command(subcommand)]
-    command: OffsetCommand,
-    #[command(flatten)]
-    scope: VhostAccess,
-}
-
 #[derive(Debug, Subcommand)]
-enum OffsetCommand {
+pub(crate) enum OffsetCommand {
     /// Lists the stored offsets and their lag
     List { stream: String },
     /// Sets the offset at which a named consumer continues; stop the consumer first
@@ -47,7 +39,7 @@ pub(crate) struct Producers {
     scope: VhostAccess,
 }
 
-pub(crate) fn offsets(Offsets { command, scope }: &Offsets) -> Result<(), CliError> {
+pub(crate) fn offsets(VhostCommand { command, scope }: &VhostCommand<OffsetCommand>) -> Result<(), CliError> {
     let (node, output) = (scope.access.client()?, scope.access.output);
     let all = |stream| format!("{}/offsets", scope.path("queues", stream));
     let one = |stream, name| format!("{}/{}", all(stream), encode_segment(name));

@@ -3,22 +3,14 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::access::{Output, VhostAccess};
+use super::access::{Output, VhostAccess, VhostCommand};
 use super::error::CliError;
 use super::http::encode_segment;
 use super::messages::{JobArgs, run_job};
 use super::output::{field, print_list, print_result, print_warning};
 
-#[derive(Args, Debug)]
-pub(crate) struct Delayed {
-    #[command(subcommand)]
-    command: DelayedCommand,
-    #[command(flatten)]
-    scope: VhostAccess,
-}
-
 #[derive(Debug, Subcommand)]
-enum DelayedCommand {
+pub(crate) enum DelayedCommand {
     /// Lists delayed messages; pages follow the order of arrival
     List(PageArgs),
     /// Deletes delayed messages
@@ -35,7 +27,7 @@ enum DelayedCommand {
 }
 
 #[derive(Args, Debug)]
-struct DelayedJob {
+pub(crate) struct DelayedJob {
     exchange: String,
     /// Only messages with this header x-delay-id; * matches any text
     #[arg(long, value_name = "ID")]
@@ -45,7 +37,7 @@ struct DelayedJob {
 }
 
 #[derive(Args, Debug)]
-struct PageArgs {
+pub(crate) struct PageArgs {
     exchange: String,
     /// Maximum number of messages
     #[arg(long, short = 'n', default_value_t = 50)]
@@ -55,16 +47,8 @@ struct PageArgs {
     offset: u64,
 }
 
-#[derive(Args, Debug)]
-pub(crate) struct Transactions {
-    #[command(subcommand)]
-    command: TransactionCommand,
-    #[command(flatten)]
-    scope: VhostAccess,
-}
-
 #[derive(Debug, Subcommand)]
-enum TransactionCommand {
+pub(crate) enum TransactionCommand {
     /// Lists half messages
     List {
         #[command(flatten)]
@@ -81,7 +65,9 @@ enum TransactionCommand {
     Check { exchange: String, id: String },
 }
 
-pub(crate) fn delayed(Delayed { command, scope }: &Delayed) -> Result<(), CliError> {
+pub(crate) fn delayed(
+    VhostCommand { command, scope }: &VhostCommand<DelayedCommand>,
+) -> Result<(), CliError> {
     let (action, job, queue) = match command {
         DelayedCommand::List(page) => {
             let mut messages = fetch_page(scope, page, "delayed", "")?;
@@ -109,7 +95,9 @@ pub(crate) fn delayed(Delayed { command, scope }: &Delayed) -> Result<(), CliErr
     run_job(&path, &what, body, &job.options, &scope.access)
 }
 
-pub(crate) fn transactions(Transactions { command, scope }: &Transactions) -> Result<(), CliError> {
+pub(crate) fn transactions(
+    VhostCommand { command, scope }: &VhostCommand<TransactionCommand>,
+) -> Result<(), CliError> {
     let (exchange, id, action, question, result) = match command {
         TransactionCommand::List { page, state } => {
             let query = state.as_ref().map(|state| format!("&state={state}")).unwrap_or_default();
