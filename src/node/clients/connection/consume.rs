@@ -6,6 +6,7 @@ use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
 
+use super::context::{precondition_failed, queue_not_found};
 use super::declare::{generate_name, unimplemented};
 use super::release::channel_consumers;
 use super::session::Session;
@@ -181,7 +182,7 @@ impl Session {
         }
         if self.context.channel(number)?.prefetch == 0 {
             let text = format!("consumer prefetch count is not set for stream {queue}");
-            return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
+            return Err(precondition_failed(text));
         }
         let (clock, tag) = (&self.context.shared.clock, consume.consumer_tag.as_str());
         let mut stream =
@@ -290,9 +291,9 @@ impl Session {
         check_get(&entry)?;
         let target = entry.target();
         let no_ack = get.no_ack;
-        let reply_message =
-            self.context.shared.get(&entry, no_ack).await?.ok_or_else(|| queue_not_found(&entry))?;
-        let GetReply::Message { seq, record, redelivered, requeues, ready } = reply_message else {
+        let reply = self.context.shared.get(&entry, no_ack).await?;
+        let reply = reply.ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
+        let GetReply::Message { seq, record, redelivered, requeues, ready } = reply else {
             self.context.count_messages(number, |counts| counts.get_empty += 1);
             let empty = basic::AMQPMethod::GetEmpty(basic::GetEmpty {});
             self.context.reply(number, false, AMQPClass::Basic(empty));
@@ -351,7 +352,7 @@ impl Session {
 
 fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
     match reason {
-        ConsumeError::QueueGone => queue_not_found(entry),
+        ConsumeError::QueueGone => queue_not_found(&entry.name, &entry.vhost),
         ConsumeError::TooManyNames => {
             invalid_argument("x-stream-consumer-name", entry, "too many stored offsets; delete unused ones")
         }
@@ -388,11 +389,6 @@ fn check_get(entry: &QueueEntry) -> Result<(), AmqpError> {
     Err(AmqpError::channel(ReplyCode::ResourceLocked, text))
 }
 
-pub(super) fn queue_not_found(entry: &QueueEntry) -> AmqpError {
-    let text = format!("no queue '{}' in vhost '{}'", entry.name, entry.vhost);
-    AmqpError::channel(ReplyCode::NotFound, text)
-}
-
 /// `x-priority` (RabbitMQ: Consumer Priorities).
 fn priority(arguments: &FieldTable, entry: &QueueEntry) -> Result<i32, AmqpError> {
     let number = integer_argument(arguments, "x-priority", entry)?.unwrap_or(0);
@@ -419,5 +415,5 @@ fn integer_argument(
 
 fn invalid_argument(name: &str, entry: &QueueEntry, reason: &str) -> AmqpError {
     let queue = describe_object("queue", &entry.name, &entry.vhost);
-    AmqpError::channel(ReplyCode::PreconditionFailed, format!("invalid arg '{name}' for {queue}: {reason}"))
+    precondition_failed(format!("invalid arg '{name}' for {queue}: {reason}"))
 }

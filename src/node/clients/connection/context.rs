@@ -83,8 +83,7 @@ impl Context {
     /// Finds a queue that this connection may access.
     pub(super) fn find_queue(&self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
         let found = self.shared.topology().check_queue(self.access.vhost(), name.clone(), self.link.id)?;
-        let text = format!("no queue '{name}' in vhost '{}'", self.access.vhost());
-        found.queue.ok_or_else(|| AmqpError::channel(ReplyCode::NotFound, text))
+        found.queue.ok_or_else(|| queue_not_found(&name, self.access.vhost()))
     }
 
     pub(super) fn on_confirmed(&mut self, confirm: &PendingConfirms, accepted: bool) {
@@ -122,9 +121,12 @@ impl Context {
     }
 }
 
-/// Error for a channel that is not open.
 pub(super) fn channel_not_open() -> AmqpError {
     AmqpError::connection(ReplyCode::ChannelError, "expected 'channel.open'")
+}
+
+pub(super) fn queue_not_found(name: &str, vhost: &str) -> AmqpError {
+    AmqpError::channel(ReplyCode::NotFound, format!("no queue '{name}' in vhost '{vhost}'"))
 }
 
 pub(super) fn precondition_failed(text: String) -> AmqpError {

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, exchange, queue};
 
-use super::consume::queue_not_found;
-use super::context::Context;
+use super::context::{Context, queue_not_found};
 use super::direct_reply::is_reply_name;
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
@@ -185,8 +184,7 @@ impl Context {
             self.reply(number, declare.nowait, AMQPClass::Queue(queue::AMQPMethod::DeclareOk(ok)));
             return Ok(());
         }
-        let text = format!("no queue '{name}' in vhost '{}'", self.access.vhost());
-        Err(AmqpError::channel(ReplyCode::NotFound, text))
+        Err(queue_not_found(&name, self.access.vhost()))
     }
 
     async fn delete_queue(&mut self, number: u16, delete: &queue::Delete) -> Result<(), AmqpError> {
@@ -219,7 +217,8 @@ impl Context {
         self.access.check_read(ObjectKind::Queue, &name)?;
         let entry = self.find_queue(name)?;
         entry.check_not_stream("queue.purge")?;
-        let purged = self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry))?;
+        let purged =
+            self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
         let message_count = u32::try_from(purged).unwrap_or(u32::MAX);
         let ok = queue::AMQPMethod::PurgeOk(queue::PurgeOk { message_count });
         self.reply(number, purge.nowait, AMQPClass::Queue(ok));

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use bytes::Bytes;
 
-use super::context::Context;
-use super::context::precondition_failed;
+use super::context::{Context, precondition_failed, queue_not_found};
 use super::declare::generate_name;
 use crate::broker::batch;
 use crate::broker::channel::ReplyConsumer;
@@ -16,7 +15,6 @@ use crate::broker::queue::ConsumerId;
 use crate::node::clients::replies::{REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix};
 use crate::node::cluster::manager::admin_requests::AdminRequest;
 use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
 
 impl Context {
     /// `basic.consume` on [`REPLY_TO`]. The tag must be free.
@@ -119,8 +117,7 @@ impl Context {
     ) -> Result<(), AmqpError> {
         let name = declare.queue.as_str();
         if name != REPLY_TO && !self.has_reply_consumer_anywhere(name).await {
-            let text = format!("no queue '{name}' in vhost '{}'", self.access.vhost());
-            return Err(AmqpError::channel(ReplyCode::NotFound, text));
+            return Err(queue_not_found(name, self.access.vhost()));
         }
         self.channel(number)?.last_queue = Some(name.to_owned());
         let ok = queue::DeclareOk { queue: name.into(), message_count: 0, consumer_count: 1 };

@@ -25,7 +25,6 @@ use crate::protocol::connection::{Connection, Event, Limits};
 use crate::protocol::error::{AmqpError, MethodId, Scope};
 use crate::protocol::inbound::{InboundError, Input};
 use crate::protocol::negotiation::server_properties;
-use crate::protocol::reply_code::ReplyCode;
 
 /// A connection without its socket.
 pub(super) struct Session {
@@ -452,6 +451,5 @@ impl Session {
 }
 
 fn message_too_large(size: u64, max: u64) -> AmqpError {
-    let text = format!("message size {size} is larger than configured max size {max}");
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+    precondition_failed(format!("message size {size} is larger than configured max size {max}"))
 }

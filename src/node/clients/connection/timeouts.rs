@@ -1,12 +1,11 @@
 //! Delivery acknowledgement timeout: requeues the messages and cancels the consumer (RabbitMQ: Consumers,
 //! Delivery Acknowledgement Timeout).
 
-use super::context::Context;
+use super::context::{Context, precondition_failed};
 use crate::broker::channel::unacked::{AckTimeout, DeliverySource};
 use crate::broker::topology::QueueEntry;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
 
 /// Maximum time between checks, because the timeout of a queue may change while messages are unacknowledged.
 const CHECK_INTERVAL_MAX_MS: u64 = 60_000;
@@ -48,11 +47,10 @@ impl AckTimeouts {
 }
 
 pub(super) fn ack_timed_out(number: u16, timeout_ms: u64) -> AmqpError {
-    let text = format!(
+    precondition_failed(format!(
         "delivery acknowledgement on channel {number} timed out. Timeout value used: {timeout_ms} ms. This timeout \
          value can be configured, see consumers doc guide to learn more"
-    );
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+    ))
 }
 
 /// Returns the acknowledgement timeout for a source. The consumer's setting precedes that of the queue
