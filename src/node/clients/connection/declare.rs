@@ -31,8 +31,6 @@ impl Context {
         use exchange::AMQPMethod as Exchange;
         let vhost = self.access.vhost().to_owned();
         let owner = self.link.id;
-        let to_destination =
-            |destination: &amq_protocol::types::ShortString| Destination::Exchange(destination.to_string());
         let (command, nowait, ok) = match method {
             Exchange::Declare(declare) => {
                 self.access.check_declare_exchange(&declare)?;
@@ -58,30 +56,27 @@ impl Context {
                 let command = Command::Bind {
                     vhost,
                     source: bind.source.to_string(),
-                    destination: to_destination(&bind.destination),
+                    destination: Destination::Exchange(bind.destination.to_string()),
                     routing_key: bind.routing_key.to_string(),
                     arguments: bind.arguments,
                     owner,
                 };
-                self.access.check_binding(&command)?;
                 (command, bind.nowait, Exchange::BindOk(exchange::BindOk {}))
             }
             Exchange::Unbind(unbind) => {
                 let command = Command::Unbind {
                     vhost,
                     source: unbind.source.to_string(),
-                    destination: to_destination(&unbind.destination),
+                    destination: Destination::Exchange(unbind.destination.to_string()),
                     routing_key: unbind.routing_key.to_string(),
                     arguments: unbind.arguments,
                     owner,
                 };
-                self.access.check_binding(&command)?;
                 (command, unbind.nowait, Exchange::UnbindOk(exchange::UnbindOk {}))
             }
-            Exchange::DeclareOk(_) | Exchange::DeleteOk(_) | Exchange::BindOk(_) | Exchange::UnbindOk(_) => {
-                return Err(unimplemented(&AMQPClass::Exchange(method)));
-            }
+            other => return Err(unimplemented(&AMQPClass::Exchange(other))),
         };
+        self.access.check_binding(&command)?;
         self.change_topology(command).await?;
         self.reply(number, nowait, AMQPClass::Exchange(ok));
         Ok(())
@@ -89,12 +84,13 @@ impl Context {
 
     pub(super) async fn on_queue(&mut self, number: u16, method: queue::AMQPMethod) -> Result<(), AmqpError> {
         use queue::AMQPMethod as Queue;
-        match method {
-            Queue::Declare(declare) => self.declare_queue(number, declare).await,
+        let (command, nowait, ok) = match method {
+            Queue::Declare(declare) => return self.declare_queue(number, declare).await,
+            Queue::Purge(purge) => return self.purge(number, &purge).await,
+            Queue::Delete(delete) => return self.delete_queue(number, &delete).await,
             Queue::Bind(bind) => {
-                let nowait = bind.nowait;
-                let (queue, key) = (bind.queue.as_str(), bind.routing_key.as_str());
-                let (name, routing_key) = self.queue_and_key(number, queue, key)?;
+                let (name, routing_key) =
+                    self.queue_and_key(number, bind.queue.as_str(), bind.routing_key.as_str())?;
                 let command = Command::Bind {
                     vhost: self.access.vhost().to_owned(),
                     source: bind.exchange.to_string(),
@@ -103,10 +99,7 @@ impl Context {
                     arguments: bind.arguments,
                     owner: self.link.id,
                 };
-                self.access.check_binding(&command)?;
-                self.change_topology(command).await?;
-                self.reply(number, nowait, AMQPClass::Queue(Queue::BindOk(queue::BindOk {})));
-                Ok(())
+                (command, bind.nowait, Queue::BindOk(queue::BindOk {}))
             }
             Queue::Unbind(unbind) => {
                 let (queue, key) = (unbind.queue.as_str(), unbind.routing_key.as_str());
@@ -119,19 +112,14 @@ impl Context {
                     arguments: unbind.arguments,
                     owner: self.link.id,
                 };
-                self.access.check_binding(&command)?;
-                self.change_topology(command).await?;
-                self.reply(number, false, AMQPClass::Queue(Queue::UnbindOk(queue::UnbindOk {})));
-                Ok(())
+                (command, false, Queue::UnbindOk(queue::UnbindOk {}))
             }
-            Queue::Purge(purge) => self.purge(number, &purge).await,
-            Queue::Delete(delete) => self.delete_queue(number, &delete).await,
-            Queue::DeclareOk(_)
-            | Queue::BindOk(_)
-            | Queue::UnbindOk(_)
-            | Queue::PurgeOk(_)
-            | Queue::DeleteOk(_) => Err(unimplemented(&AMQPClass::Queue(method))),
-        }
+            other => return Err(unimplemented(&AMQPClass::Queue(other))),
+        };
+        self.access.check_binding(&command)?;
+        self.change_topology(command).await?;
+        self.reply(number, nowait, AMQPClass::Queue(ok));
+        Ok(())
     }
 
     /// Returns the queue name and routing key of `queue.bind`; as in RabbitMQ, `queue.unbind` uses the same
@@ -199,14 +187,10 @@ impl Context {
             DeleteQueue { vhost: self.access.vhost().to_owned(), name, connection: self.link.id, condition };
         let (reply, answer) = tokio::sync::oneshot::channel();
         self.shared.metadata.push(MetadataInput::DeleteQueue(request, reply));
-        let message_count = match answer.await.unwrap_or_else(|_| Err(shutdown_error())) {
-            Ok((ready, applied)) => {
-                publish_deletions(&self.shared, self.access.user(), &applied.outcome);
-                self.hold_until_synced(applied.log_index);
-                u32::try_from(ready).unwrap_or(u32::MAX)
-            }
-            Err(error) => return Err(error),
-        };
+        let (ready, applied) = answer.await.unwrap_or_else(|_| Err(shutdown_error()))?;
+        publish_deletions(&self.shared, self.access.user(), &applied.outcome);
+        self.hold_until_synced(applied.log_index);
+        let message_count = u32::try_from(ready).unwrap_or(u32::MAX);
         let ok = queue::AMQPMethod::DeleteOk(queue::DeleteOk { message_count });
         self.reply(number, delete.nowait, AMQPClass::Queue(ok));
         Ok(())

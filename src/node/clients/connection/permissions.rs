@@ -112,14 +112,13 @@ impl UserAccess {
             // Checks are published through the default exchange.
             self.check_write(ObjectKind::Exchange, "")?;
         }
-        let alternate_exchange = exchange_argument(&declare.arguments, "alternate-exchange");
-        let Some(alternate_exchange) =
-            alternate_exchange.filter(|_| self.shared.topology().exchange(&self.vhost, &name).is_none())
-        else {
-            return Ok(());
-        };
-        self.check_read(ObjectKind::Exchange, &name)?;
-        self.check_write(ObjectKind::Exchange, &alternate_exchange)
+        if let Some(alternate_exchange) = exchange_argument(&declare.arguments, "alternate-exchange")
+            && self.shared.topology().exchange(&self.vhost, &name).is_none()
+        {
+            self.check_read(ObjectKind::Exchange, &name)?;
+            self.check_write(ObjectKind::Exchange, &alternate_exchange)?;
+        }
+        Ok(())
     }
 
     pub(super) fn check_delete_exchange(&mut self, name: &str) -> Result<(), AmqpError> {
@@ -144,18 +143,17 @@ impl UserAccess {
             return Ok(());
         }
         self.check_configure(ObjectKind::Queue, &name)?;
-        let dead_letter_exchange = exchange_argument(&declare.arguments, "x-dead-letter-exchange");
-        let Some(dead_letter_exchange) =
-            dead_letter_exchange.filter(|_| self.shared.topology().queue(&self.vhost, &name).is_none())
-        else {
-            return Ok(());
-        };
-        self.check_read(ObjectKind::Queue, &name)?;
-        self.check_write(ObjectKind::Exchange, &dead_letter_exchange)
+        if let Some(dead_letter_exchange) = exchange_argument(&declare.arguments, "x-dead-letter-exchange")
+            && self.shared.topology().queue(&self.vhost, &name).is_none()
+        {
+            self.check_read(ObjectKind::Queue, &name)?;
+            self.check_write(ObjectKind::Exchange, &dead_letter_exchange)?;
+        }
+        Ok(())
     }
 
     /// Requires write permission on the destination, read permission on the source and, for topic exchanges,
-    /// permission for the routing key.
+    /// permission for the routing key. Commands other than those for bindings pass.
     pub(super) fn check_binding(&mut self, command: &Command) -> Result<(), AmqpError> {
         let (Command::Bind { source, destination, routing_key, .. }
         | Command::Unbind { source, destination, routing_key, .. }) = command
@@ -187,12 +185,12 @@ impl UserAccess {
 
     /// Checks that the user has any permission on the object, which is enough for a passive declare.
     fn check_any(&mut self, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
-        let other_permissions = [Right::Write, Right::Read];
-        self.check_configure(kind, name).or_else(|error| {
-            let is_any_granted =
-                other_permissions.into_iter().any(|right| self.check_permission(right, kind, name).is_ok());
-            if is_any_granted { Ok(()) } else { Err(error) }
-        })
+        let configure = self.check_configure(kind, name);
+        if configure.is_err() && (self.check_write(kind, name).is_ok() || self.check_read(kind, name).is_ok())
+        {
+            return Ok(());
+        }
+        configure
     }
 
     fn check_permission(&mut self, right: Right, kind: ObjectKind, name: &str) -> Result<(), AmqpError> {
