@@ -11,16 +11,14 @@
 //! - `resources`: limits for memory, disk space and file descriptors
 //! - `shared`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
 //! - `clock`, `clock_monitor`, `timer`: time
-//! - `detached`, `errors`, `generated_names`: utilities
+//! - `errors`: errors for queues that do not respond
 
 mod admin;
 mod clients;
 mod clock;
 mod clock_monitor;
 mod cluster;
-mod detached;
 mod errors;
-mod generated_names;
 mod inputs;
 mod mailbox;
 mod metadata;

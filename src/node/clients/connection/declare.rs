@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, exchange, queue};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::context::{Context, queue_not_found};
 use super::direct_reply::is_reply_name;
@@ -12,7 +14,6 @@ use crate::node::admin::events::topology::publish_deletions;
 use crate::node::admin::statistics::ChurnEvent;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
-use crate::node::generated_names;
 use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
 use crate::node::queues::requests::DeleteCondition;
 use crate::node::shared::shutdown_error;
@@ -225,12 +226,14 @@ impl Context {
     }
 }
 
-/// Generates a random name.
+/// Returns `prefix` and 22 random characters, as RabbitMQ names queues (`amq.gen-`) and consumers (`amq.ctag-`).
 pub(super) fn generate_name(prefix: &str) -> Result<String, AmqpError> {
-    generated_names::generate_name(prefix).map_err(|error| {
+    let mut random = [0u8; 16];
+    getrandom::fill(&mut random).map_err(|error| {
         let text = format!("cannot generate a name: the system returns no random numbers ({error})");
         AmqpError::connection(ReplyCode::InternalError, text)
-    })
+    })?;
+    Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(random)))
 }
 
 pub(super) fn unimplemented(method: &AMQPClass) -> AmqpError {

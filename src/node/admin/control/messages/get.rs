@@ -12,8 +12,6 @@ use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::control::queues::no_queue;
 use crate::node::clients::auth::ObjectKind;
-use crate::node::detached;
-use crate::node::detached::ResultSender;
 use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
 
@@ -98,6 +96,7 @@ impl Messages {
 
     /// Fetches in a separate task: if the caller disappears, messages that arrive later must still be
     /// settled.
+    #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     async fn get_detached(
         &self,
         entry: Arc<QueueEntry>,
@@ -106,12 +105,13 @@ impl Messages {
         truncate: Option<usize>,
     ) -> FetchResult {
         let messages = self.clone();
-        let fetch_messages = |requester: ResultSender<FetchResult>| async move {
+        let (requester, result) = tokio::sync::oneshot::channel();
+        tokio::spawn(async move {
             let fetched = messages.fetch(&entry, count, mode, truncate, &requester).await;
             // The caller may have disappeared.
             let _ = requester.send(fetched);
-        };
-        detached::spawn_detached(fetch_messages).await.unwrap_or(Err(ControlError::Stopping))
+        });
+        result.await.unwrap_or(Err(ControlError::Stopping))
     }
 
     /// Fetches messages while the caller waits for them.
@@ -121,7 +121,7 @@ impl Messages {
         count: usize,
         mode: AckMode,
         truncate: Option<usize>,
-        requester: &ResultSender<FetchResult>,
+        requester: &tokio::sync::oneshot::Sender<FetchResult>,
     ) -> FetchResult {
         let no_ack = mode == AckMode::AckRequeueFalse;
         let mut unsettled = UnsettledMessages {
