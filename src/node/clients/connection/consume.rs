@@ -274,11 +274,7 @@ impl Session {
         // taking over before they are back.
         self.context.shared.request(target, QueueRequest::Suspend(consumer)).wait().await;
         self.drain_mailbox();
-        if let Some(channel) = self.context.channels.get_mut(number) {
-            channel.unacked.requeue_from(source);
-            channel.shared_prefetch.release(channel.unacked.take_freed_places());
-        }
-        self.context.send_settled();
+        self.context.requeue_from(number, |other| *other == source);
         self.end_consumer(consumer, target).await;
         self.context.output.frames.cancel(number, &tag, true);
     }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use super::session::Session;
-use crate::broker::channel::unacked::DeliverySource;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::QueueEntry;
@@ -40,23 +39,12 @@ impl Session {
         // Oldest first, so that a single active consumer stays active.
         consumers.sort_unstable_by_key(|(id, _)| *id);
         self.suspend_consumers(&consumers).await;
-        self.requeue_unacked_of(number, queue);
+        self.context.requeue_from(number, |source| source.target.id == queue);
         for (id, target) in consumers {
             self.context.shared.request(target, QueueRequest::Cancel(id)).wait().await;
             self.drain_mailbox();
             self.consume_from_successor(number, id, successor).await;
         }
-    }
-
-    fn requeue_unacked_of(&mut self, number: u16, queue: QueueId) {
-        let Some(channel) = self.context.channels.get_mut(number) else { return };
-        let is_of_queue = |source: &&DeliverySource| source.target.id == queue;
-        let sources: Vec<_> = channel.unacked.sources().iter().filter(is_of_queue).copied().collect();
-        for source in sources {
-            channel.unacked.requeue_from(source);
-        }
-        channel.shared_prefetch.release(channel.unacked.take_freed_places());
-        self.context.send_settled();
     }
 
     async fn consume_from_successor(&mut self, number: u16, id: ConsumerId, successor: &Arc<QueueEntry>) {

@@ -6,7 +6,6 @@ use super::context::Context;
 use super::events;
 use crate::broker::channel::Channel;
 use crate::broker::channel::consumers::ChannelConsumer;
-use crate::broker::channel::unacked::Settlement;
 use crate::broker::counts::{ExchangeCounts, MessageCounts};
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
@@ -210,13 +209,6 @@ impl Context {
         if let Some(channel) = channels.get_mut(number) {
             counters.has_new_counts = true;
             count_on_channel(channel, &mut counters.counts, change);
-        }
-    }
-
-    /// Counts settled deliveries.
-    pub(super) fn count_settled(&mut self, number: u16, settled: u64, settlement: Settlement) {
-        if settlement == Settlement::Ack {
-            self.count_messages(number, |counts| counts.ack += settled);
         }
     }
 

@@ -14,6 +14,7 @@ use super::publisher::Publisher;
 use super::socket::Socket;
 use super::timeouts::AckTimeouts;
 use crate::broker::channel::Channel;
+use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::node::admin::statistics::ChurnEvent;
 use crate::node::admin::statistics::ConnectionState;
@@ -276,11 +277,18 @@ impl Session {
         match input {
             Input::Publish(publish) => self.publisher.publish(&mut self.context, &publish),
             Input::LargePublish(publish) => self.publisher.publish_large(&mut self.context, *publish),
-            Input::Ack { channel, tag, multiple } => self.context.ack(channel, tag, multiple),
-            Input::Nack { channel, tag, multiple, requeue } => {
-                self.context.nack(channel, tag, multiple, requeue)
+            Input::Ack { channel, tag, multiple } => {
+                self.context.settle(channel, tag, multiple, Settlement::Ack)
             }
-            Input::Reject { channel, tag, requeue } => self.context.reject(channel, tag, requeue),
+            Input::Nack { channel, tag, multiple, requeue } => {
+                let settlement = if requeue { Settlement::Requeue } else { Settlement::Reject };
+                self.context.settle(channel, tag, multiple, settlement)
+            }
+            // Unlike `basic.nack`, this counts as a failed delivery (RabbitMQ: Quorum Queues, Delayed Retry).
+            Input::Reject { channel, tag, requeue } => {
+                let settlement = if requeue { Settlement::Fail } else { Settlement::Reject };
+                self.context.settle(channel, tag, false, settlement)
+            }
             Input::PublishStarted { .. }
             | Input::Method { .. }
             | Input::TooLarge { .. }

@@ -1,8 +1,8 @@
 //! `basic.ack`, `basic.nack`, `basic.reject`, `basic.recover`.
 
-use super::context::Context;
+use super::context::{Context, precondition_failed};
 use crate::broker::channel::Channel;
-use crate::broker::channel::unacked::Settlement;
+use crate::broker::channel::unacked::{DeliverySource, Settlement};
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
@@ -10,27 +10,7 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
 impl Context {
-    pub(super) fn ack(&mut self, number: u16, tag: u64, multiple: bool) -> Result<(), AmqpError> {
-        self.settle(number, tag, multiple, Settlement::Ack)
-    }
-
-    pub(super) fn nack(
-        &mut self,
-        number: u16,
-        tag: u64,
-        multiple: bool,
-        requeue: bool,
-    ) -> Result<(), AmqpError> {
-        self.settle(number, tag, multiple, if requeue { Settlement::Requeue } else { Settlement::Reject })
-    }
-
-    /// Unlike `basic.nack`, `basic.reject` counts as a failed delivery (RabbitMQ: Quorum Queues, Delayed
-    /// Retry).
-    pub(super) fn reject(&mut self, number: u16, tag: u64, requeue: bool) -> Result<(), AmqpError> {
-        self.settle(number, tag, false, if requeue { Settlement::Fail } else { Settlement::Reject })
-    }
-
-    fn settle(
+    pub(super) fn settle(
         &mut self,
         number: u16,
         tag: u64,
@@ -38,18 +18,18 @@ impl Context {
         settlement: Settlement,
     ) -> Result<(), AmqpError> {
         let channel = self.channel(number)?;
-        let unknown =
-            || AmqpError::channel(ReplyCode::PreconditionFailed, format!("unknown delivery tag {tag}"));
-        if channel.transaction.is_some() {
+        let unknown = || precondition_failed(format!("unknown delivery tag {tag}"));
+        let count = if channel.transaction.is_some() {
             // The delivery occupies the prefetch limit until the commit.
-            let count =
-                channel.unacked.settle_in_transaction(tag, multiple, settlement).ok_or_else(unknown)?;
-            self.count_settled(number, count, settlement);
-            return Ok(());
+            channel.unacked.settle_in_transaction(tag, multiple, settlement).ok_or_else(unknown)?
+        } else {
+            let count = channel.unacked.settle(tag, multiple, settlement).ok_or_else(unknown)?;
+            channel.shared_prefetch.release(channel.unacked.take_freed_places());
+            count
+        };
+        if settlement == Settlement::Ack {
+            self.count_messages(number, |counts| counts.ack += count);
         }
-        let count = channel.unacked.settle(tag, multiple, settlement).ok_or_else(unknown)?;
-        channel.shared_prefetch.release(channel.unacked.take_freed_places());
-        self.count_settled(number, count, settlement);
         Ok(())
     }
 
@@ -63,6 +43,18 @@ impl Context {
         channel.unacked.requeue_except(keeps);
         channel.shared_prefetch.release(channel.unacked.take_freed_places());
         Ok(())
+    }
+
+    /// Requeues the unacknowledged messages of a channel that come from the selected sources.
+    pub(super) fn requeue_from(&mut self, number: u16, is_selected: impl Fn(&DeliverySource) -> bool) {
+        if let Some(channel) = self.channels.get_mut(number) {
+            let sources: Vec<_> = channel.unacked.sources().iter().copied().filter(is_selected).collect();
+            for source in sources {
+                channel.unacked.requeue_from(source);
+            }
+            channel.shared_prefetch.release(channel.unacked.take_freed_places());
+        }
+        self.send_settled();
     }
 
     /// Sends the settlements of all channels to the queues.
