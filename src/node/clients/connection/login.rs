@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, channel};
 
+use super::context::Context;
 use super::session::Session;
 use crate::broker::topology::{UserLimits, VhostLimits};
 use crate::config::CertificateUser;
 use crate::node::clients::auth;
 use crate::node::clients::auth::{
-    Identity, LoginError, LoginProtocol, ObjectKind, VhostAccess, shorten_user_name, vhost_access_refused,
+    LoginError, LoginProtocol, ObjectKind, VhostAccess, shorten_user_name, vhost_access_refused,
 };
 use crate::node::clients::connection_registry::user_deleted_error;
 use crate::protocol::error::AmqpError;
@@ -23,14 +24,18 @@ const ANONYMOUS: &str = "ANONYMOUS";
 
 impl Session {
     pub(super) async fn login(&mut self, mechanism: &'static str, user: String, password: Vec<u8>) {
-        let source = self.context.endpoint.login_source();
+        let (shared, source) = (&self.context.shared, self.context.endpoint.login_source());
         let found = match (self.context.endpoint.identity.take(), mechanism) {
             (Some(identity), _) => Ok(*identity),
-            (None, EXTERNAL) => self.certificate_identity(),
-            (None, ANONYMOUS) => self.anonymous_identity(),
-            _ => {
-                auth::authenticate(&self.context.shared, LoginProtocol::Amqp, &user, &password, source).await
-            }
+            (None, EXTERNAL) => match self.certificate_name() {
+                Some(name) => auth::authenticate_without_password(shared, &name, source),
+                None => Err(LoginError::new("the certificate contains no user name")),
+            },
+            (None, ANONYMOUS) => match &shared.config.security.anonymous_user {
+                Some(name) => auth::authenticate_without_password(shared, name, source),
+                None => Err(LoginError::new("anonymous login is disabled")),
+            },
+            _ => auth::authenticate(shared, LoginProtocol::Amqp, &user, &password, source).await,
         };
         self.refresh_time();
         match found {
@@ -41,40 +46,20 @@ impl Session {
                 self.context.access.log_in(identity, mechanism);
                 self.connection.login_ok(&mut self.context.output.frames);
             }
-            Err(reason) => {
-                self.log_refused_login(&user, mechanism, &reason.to_string());
-                self.connection.login_refused(
-                    mechanism,
-                    &mut self.context.output.frames,
-                    self.context.now_ms,
-                );
+            Err(LoginError(reason)) => {
+                let user = shorten_user_name(&user);
+                if self.should_log_refusal(user, &reason) {
+                    tracing::warn!(peer = %self.context.endpoint.peer, user, mechanism, reason, "login refused");
+                }
+                let Context { output, now_ms, .. } = &mut self.context;
+                self.connection.login_refused(mechanism, &mut output.frames, *now_ms);
             }
         }
     }
 
-    fn log_refused_login(&self, user: &str, mechanism: &str, reason: &str) {
-        let (source, user) = (self.context.endpoint.peer.ip(), shorten_user_name(user));
-        if self.context.shared.logins.attempts.should_log(
-            LoginProtocol::Amqp,
-            source,
-            user,
-            reason,
-            self.context.now_ms,
-        ) {
-            tracing::warn!(peer = %self.context.endpoint.peer, user, mechanism, reason, "login refused");
-        }
-    }
-
-    fn certificate_identity(&self) -> Result<Identity, LoginError> {
-        let name = self.certificate_name();
-        let name = name.ok_or_else(|| LoginError("the certificate contains no user name".to_owned()))?;
-        auth::authenticate_without_password(&self.context.shared, &name, self.context.endpoint.login_source())
-    }
-
-    fn anonymous_identity(&self) -> Result<Identity, LoginError> {
-        let name = self.context.shared.config.security.anonymous_user.as_deref();
-        let name = name.ok_or_else(|| LoginError("anonymous login is disabled".to_owned()))?;
-        auth::authenticate_without_password(&self.context.shared, name, self.context.endpoint.login_source())
+    fn should_log_refusal(&self, user: &str, reason: &str) -> bool {
+        let Context { shared, endpoint, now_ms, .. } = &self.context;
+        shared.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *now_ms)
     }
 
     /// Offers the mechanisms that this client may use in addition to user name and password.
@@ -128,10 +113,7 @@ impl Session {
     /// Cancels consumers of queues that the user may no longer read.
     async fn cancel_unauthorized_consumers(&mut self) {
         let consumers = self.context.channels.iter().flat_map(|(number, channel)| {
-            channel
-                .consumers
-                .iter()
-                .map(move |consumer| (number, consumer.id, consumer.target, consumer.tag.clone()))
+            channel.consumers.iter().map(move |one| (number, one.id, one.target, one.tag.clone()))
         });
         let consumers: Vec<_> = consumers.collect();
         for (number, id, target, tag) in consumers {
@@ -157,15 +139,8 @@ impl Session {
     /// Closes the connection when the user's token has expired.
     pub(super) async fn close_if_token_expired(&mut self) {
         if self.token_expires_at_ms().is_some_and(|at_ms| at_ms <= self.context.now_ms) {
-            let error = token_expired(self.context.access.user());
-            tracing::info!(
-                connection = self.context.link.id,
-                peer = %self.context.endpoint.peer,
-                %error,
-                "connection closed by the broker"
-            );
-            self.close_connection(&error, (0, 0));
-            self.release().await;
+            let text = format!("the token of user '{}' has expired", self.context.access.user());
+            self.force_close(&AmqpError::connection(ReplyCode::ConnectionForced, text)).await;
         }
     }
 
@@ -187,53 +162,37 @@ impl Session {
                 self.context.register_connection(&self.connection);
             }
             Err(error) => {
-                self.log_refused(&vhost, &error.text);
+                let (peer, user, reason) =
+                    (self.context.endpoint.peer, self.context.access.user(), &error.text);
+                if self.should_log_refusal(user, reason) {
+                    tracing::warn!(%peer, user, vhost, reason, "connection refused");
+                }
                 self.context.shared.clients.registry.unregister(self.context.link.id);
                 self.close_connection(&error, (10, 40));
             }
         }
     }
 
-    fn log_refused(&self, vhost: &str, reason: &str) {
-        let source = self.context.endpoint.peer.ip();
-        if self.context.shared.logins.attempts.should_log(
-            LoginProtocol::Amqp,
-            source,
-            self.context.access.user(),
-            reason,
-            self.context.now_ms,
-        ) {
-            tracing::warn!(peer = %self.context.endpoint.peer, user = self.context.access.user(), vhost, reason, "connection refused");
-        }
-    }
-
     fn enter_vhost(&self, vhost: &str) -> Result<(), AmqpError> {
+        let Context { shared, link, access, .. } = &self.context;
         let (vhost_limits, user_limits) = self.connection_limits(vhost)?;
-        self.context.shared.clients.registry.register(
-            &self.context.link,
-            (vhost, vhost_limits),
-            (self.context.access.user(), user_limits),
-        )?;
+        shared.clients.registry.register(link, (vhost, vhost_limits), (access.user(), user_limits))?;
         // A vhost or user is deleted before its connections are looked up. This second check finds a deletion
         // that missed this connection.
         self.connection_limits(vhost).map(drop)
     }
 
     fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {
-        let topology = self.context.shared.topology();
+        let (topology, identity) = (self.context.shared.topology(), self.context.access.identity());
+        let user = &identity.name;
         let missing = || AmqpError::connection(ReplyCode::NotAllowed, format!("vhost {vhost} not found"));
         let settings = topology.vhost_settings(vhost).ok_or_else(missing)?;
-        let limits = match self.context.access.identity().token {
+        let limits = match identity.token {
             Some(_) => UserLimits::default(),
-            None => {
-                topology
-                    .user(self.context.access.user())
-                    .ok_or_else(|| user_deleted_error(self.context.access.user()))?
-                    .limits
-            }
+            None => topology.user(user).ok_or_else(|| user_deleted_error(user))?.limits,
         };
-        if !VhostAccess::of(self.context.access.identity(), vhost, &topology).may_access_vhost() {
-            return Err(vhost_access_refused(vhost, self.context.access.user()));
+        if !VhostAccess::of(identity, vhost, &topology).may_access_vhost() {
+            return Err(vhost_access_refused(vhost, user));
         }
         Ok((settings.limits, limits))
     }
@@ -246,17 +205,8 @@ impl Session {
         if !opens || !self.connection.is_channel_free(*number) {
             return Ok(());
         }
-        let limits = self
-            .context
-            .shared
-            .topology()
-            .user(self.context.access.user())
-            .map(|user| user.limits)
-            .unwrap_or_default();
-        self.context.shared.clients.registry.open_channel(self.context.link.id, limits)
+        let Context { shared, link, access, .. } = &self.context;
+        let limits = shared.topology().user(access.user()).map(|user| user.limits).unwrap_or_default();
+        shared.clients.registry.open_channel(link.id, limits)
     }
-}
-
-fn token_expired(user: &str) -> AmqpError {
-    AmqpError::connection(ReplyCode::ConnectionForced, format!("the token of user '{user}' has expired"))
 }

@@ -346,15 +346,15 @@ impl Session {
     /// deleted.
     pub(super) async fn close_if_forced(&mut self) {
         if let Some(error) = self.forced_close.take() {
-            tracing::info!(
-                connection = self.context.link.id,
-                peer = %self.context.endpoint.peer,
-                %error,
-                "connection closed by the broker"
-            );
-            self.close_connection(&error, (0, 0));
-            self.release().await;
+            self.force_close(&error).await;
         }
+    }
+
+    pub(super) async fn force_close(&mut self, error: &AmqpError) {
+        let Context { link, endpoint, .. } = &self.context;
+        tracing::info!(connection = link.id, peer = %endpoint.peer, %error, "connection closed by the broker");
+        self.close_connection(error, (0, 0));
+        self.release().await;
     }
 
     /// Cleans up after the protocol machine has closed the connection itself.
