@@ -51,6 +51,11 @@ impl ClientEndpoint {
         LoginSource { address: self.peer.ip(), may_be_foreign_page: self.may_be_foreign_page }
     }
 
+    /// Returns the connection name as RabbitMQ's tools show it.
+    pub(crate) fn name(&self) -> String {
+        format!("{} -> {}", self.peer, self.local.unwrap_or(self.peer))
+    }
+
     /// Returns the protocol for display.
     pub(crate) fn protocol(&self) -> &'static str {
         match (self.is_websocket, &self.tls) {

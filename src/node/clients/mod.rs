@@ -58,4 +58,10 @@ impl Clients {
             routing_turns: Semaphore::new(usize::from(shards.max(1))),
         }
     }
+
+    /// Forgets a connection that has ended.
+    fn remove(&self, id: ConnectionId) {
+        self.registry.unregister(id);
+        self.links.remove(&id);
+    }
 }

@@ -36,13 +36,11 @@ pub(super) struct SessionCounters {
 }
 
 impl SessionCounters {
-    /// Counts received bytes.
     pub(super) fn count_received(&mut self, bytes: usize) {
         self.counts.traffic.recv_oct += bytes as u64;
         self.counts.traffic.recv_cnt += 1;
     }
 
-    /// Counts sent bytes.
     pub(super) fn count_sent(&mut self, bytes: usize) {
         self.counts.traffic.send_oct += bytes as u64;
         self.counts.traffic.send_cnt += 1;
@@ -141,7 +139,6 @@ impl Context {
         }
     }
 
-    /// Registers a consumer.
     pub(super) fn register_consumer(
         &mut self,
         number: u16,
@@ -170,7 +167,6 @@ impl Context {
         self.counters.report_soon();
     }
 
-    /// Removes a consumer.
     pub(super) fn unregister_consumer(&mut self, id: ConsumerId) {
         if let Some((_, record)) = self.shared.statistics.consumers.remove(&id) {
             self.shared.clients.registry.remove_consumer(self.link.id, consumer_bytes(&record.arguments));
@@ -203,7 +199,6 @@ impl Context {
         });
     }
 
-    /// Counts messages of a channel.
     pub(super) fn count_messages(&mut self, number: u16, change: impl Fn(&mut MessageCounts)) {
         let Self { channels, counters, .. } = self;
         if let Some(channel) = channels.get_mut(number) {

@@ -43,7 +43,6 @@ impl Context {
         Ok(())
     }
 
-    /// Delivers a reply.
     pub(super) fn deliver_reply(&mut self, number: u16, id: ConsumerId, record: &[u8]) {
         let Some(channel) = self.channels.get_mut(number) else { return };
         let Some(consumer) = channel.reply_consumer.as_ref().filter(|consumer| consumer.id == id) else {

@@ -1,13 +1,10 @@
 //! Events for created and closed connections, channels and consumers.
 
-use std::net::SocketAddr;
-
 use amq_protocol::types::AMQPValue;
-
-use crate::node::shared::Shared;
 
 use crate::node::admin::events::emit::{EventFields, number, text};
 use crate::node::admin::statistics::{ConnectionRecord, ConsumerRecord};
+use crate::node::shared::Shared;
 
 pub(super) fn emit_connection_created(shared: &Shared, record: &ConnectionRecord) {
     shared.emit_event("connection.created", || {
@@ -37,7 +34,7 @@ pub(super) fn emit_connection_closed(shared: &Shared, record: &ConnectionRecord)
 /// Emits `channel.created` or `channel.closed`.
 pub(super) fn emit_channel_event(shared: &Shared, record: &ConnectionRecord, event: &str, channel: u16) {
     shared.emit_event(event, || {
-        let connection = connection_name(record.peer, record.local);
+        let connection = record.name();
         vec![
             ("name", text(&format!("{connection} ({channel})"))),
             ("connection", text(&connection)),
@@ -56,10 +53,7 @@ pub(super) fn emit_consumer_event(shared: &Shared, event: &str, consumer: &Consu
             ("consumer_tag", text(&String::from_utf8_lossy(&consumer.tag))),
             ("exclusive", AMQPValue::Boolean(consumer.exclusive)),
             ("ack_required", AMQPValue::Boolean(!consumer.no_ack)),
-            (
-                "channel",
-                text(&format!("{} ({})", connection_name(record.peer, record.local), consumer.channel)),
-            ),
+            ("channel", text(&format!("{} ({})", record.name(), consumer.channel))),
             ("queue", text(&consumer.queue.name)),
             ("vhost", text(&consumer.queue.vhost)),
             ("prefetch_count", number(consumer.prefetch.into())),
@@ -71,15 +65,10 @@ pub(super) fn emit_consumer_event(shared: &Shared, event: &str, consumer: &Consu
 
 fn connection_fields(shared: &Shared, record: &ConnectionRecord) -> EventFields {
     vec![
-        ("name", text(&connection_name(record.peer, record.local))),
+        ("name", text(&record.name())),
         ("node", text(&shared.config.node.name)),
         ("user", text(&record.user)),
         ("vhost", text(&record.vhost)),
         ("user_who_performed_action", text(&record.user)),
     ]
-}
-
-/// Returns the connection name as RabbitMQ's tools show it.
-pub(super) fn connection_name(peer: SocketAddr, local: SocketAddr) -> String {
-    format!("{peer} -> {local}")
 }

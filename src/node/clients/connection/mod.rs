@@ -212,10 +212,10 @@ impl Client {
         self.read.drain(..self.consumed);
         self.consumed = 0;
         self.read.reserve(self.read_bytes);
-        match self.read_once().await {
-            None => {}
-            Some(Ok(0) | Err(_)) => self.is_socket_ended = true,
-            Some(Ok(count)) => {
+        match poll_fn(|cx| Poll::Ready(self.socket.poll_read(&mut self.read, cx))).await {
+            Poll::Pending => {}
+            Poll::Ready(Ok(0) | Err(_)) => self.is_socket_ended = true,
+            Poll::Ready(Ok(count)) => {
                 self.adapt_read_size(count);
                 // The clock must not be older than the input: a delay must not begin before its message
                 // arrived.
@@ -232,17 +232,6 @@ impl Client {
             self.read = Vec::new();
             self.consumed = 0;
         }
-    }
-
-    /// Reads available bytes without waiting. Returns `None` if there are none.
-    async fn read_once(&mut self) -> Option<io::Result<usize>> {
-        poll_fn(|cx| {
-            Poll::Ready(match self.socket.poll_read(&mut self.read, cx) {
-                Poll::Ready(result) => Some(result),
-                Poll::Pending => None,
-            })
-        })
-        .await
     }
 
     fn adapt_read_size(&mut self, count: usize) {

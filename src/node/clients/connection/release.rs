@@ -2,6 +2,7 @@
 
 use tokio::sync::oneshot;
 
+use super::context::Context;
 use super::session::Session;
 use crate::broker::channel::Channel;
 use crate::broker::ids::TargetQueue;
@@ -68,14 +69,10 @@ impl Session {
         }
         self.report_counters();
         self.context.unregister_connection();
+        let Context { shared, link, access, .. } = &self.context;
         // Exclusive queues are deleted even if the reply cannot arrive any more.
-        let _ = self
-            .context
-            .shared
-            .apply(self.context.access.user(), Command::DeleteExclusiveQueues { owner: self.context.link.id })
-            .await;
-        self.context.shared.clients.registry.unregister(self.context.link.id);
-        self.context.shared.clients.links.remove(&self.context.link.id);
+        let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
+        shared.clients.remove(link.id);
     }
 
     /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because
@@ -92,13 +89,10 @@ impl Session {
             let idle = self.context.channels.iter().filter(|(_, channel)| is_idle(channel));
             idle.for_each(|(number, _)| self.context.emit_channel_event("channel.closed", number));
         }
-        self.context.channels.retain(|channel| !is_idle(channel));
-        self.context
-            .shared
-            .statistics
-            .count_churn(ChurnEvent::ChannelClosed, (before - self.context.channels.len()) as u64);
-        (self.context.channels.len()..before)
-            .for_each(|_| self.context.shared.clients.registry.close_channel(self.context.link.id));
+        let Context { shared, link, channels, .. } = &mut self.context;
+        channels.retain(|channel| !is_idle(channel));
+        shared.statistics.count_churn(ChurnEvent::ChannelClosed, (before - channels.len()) as u64);
+        (channels.len()..before).for_each(|_| shared.clients.registry.close_channel(link.id));
     }
 }
 
@@ -122,28 +116,23 @@ impl Drop for Session {
         self.budget.leave(&self.context);
         // Deliveries in the mailbox belong to this client, so take them before the consumers are cancelled.
         self.drain_mailbox();
-        for channel in self.context.channels.iter_mut() {
-            channel.unacked.release_all();
-        }
-        self.context
-            .shared
-            .statistics
-            .count_churn(ChurnEvent::ChannelClosed, self.context.channels.len() as u64);
+        let Context { shared, channels, .. } = &mut self.context;
+        channels.iter_mut().for_each(|channel| channel.unacked.release_all());
+        shared.statistics.count_churn(ChurnEvent::ChannelClosed, channels.len() as u64);
         self.report_counters();
         self.context.unregister_connection();
-        for consumer in self.context.channels.iter().flat_map(|(_, channel)| channel.consumers.iter()) {
-            self.context.shared.statistics.consumers.remove(&consumer.id);
-            self.context.shared.send(consumer.target, QueueRequest::Cancel(consumer.id));
+        let Context { shared, channels, .. } = &self.context;
+        for consumer in channels.iter().flat_map(|(_, channel)| channel.consumers.iter()) {
+            shared.statistics.consumers.remove(&consumer.id);
+            shared.send(consumer.target, QueueRequest::Cancel(consumer.id));
         }
-        for replies in self.context.channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref())
-        {
-            self.context.shared.clients.replies.remove(&replies.name);
+        for replies in channels.iter().filter_map(|(_, channel)| channel.reply_consumer.as_ref()) {
+            shared.clients.replies.remove(&replies.name);
         }
         self.context.send_settled();
-        let (reply, _) = oneshot::channel();
-        let command = Command::DeleteExclusiveQueues { owner: self.context.link.id };
-        self.context.shared.metadata.push(MetadataInput::Apply(Box::new(command), reply));
-        self.context.shared.clients.registry.unregister(self.context.link.id);
-        self.context.shared.clients.links.remove(&self.context.link.id);
+        let Context { shared, link, .. } = &self.context;
+        let command = Command::DeleteExclusiveQueues { owner: link.id };
+        shared.metadata.push(MetadataInput::Apply(Box::new(command), oneshot::channel().0));
+        shared.clients.remove(link.id);
     }
 }

@@ -16,8 +16,7 @@ use super::timeouts::AckTimeouts;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::node::admin::statistics::ChurnEvent;
-use crate::node::admin::statistics::ConnectionState;
+use crate::node::admin::statistics::{ChurnEvent, ConnectionState};
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::clients::connection_slots::ConnectionSlot;
 use crate::node::inputs::ClientInput;
@@ -119,7 +118,8 @@ impl Session {
 
     /// Returns the next time at which the session, or its task (`other_ms`), must act.
     pub(super) fn next_timeout(&self, other_ms: Option<u64>) -> Option<tokio::time::Instant> {
-        let own = [
+        let times_ms = [
+            other_ms,
             self.connection.next_timeout(),
             self.context.output.next_timeout_ms(),
             self.ack_timeouts.check_at_ms(),
@@ -128,8 +128,7 @@ impl Session {
             self.budget.retry_ms(),
             self.token_expires_at_ms(),
         ];
-        let at_ms = own.into_iter().chain([other_ms]).flatten().min();
-        at_ms.map(|at_ms| self.context.shared.clock.instant_of(at_ms))
+        times_ms.into_iter().flatten().min().map(|at_ms| self.context.shared.clock.instant_of(at_ms))
     }
 
     pub(super) fn check_timeouts(&mut self) {
@@ -260,10 +259,8 @@ impl Session {
                     return Err(precondition_failed("cannot switch from tx to confirm mode".to_owned()));
                 }
                 channel.confirms.get_or_insert_default();
-                if !select.nowait {
-                    let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
-                    self.context.output.frames.method(number, &AMQPClass::Confirm(ok));
-                }
+                let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
+                self.context.reply(number, select.nowait, AMQPClass::Confirm(ok));
                 Ok(())
             }
             AMQPClass::Tx(method) => self.publisher.on_tx(&mut self.context, number, method).await,

@@ -109,10 +109,9 @@ impl Socket {
             Self::Buffered(stream) => {
                 poll_fn(|cx| {
                     stream.poll_read_more(cx);
-                    Poll::Ready(())
+                    Poll::Ready(stream.is_ended)
                 })
-                .await;
-                stream.is_ended
+                .await
             }
         }
     }

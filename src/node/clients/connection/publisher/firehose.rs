@@ -14,7 +14,6 @@ use crate::broker::topology::RouteQuery;
 use crate::node::admin::control::MessageProperties;
 use crate::node::admin::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
-use crate::node::clients::connection::events::connection_name;
 use crate::protocol::properties::{self, Properties, encode_header};
 use crate::protocol::table;
 
@@ -185,15 +184,13 @@ fn trace_fields(context: &Context, number: u16, message: &Message<'_>) -> Vec<(&
     let cc =
         table::find(properties::headers(message.header), b"CC").into_iter().flat_map(table::Field::strings);
     let keys: Vec<_> = std::iter::once(message.routing_key).chain(cc).map(long_string).collect();
-    let connection =
-        connection_name(context.endpoint.peer, context.endpoint.local.unwrap_or(context.endpoint.peer));
     vec![
         ("exchange_name", long_string(message.exchange)),
         ("routing_keys", AMQPValue::FieldArray(FieldArray::from(keys))),
         ("properties", AMQPValue::FieldTable(properties_table(message.header))),
         ("node", long_string(context.shared.config.node.name.as_bytes())),
         ("vhost", long_string(context.access.vhost().as_bytes())),
-        ("connection", long_string(connection.as_bytes())),
+        ("connection", long_string(context.endpoint.name().as_bytes())),
         ("channel", AMQPValue::LongInt(number.into())),
         ("user", long_string(context.access.user().as_bytes())),
     ]
