@@ -1,6 +1,5 @@
 //! Accepts connections and handles the PROXY protocol and TLS before AMQP begins.
 
-use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,8 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::proxy;
 use crate::node::clients::client_endpoint::ClientEndpoint;
-use crate::node::clients::connection;
-use crate::node::clients::connection::Socket;
+use crate::node::clients::connection::{self, Socket};
 use crate::node::clients::connection_slots::ConnectionSlot;
 use crate::node::clients::tls::{Tls, TlsSession};
 use crate::node::shared::Shared;
@@ -92,11 +90,8 @@ async fn prepare(
     let mut endpoint = ClientEndpoint::new(peer, socket.local_addr().ok());
     if shared.live_config.load().trusted_proxies.iter().any(|proxies| proxies.contains(peer.ip())) {
         match proxy::read(&mut socket).await {
-            Ok(forwarded) => {
-                if let Some((source, destination)) = forwarded {
-                    (endpoint.peer, endpoint.local) = (source, Some(destination));
-                }
-            }
+            Ok(Some((source, destination))) => (endpoint.peer, endpoint.local) = (source, Some(destination)),
+            Ok(None) => {}
             Err(error) => {
                 tracing::info!(%peer, %error, "connection of a trusted proxy closed: no valid PROXY header");
                 return None;
@@ -104,19 +99,10 @@ async fn prepare(
         }
     }
     let Some(tls) = tls else { return Some((Socket::Plain(socket), endpoint)) };
-    accept_tls(&tls, socket, &mut endpoint)
-        .await
-        .map_err(|error| log_failure(endpoint.peer, &error))
-        .ok()
-        .map(|socket| (socket, endpoint))
-}
-
-async fn accept_tls(tls: &Tls, socket: TcpStream, endpoint: &mut ClientEndpoint) -> io::Result<Socket> {
-    let stream = tls.amqp().accept(socket).await?;
+    let stream = tls.amqp().accept(socket).await.inspect_err(|error| {
+        tracing::info!(peer = %endpoint.peer, %error, "connection closed: the TLS handshake failed");
+    });
+    let stream = stream.ok()?;
     endpoint.tls = Some(Arc::new(TlsSession::of(stream.get_ref().1)));
-    Ok(Socket::buffered(stream))
-}
-
-fn log_failure(peer: SocketAddr, error: &io::Error) {
-    tracing::info!(%peer, %error, "connection closed: the TLS handshake failed");
+    Some((Socket::buffered(stream), endpoint))
 }

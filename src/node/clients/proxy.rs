@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use ppp::{v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -18,50 +18,37 @@ const V2_ADDRESS_BYTES_MAX: usize = 4096;
 /// Addresses of the client and of its original destination.
 type ForwardedAddresses = (SocketAddr, SocketAddr);
 
-/// Invalid or missing header.
-#[derive(Debug)]
-pub(crate) enum ProxyError {
-    Io(io::Error),
-    Malformed(String),
-}
-
 /// Reads the header and nothing after it. Returns `None` if the proxy connects for itself, as in a health
-/// check.
+/// check. An error is a text for the log.
 pub(crate) async fn read(
     socket: &mut (impl AsyncRead + Unpin),
-) -> Result<Option<ForwardedAddresses>, ProxyError> {
+) -> Result<Option<ForwardedAddresses>, String> {
     let mut header = vec![0; PREFIX_BYTES];
-    socket.read_exact(&mut header).await?;
+    socket.read_exact(&mut header).await.map_err(unreadable)?;
     if header == v2::PROTOCOL_PREFIX {
         read_v2(socket, header).await
     } else if header.starts_with(b"PROXY ") {
         read_v1(socket, header).await
     } else {
-        Err(ProxyError::Malformed("the connection does not begin with a PROXY header".to_owned()))
+        Err("the connection does not begin with a PROXY header".to_owned())
     }
 }
 
 async fn read_v1(
     socket: &mut (impl AsyncRead + Unpin),
     mut header: Vec<u8>,
-) -> Result<Option<ForwardedAddresses>, ProxyError> {
+) -> Result<Option<ForwardedAddresses>, String> {
     // Byte by byte, because everything after the line belongs to the client.
     while !header.ends_with(b"\r\n") {
         if header.len() == V1_HEADER_BYTES_MAX {
-            return Err(ProxyError::Malformed("the PROXY header has no line end".to_owned()));
+            return Err("the PROXY header has no line end".to_owned());
         }
-        header.push(socket.read_u8().await?);
+        header.push(socket.read_u8().await.map_err(unreadable)?);
     }
-    let parsed = v1::Header::try_from(header.as_slice()).map_err(|error| malformed(&error))?;
+    let parsed = v1::Header::try_from(header.as_slice()).map_err(malformed)?;
     Ok(match parsed.addresses {
-        v1::Addresses::Tcp4(found) => Some(forwarded(
-            (found.source_address, found.source_port),
-            (found.destination_address, found.destination_port),
-        )),
-        v1::Addresses::Tcp6(found) => Some(forwarded(
-            (found.source_address, found.source_port),
-            (found.destination_address, found.destination_port),
-        )),
+        v1::Addresses::Tcp4(found) => Some(from_ipv4(found)),
+        v1::Addresses::Tcp6(found) => Some(from_ipv6(found)),
         v1::Addresses::Unknown => None,
     })
 }
@@ -69,57 +56,45 @@ async fn read_v1(
 async fn read_v2(
     socket: &mut (impl AsyncRead + Unpin),
     mut header: Vec<u8>,
-) -> Result<Option<ForwardedAddresses>, ProxyError> {
+) -> Result<Option<ForwardedAddresses>, String> {
     header.resize(V2_FIXED_BYTES, 0);
-    socket.read_exact(header.get_mut(PREFIX_BYTES..).unwrap_or_default()).await?;
+    socket.read_exact(header.get_mut(PREFIX_BYTES..).unwrap_or_default()).await.map_err(unreadable)?;
     let address_bytes = match header.get(V2_FIXED_BYTES - 2..) {
         Some([high, low]) => usize::from(u16::from_be_bytes([*high, *low])),
         _ => 0,
     };
     if address_bytes > V2_ADDRESS_BYTES_MAX {
-        return Err(ProxyError::Malformed(format!("the PROXY header is too long: {address_bytes} bytes")));
+        return Err(format!("the PROXY header is too long: {address_bytes} bytes"));
     }
     header.resize(V2_FIXED_BYTES + address_bytes, 0);
-    socket.read_exact(header.get_mut(V2_FIXED_BYTES..).unwrap_or_default()).await?;
-    let parsed = v2::Header::try_from(header.as_slice()).map_err(|error| malformed(&error))?;
+    socket.read_exact(header.get_mut(V2_FIXED_BYTES..).unwrap_or_default()).await.map_err(unreadable)?;
+    let parsed = v2::Header::try_from(header.as_slice()).map_err(malformed)?;
     if parsed.command == v2::Command::Local {
         return Ok(None);
     }
     Ok(match parsed.addresses {
-        v2::Addresses::IPv4(found) => Some(forwarded(
-            (found.source_address, found.source_port),
-            (found.destination_address, found.destination_port),
-        )),
-        v2::Addresses::IPv6(found) => Some(forwarded(
-            (found.source_address, found.source_port),
-            (found.destination_address, found.destination_port),
-        )),
+        v2::Addresses::IPv4(found) => Some(from_ipv4(found)),
+        v2::Addresses::IPv6(found) => Some(from_ipv6(found)),
         v2::Addresses::Unix(_) | v2::Addresses::Unspecified => None,
     })
 }
 
-fn forwarded<T: Into<IpAddr>>(source: (T, u16), destination: (T, u16)) -> ForwardedAddresses {
-    let address = |(ip, port): (T, u16)| SocketAddr::new(ip.into(), port);
-    (address(source), address(destination))
+fn from_ipv4(found: v2::IPv4) -> ForwardedAddresses {
+    let source = (found.source_address, found.source_port).into();
+    (source, (found.destination_address, found.destination_port).into())
 }
 
-fn malformed(error: &dyn fmt::Display) -> ProxyError {
-    ProxyError::Malformed(format!("the PROXY header is malformed: {error}"))
+fn from_ipv6(found: v2::IPv6) -> ForwardedAddresses {
+    let source = (found.source_address, found.source_port).into();
+    (source, (found.destination_address, found.destination_port).into())
 }
 
-impl From<io::Error> for ProxyError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
+fn malformed(error: impl fmt::Display) -> String {
+    format!("the PROXY header is malformed: {error}")
 }
 
-impl fmt::Display for ProxyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => write!(f, "cannot read the PROXY header: {error}"),
-            Self::Malformed(reason) => f.write_str(reason),
-        }
-    }
+fn unreadable(error: io::Error) -> String {
+    format!("cannot read the PROXY header: {error}")
 }
 
 #[cfg(test)]
@@ -128,7 +103,7 @@ mod tests {
 
     async fn reads(bytes: &[u8]) -> (Result<Option<ForwardedAddresses>, String>, Vec<u8>) {
         let mut rest = bytes;
-        let found = read(&mut rest).await.map_err(|problem| problem.to_string());
+        let found = read(&mut rest).await;
         (found, rest.to_vec())
     }
 

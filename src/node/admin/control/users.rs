@@ -44,8 +44,9 @@ impl Control {
         }
         let password_hash = match password {
             NewPassword::None => String::new(),
-            NewPassword::Hashed { hash, algorithm } => StoredHash::import(hash, algorithm)
-                .map_err(|error| ControlError::Invalid(error.to_string()))?,
+            NewPassword::Hashed { hash, algorithm } => {
+                StoredHash::import(hash, algorithm).map_err(ControlError::Invalid)?
+            }
             NewPassword::Clear(password) => self.hash_password(password.to_owned()).await?,
         };
         let tags: Vec<_> = tags.split(',').map(str::trim).filter(|tag| !tag.is_empty()).collect();
@@ -70,7 +71,7 @@ impl Control {
     /// Fails if the hash is invalid, its algorithm is not supported, or checking a password would be
     /// too expensive.
     pub fn stored_password_hash(hash: &str, algorithm: &str) -> Result<String, ControlError> {
-        StoredHash::import(hash, Some(algorithm)).map_err(|error| ControlError::Invalid(error.to_string()))
+        StoredHash::import(hash, Some(algorithm)).map_err(ControlError::Invalid)
     }
 
     /// Splits a stored hash into RabbitMQ's name of its algorithm, or `argon2`, and the hash in that format.

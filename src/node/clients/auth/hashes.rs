@@ -1,8 +1,6 @@
 //! Formats of stored password hashes: argon2 for passwords set here, and the salted hashes that RabbitMQ
 //! exports.
 
-use std::fmt;
-
 use argon2::password_hash::PasswordVerifier;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::{Argon2, Params};
@@ -17,6 +15,8 @@ const SALT_BYTES: usize = 4;
 /// it, also those of strangers. Memory in KiB of one pass, and of all passes together.
 const MEMORY_KIB_MAX: u32 = 64 * 1024;
 const ALL_PASSES_KIB_MAX: u32 = 4 * MEMORY_KIB_MAX;
+
+const MALFORMED: &str = "the password hash does not have the format of its hashing algorithm";
 
 const SHA256_PREFIX: &str = "{sha256}";
 const SHA512_PREFIX: &str = "{sha512}";
@@ -61,78 +61,27 @@ impl HashingAlgorithm {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum HashError {
-    /// The hashing algorithm is unknown.
-    Algorithm(String),
-    /// The hash does not have the format of its algorithm.
-    Malformed,
-    /// Checking a password would take too much memory or time.
-    TooExpensive,
-}
-
-impl fmt::Display for HashError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Algorithm(name) => {
-                write!(f, "hashing algorithm '{name}' is not supported; set a new password for this user")
-            }
-            Self::Malformed => {
-                f.write_str("the password hash does not have the format of its hashing algorithm")
-            }
-            Self::TooExpensive => write!(
-                f,
-                "the argon2 hash needs too much memory or time: the limit is {} MiB, and {} MiB in all passes; set a \
-                 new password for this user",
-                MEMORY_KIB_MAX / 1024,
-                ALL_PASSES_KIB_MAX / 1024
-            ),
-        }
-    }
-}
-
-impl std::error::Error for HashError {}
-
 /// A password hash as stored with its user. An empty hash matches no password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredHash<'a>(pub(crate) &'a str);
 
 impl<'a> StoredHash<'a> {
-    /// Converts an imported hash to the stored format. Detects the algorithm if none is given. RabbitMQ
-    /// accepts only base64, so argon2 hashes may be encoded as such.
-    pub(crate) fn import(hash: &str, algorithm: Option<&str>) -> Result<String, HashError> {
+    /// Converts an imported hash to the stored format. Detects the algorithm if none is given.
+    pub(crate) fn import(hash: &str, algorithm: Option<&str>) -> Result<String, String> {
         if hash.is_empty() {
             return Ok(String::new());
         }
-        let algorithm = algorithm.map_or_else(
-            || Ok(HashingAlgorithm::detect(hash)),
-            |name| HashingAlgorithm::from_name(name).ok_or_else(|| HashError::Algorithm(name.to_owned())),
-        )?;
-        match algorithm.digest() {
-            None => {
-                let text = match hash.starts_with('$') {
-                    true => hash.to_owned(),
-                    false => STANDARD
-                        .decode(hash)
-                        .ok()
-                        .and_then(|text| String::from_utf8(text).ok())
-                        .ok_or(HashError::Malformed)?,
-                };
-                let parsed = PasswordHash::new(&text).map_err(|_| HashError::Malformed)?;
-                if !parsed.algorithm.as_str().starts_with("argon2") || parsed.hash.is_none() {
-                    return Err(HashError::Malformed);
-                }
-                let cost = Params::try_from(&parsed).map_err(|_| HashError::Malformed)?;
-                let is_affordable = cost.m_cost() <= MEMORY_KIB_MAX
-                    && cost.m_cost().saturating_mul(cost.t_cost()) <= ALL_PASSES_KIB_MAX;
-                is_affordable.then_some(text).ok_or(HashError::TooExpensive)
-            }
-            Some((digest, mark)) => {
-                let bytes = STANDARD.decode(hash).map_err(|_| HashError::Malformed)?;
-                let is_whole = bytes.len() == SALT_BYTES + digest.output_len();
-                is_whole.then(|| format!("{mark}{hash}")).ok_or(HashError::Malformed)
-            }
+        let algorithm = match algorithm {
+            None => HashingAlgorithm::detect(hash),
+            Some(name) => HashingAlgorithm::from_name(name).ok_or_else(|| {
+                format!("hashing algorithm '{name}' is not supported; set a new password for this user")
+            })?,
+        };
+        let Some((digest, mark)) = algorithm.digest() else { return import_argon2(hash) };
+        if !STANDARD.decode(hash).is_ok_and(|bytes| bytes.len() == SALT_BYTES + digest.output_len()) {
+            return Err(MALFORMED.to_owned());
         }
+        Ok(format!("{mark}{hash}"))
     }
 
     /// Returns the algorithm, and the hash in the format for export.
@@ -158,6 +107,28 @@ impl<'a> StoredHash<'a> {
             Some((algorithm, _)) => matches_salted(algorithm, hash, password),
         }
     }
+}
+
+/// Checks the format and the cost of an argon2 hash. RabbitMQ accepts only base64, so it may be encoded as such.
+fn import_argon2(hash: &str) -> Result<String, String> {
+    let text = match hash.starts_with('$') {
+        true => hash.to_owned(),
+        false => STANDARD.decode(hash).ok().and_then(|text| String::from_utf8(text).ok()).ok_or(MALFORMED)?,
+    };
+    let parsed = PasswordHash::new(&text).map_err(|_| MALFORMED)?;
+    if !parsed.algorithm.as_str().starts_with("argon2") || parsed.hash.is_none() {
+        return Err(MALFORMED.to_owned());
+    }
+    let cost = Params::try_from(&parsed).map_err(|_| MALFORMED)?;
+    if cost.m_cost() > MEMORY_KIB_MAX || cost.m_cost().saturating_mul(cost.t_cost()) > ALL_PASSES_KIB_MAX {
+        return Err(format!(
+            "the argon2 hash needs too much memory or time: the limit is {} MiB, and {} MiB in all passes; set a new \
+             password for this user",
+            MEMORY_KIB_MAX / 1024,
+            ALL_PASSES_KIB_MAX / 1024
+        ));
+    }
+    Ok(text)
 }
 
 /// Checks a RabbitMQ hash: base64 of the salt and of the digest of salt and password.
@@ -205,10 +176,10 @@ mod tests {
             ("$argon2id$v=19$m=8192,t=2,p=1$c29tZXNhbHQ", None),
             ("plain", Some("argon2")),
         ] {
-            assert_eq!(StoredHash::import(hash, algorithm), Err(HashError::Malformed), "{hash}");
+            assert_eq!(StoredHash::import(hash, algorithm), Err(MALFORMED.to_owned()), "{hash}");
         }
         let md5 = StoredHash::import(DOCUMENTED, Some("rabbit_password_hashing_md5"));
-        assert!(md5.unwrap_err().to_string().contains("rabbit_password_hashing_md5"));
+        assert!(md5.unwrap_err().contains("rabbit_password_hashing_md5"));
     }
 
     #[test]
@@ -219,7 +190,8 @@ mod tests {
             assert_eq!(StoredHash::import(text, Some("argon2id")).as_ref(), Ok(&usual));
         }
         for cost in ["m=65537,t=1,p=1", "m=8192,t=33,p=1", "m=4194304,t=4294967295,p=1"] {
-            assert_eq!(StoredHash::import(&hash(cost), None), Err(HashError::TooExpensive), "{cost}");
+            let error = StoredHash::import(&hash(cost), None).unwrap_err();
+            assert!(error.contains("needs too much memory or time"), "{cost}");
         }
         let own = crate::node::clients::auth::hash_password("secret").unwrap();
         assert_eq!(StoredHash::import(&own, None), Ok(own.clone()));
