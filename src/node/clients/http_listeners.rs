@@ -11,11 +11,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::Accept;
-use tokio_rustls::server::TlsStream;
 
 use super::bound_socket::BoundSocket;
+use super::connection::ByteStream;
 use super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::control_socket::{ControlSocket, control_socket_path};
 use super::tls::Tls;
@@ -62,11 +62,8 @@ pub enum HttpClient {
 }
 
 /// An accepted connection.
-#[derive(Debug)]
 pub struct HttpConnection {
-    /// Its bytes.
     pub stream: HttpStream,
-    /// Its origin.
     pub peer: HttpClient,
     /// Must be kept while the connection is open.
     pub slot: ConnectionSlot,
@@ -76,11 +73,9 @@ pub struct HttpConnection {
 pub struct HttpStream(HttpTransport);
 
 enum HttpTransport {
-    Plain(TcpStream),
-    Unix(UnixStream),
+    Open(Pin<Box<dyn ByteStream>>),
     /// The first read or write completes the handshake.
     Handshaking(Box<Accept<TcpStream>>),
-    Tls(Box<TlsStream<TcpStream>>),
     /// The handshake failed. Its future must not be polled again.
     Failed,
 }
@@ -189,11 +184,15 @@ impl ListeningSocket {
                 if let Err(error) = socket.set_nodelay(true) {
                     tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
                 }
-                Ok((HttpStream::new(socket, tls.as_deref()), HttpClient::Network(peer)))
+                let transport = match tls {
+                    None => HttpTransport::Open(Box::pin(socket)),
+                    Some(tls) => HttpTransport::Handshaking(Box::new(tls.http().accept(socket))),
+                };
+                Ok((HttpStream(transport), HttpClient::Network(peer)))
             }
             Self::Control(control) => {
                 let (socket, _) = control.listener.accept().await?;
-                Ok((HttpStream(HttpTransport::Unix(socket)), HttpClient::ControlSocket))
+                Ok((HttpStream(HttpTransport::Open(Box::pin(socket))), HttpClient::ControlSocket))
             }
         }
     }
@@ -208,25 +207,12 @@ impl fmt::Display for HttpClient {
     }
 }
 
-impl fmt::Debug for HttpStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpStream").finish_non_exhaustive()
-    }
-}
-
 impl HttpStream {
-    fn new(socket: TcpStream, tls: Option<&Tls>) -> Self {
-        Self(match tls {
-            None => HttpTransport::Plain(socket),
-            Some(tls) => HttpTransport::Handshaking(Box::new(tls.http().accept(socket))),
-        })
-    }
-
     /// Returns the transport after the TLS handshake.
-    fn poll_transport(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Transport>>> {
+    fn poll_transport(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ByteStream>>> {
         if let HttpTransport::Handshaking(accept) = &mut self.0 {
             match ready!(Pin::new(accept).poll(cx)) {
-                Ok(stream) => self.0 = HttpTransport::Tls(Box::new(stream)),
+                Ok(stream) => self.0 = HttpTransport::Open(Box::pin(stream)),
                 Err(error) => {
                     self.0 = HttpTransport::Failed;
                     return Poll::Ready(Err(error));
@@ -234,17 +220,11 @@ impl HttpStream {
             }
         }
         Poll::Ready(match &mut self.0 {
-            HttpTransport::Plain(socket) => Ok(Pin::new(socket)),
-            HttpTransport::Unix(socket) => Ok(Pin::new(socket)),
-            HttpTransport::Tls(stream) => Ok(Pin::new(&mut **stream)),
+            HttpTransport::Open(stream) => Ok(stream.as_mut()),
             HttpTransport::Handshaking(_) | HttpTransport::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }
 }
-
-trait Transport: AsyncRead + AsyncWrite + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> Transport for T {}
 
 impl AsyncRead for HttpStream {
     fn poll_read(
