@@ -15,15 +15,13 @@ pub(crate) async fn run(shared: Arc<Shared>, reload: impl Fn() -> ReloadOutcome 
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = shared.stopped() => return,
         }
-        let outcome = tokio::task::spawn_blocking(reload.clone()).await;
-        if let Ok(outcome) = outcome {
+        if let Ok(outcome) = tokio::task::spawn_blocking(reload.clone()).await {
             outcome.log();
         }
     }
 }
 
 impl ReloadOutcome {
-    /// Logs the result.
     pub fn log(&self) {
         match self {
             Self::Unchanged => {}

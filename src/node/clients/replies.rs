@@ -63,7 +63,6 @@ impl Replies {
         self.by_name.insert(name, Arc::new(requester));
     }
 
-    /// Removes a name.
     pub(crate) fn remove(&self, name: &str) {
         self.by_name.remove(name);
     }

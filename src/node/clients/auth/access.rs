@@ -110,7 +110,7 @@ impl VhostAccess {
                 Arc::ptr_eq(own, others) && vhost == other
             }
             (AccessSource::Nothing, AccessSource::Nothing) => true,
-            (AccessSource::Nothing | AccessSource::Rights(_) | AccessSource::Token(..), _) => false,
+            _ => false,
         }
     }
 }

@@ -61,7 +61,7 @@ struct AttemptKey {
     protocol: LoginProtocol,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Default)]
 struct AttemptEntry {
     succeeded: u64,
     failed: u64,
@@ -70,8 +70,8 @@ struct AttemptEntry {
     recent_failures: u32,
     last_failure_ms: u64,
     last_attempt_ms: u64,
-    /// Permits for concurrent attempts.
-    turns: Arc<Semaphore>,
+    /// Permits for concurrent attempts, created for the first one that checks a password.
+    turns: Option<Arc<Semaphore>>,
     /// Reason and time of the last log line.
     last_logged: Option<(String, u64)>,
 }
@@ -85,7 +85,9 @@ impl LoginThrottle {
         user: &str,
         now_ms: u64,
     ) -> Arc<Semaphore> {
-        Arc::clone(&lock(&self.0).entry(AttemptKey::new(protocol, source, user), now_ms).turns)
+        let mut table = lock(&self.0);
+        let entry = table.entry(AttemptKey::new(protocol, source, user), now_ms);
+        Arc::clone(entry.turns.get_or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_ATTEMPTS_MAX))))
     }
 
     /// Records the result of an attempt. Returns the delay of the refusal if it has failed.
@@ -129,11 +131,9 @@ impl LoginThrottle {
         let Some(entry) = table.entries.get_mut(&AttemptKey::new(protocol, source, user)) else {
             return true;
         };
-        let logged = entry
-            .last_logged
-            .as_ref()
-            .filter(|(logged, at_ms)| logged == reason && at_ms + LOG_INTERVAL_MS > now_ms);
-        let should_log = logged.is_none();
+        let is_repeated =
+            |(logged, at_ms): &(String, u64)| logged == reason && at_ms + LOG_INTERVAL_MS > now_ms;
+        let should_log = !entry.last_logged.as_ref().is_some_and(is_repeated);
         if should_log {
             entry.last_logged = Some((reason.to_owned(), now_ms));
         }
@@ -163,9 +163,7 @@ impl LoginThrottle {
 
     /// Deletes all entries and totals.
     pub(crate) fn clear(&self) {
-        let mut table = lock(&self.0);
-        table.entries.clear();
-        table.totals = Default::default();
+        *lock(&self.0) = AttemptTable::default();
     }
 }
 
@@ -209,20 +207,6 @@ impl AttemptEntry {
         }
         let doublings = self.recent_failures.saturating_sub(FREE_FAILURES - 1).min(32);
         DELAY_MS_MIN.checked_shl(doublings).unwrap_or(u64::MAX).min(DELAY_MS_MAX)
-    }
-}
-
-impl Default for AttemptEntry {
-    fn default() -> Self {
-        Self {
-            succeeded: 0,
-            failed: 0,
-            recent_failures: 0,
-            last_failure_ms: 0,
-            last_attempt_ms: 0,
-            turns: Arc::new(Semaphore::new(CONCURRENT_ATTEMPTS_MAX)),
-            last_logged: None,
-        }
     }
 }
 

@@ -114,13 +114,8 @@ pub(crate) fn authenticate_without_password(
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
     let found = find_user(shared, name, source).map(|user| Identity::of(&user));
-    shared.logins.attempts.record(
-        LoginProtocol::Amqp,
-        source.address,
-        name,
-        found.is_ok(),
-        shared.clock.now_ms(),
-    );
+    let now_ms = shared.clock.now_ms();
+    shared.logins.attempts.record(LoginProtocol::Amqp, source.address, name, found.is_ok(), now_ms);
     found
 }
 

@@ -31,7 +31,7 @@ pub(crate) use oauth::Oauth;
 pub(crate) use passwords::{Passwords, hash_password, run_hashing};
 
 /// The state that all logins of a node share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Logins {
     pub(crate) passwords: Passwords,
     /// Failed logins and their delays.
@@ -43,10 +43,6 @@ pub(crate) struct Logins {
 impl Logins {
     pub(crate) fn new(config: &Config) -> Self {
         let oauth = config.security.oauth2.clone().map(Oauth::new).map(Arc::new);
-        Self {
-            passwords: Passwords::default(),
-            attempts: LoginThrottle::default(),
-            oauth: ArcSwapOption::new(oauth),
-        }
+        Self { oauth: ArcSwapOption::new(oauth), ..Self::default() }
     }
 }

@@ -5,7 +5,7 @@
 //! - `server_names`: selects the certificate by server name
 //! - `peer`, `distinguished_name`: the certificate of a client
 //!
-//! `tasks/certificates` regularly checks the files for changes. New certificates apply to new connections; if
+//! `clients::certificates` regularly checks the files for changes. New certificates apply to new connections; if
 //! they are invalid, the old ones stay active.
 
 mod distinguished_name;

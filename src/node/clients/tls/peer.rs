@@ -34,8 +34,6 @@ pub struct PeerCertificate {
     pub dns_names: Vec<String>,
     /// Email addresses among the subject's alternative names.
     pub emails: Vec<String>,
-    /// URIs among the subject's alternative names.
-    pub uris: Vec<String>,
 }
 
 impl TlsSession {
@@ -69,19 +67,14 @@ impl PeerCertificate {
         found.common_name = common_names.next().and_then(|name| name.as_str().ok()).map(str::to_owned);
         if let Ok(Some(alternatives)) = certificate.subject_alternative_name() {
             for name in &alternatives.value.general_names {
-                found.add_alternative_name(name);
+                match name {
+                    GeneralName::DNSName(name) => found.dns_names.push((*name).to_owned()),
+                    GeneralName::RFC822Name(name) => found.emails.push((*name).to_owned()),
+                    _ => {}
+                }
             }
         }
         Some(found)
-    }
-
-    fn add_alternative_name(&mut self, name: &GeneralName<'_>) {
-        match name {
-            GeneralName::DNSName(name) => self.dns_names.push((*name).to_owned()),
-            GeneralName::RFC822Name(name) => self.emails.push((*name).to_owned()),
-            GeneralName::URI(name) => self.uris.push((*name).to_owned()),
-            _ => {}
-        }
     }
 }
 
@@ -104,7 +97,6 @@ mod tests {
         assert_eq!(found.subject, "O=Example,CN=client");
         assert_eq!(found.dns_names, ["client.example"]);
         assert_eq!(found.emails, ["c@example.com"]);
-        assert_eq!(found.uris, ["spiffe://example/c"]);
         assert_eq!(PeerCertificate::parse(b"no certificate"), None);
     }
 }

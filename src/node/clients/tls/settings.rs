@@ -7,7 +7,7 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{ServerConfig, SupportedProtocolVersion, version};
+use tokio_rustls::rustls::{ServerConfig, version};
 
 use super::files::{FileError, authorities, certificates, key};
 use super::server_names::CertificateResolver;
@@ -23,10 +23,14 @@ impl ServerConfigs {
     pub(super) fn load(config: &TlsConfig) -> Result<Self, FileError> {
         let provider = Arc::new(default_provider());
         let names = Arc::new(load_certificates(config, &provider)?);
+        let versions: &[_] = match config.min_version {
+            TlsVersion::Tls12 => &[&version::TLS13, &version::TLS12],
+            TlsVersion::Tls13 => &[&version::TLS13],
+        };
         let server = |verifier| -> Result<ServerConfig, FileError> {
             let file_error = |error| FileError::new(&config.certificate.certificate, &error);
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_protocol_versions(versions(config.min_version))
+                .with_protocol_versions(versions)
                 .map_err(file_error)?;
             let builder = match verifier {
                 Some(verifier) => builder.with_client_cert_verifier(verifier),
@@ -38,16 +42,6 @@ impl ServerConfigs {
         let mut http = server(None)?;
         http.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Self { amqp, http: Arc::new(http) })
-    }
-}
-
-const FROM_1_2: &[&SupportedProtocolVersion] = &[&version::TLS13, &version::TLS12];
-const FROM_1_3: &[&SupportedProtocolVersion] = &[&version::TLS13];
-
-fn versions(min: TlsVersion) -> &'static [&'static SupportedProtocolVersion] {
-    match min {
-        TlsVersion::Tls12 => FROM_1_2,
-        TlsVersion::Tls13 => FROM_1_3,
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jsonwebtoken::DecodingKey;
-use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
 use ureq::Agent;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
@@ -52,7 +52,7 @@ impl Fetcher {
         let keys =
             set.get("keys").and_then(serde_json::Value::as_array).ok_or("the response contains no keys")?;
         let keys = keys.iter().filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
-        Ok(JwkSet { keys: keys.collect() }.keys.iter().filter_map(key_of).collect())
+        Ok(keys.filter_map(|jwk| key_of(&jwk)).collect())
     }
 }
 
