@@ -1,11 +1,13 @@
 //! The channel between tasks. The receiver takes all queued items at once.
 
 use std::future::poll_fn;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use tokio::sync::Notify;
+
+use super::lock;
 
 /// A mailbox. Senders of messages wait for [`Self::capacity_available`] first; control items are always
 /// accepted.
@@ -41,7 +43,7 @@ impl<T> Mailbox<T> {
     /// Adds an item and wakes the receiver.
     pub(crate) fn push(&self, item: T) {
         let waker = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             state.items.push(item);
             state.receiver.take()
         };
@@ -52,7 +54,7 @@ impl<T> Mailbox<T> {
 
     /// Wakes the receiver without an item, so that it checks its timers.
     pub(crate) fn wake(&self) {
-        let waker = self.lock().receiver.take();
+        let waker = lock(&self.state).receiver.take();
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -97,7 +99,7 @@ impl<T> Mailbox<T> {
 
     /// Takes all items. `into` must be empty.
     pub(crate) fn take(&self, into: &mut Vec<T>) {
-        std::mem::swap(&mut self.lock().items, into);
+        std::mem::swap(&mut lock(&self.state).items, into);
         if self.bytes.swap(0, Ordering::AcqRel) > 0 {
             self.drained.notify_waiters();
         }
@@ -105,12 +107,12 @@ impl<T> Mailbox<T> {
 
     #[must_use]
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().items.is_empty()
+        lock(&self.state).items.is_empty()
     }
 
     /// Releases the memory of an empty mailbox after a burst.
     pub(crate) fn shrink_if_empty(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.items.is_empty() {
             state.items = Vec::new();
         }
@@ -123,7 +125,7 @@ impl<T> Mailbox<T> {
 
     /// Becomes ready when the mailbox has an item. Only the receiver may call this; it is woken then.
     pub(crate) fn poll_filled(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !state.items.is_empty() {
             return Poll::Ready(());
         }
@@ -131,10 +133,6 @@ impl<T> Mailbox<T> {
             state.receiver = Some(cx.waker().clone());
         }
         Poll::Pending
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MailboxState<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -24,8 +24,7 @@ use crate::node::admin::Admin;
 use crate::node::admin::events::topology::PendingEvents;
 use crate::node::admin::statistics::Statistics;
 use crate::node::clients::Clients;
-use crate::node::clients::auth::Logins;
-use crate::node::clients::auth::Oauth;
+use crate::node::clients::auth::{Logins, Oauth};
 use crate::node::metadata::sync::MetadataSync;
 use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::Resources;
@@ -95,7 +94,8 @@ impl Shared {
         cluster: Option<Arc<Cluster>>,
     ) -> Self {
         let mailbox_bytes = config.limits.mailbox_bytes;
-
+        // Consumer IDs are sent to other nodes, so they must be unique in the cluster.
+        let id_base = if cluster.is_some() { connection_id_base(layout.node, 0) } else { 0 };
         Self {
             live_config: ArcSwap::from_pointee(config.clone()),
             clients: Clients::new(&config, layout.shards),
@@ -109,18 +109,12 @@ impl Shared {
             topology: RwLock::new(topology),
             layout,
             shards: (0..layout.mailbox_count()).map(|_| Arc::new(Mailbox::new(mailbox_bytes))).collect(),
-
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
             transactions: Arc::new(Mailbox::new(mailbox_bytes)),
             metadata_sync: MetadataSync::default(),
             shovels: RunningShovels::default(),
             statistics: Statistics::default(),
-            // Consumer IDs are sent to other nodes, so they must be unique in the cluster.
-            next_id: AtomicU64::new(if cluster.is_some() {
-                connection_id_base(layout.node, 0) + 1
-            } else {
-                1
-            }),
+            next_id: AtomicU64::new(id_base + 1),
             cluster,
             stopping: SetOnce::new(),
         }
@@ -234,10 +228,8 @@ impl Shared {
     /// Returns whether dead letters can be sent to this queue now. Local queues always accept them and
     /// respond later if they are full. For remote queues, the number of waiting dead letters is limited.
     pub(crate) fn accepts_dead_letters(&self, target: TargetQueue) -> bool {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| target.shard >= self.layout.shards) else {
-            return true;
-        };
-        self.shard(target).has_capacity() && !cluster.has_dead_letter_backlog(target.shard)
+        let is_local = self.cluster.is_none() || target.shard < self.layout.shards;
+        is_local || self.shard(target).has_capacity() && !self.has_dead_letter_backlog(target)
     }
 
     /// Whether many dead letters are in flight to the group or node of a queue.

@@ -1,6 +1,6 @@
 //! Open connections by vhost and user, with their limits.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use crate::broker::ids::ConnectionId;
 use crate::broker::maps::Map;
@@ -53,7 +53,7 @@ impl ConnectionRegistry {
         (vhost, vhost_limits): (&str, VhostLimits),
         (user, user_limits): (&str, UserLimits),
     ) -> Result<(), AmqpError> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let in_vhost = state.vhosts.get(vhost).map_or(0, |counts| counts.connections);
         if let Some(most) = vhost_limits.max_connections.filter(|most| in_vhost >= *most) {
             return Err(not_allowed(format!(
@@ -77,7 +77,7 @@ impl ConnectionRegistry {
 
     /// Removes a connection with its channels and consumers. Has no effect if it is not registered.
     pub(crate) fn unregister(&self, id: ConnectionId) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let Some(RegisteredConnection { vhost, user, channels, consumer_bytes, .. }) =
             state.connections.remove(&id)
         else {
@@ -104,7 +104,7 @@ impl ConnectionRegistry {
     /// # Errors
     /// 530 if the user's channel limit is reached.
     pub(crate) fn open_channel(&self, id: ConnectionId, limits: UserLimits) -> Result<(), AmqpError> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let RegistryState { connections, users, .. } = &mut *state;
         let Some(connection) = connections.get_mut(&id) else { return Ok(()) };
         let Some(counts) = users.get_mut(&connection.user) else { return Ok(()) };
@@ -120,7 +120,7 @@ impl ConnectionRegistry {
     }
 
     pub(crate) fn close_channel(&self, id: ConnectionId) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let RegistryState { connections, users, .. } = &mut *state;
         let Some(connection) = connections.get_mut(&id).filter(|connection| connection.channels > 0) else {
             return;
@@ -141,7 +141,7 @@ impl ConnectionRegistry {
         bytes: usize,
         bytes_max: usize,
     ) -> Result<(), AmqpError> {
-        if self.lock().vhosts.get(vhost).map_or(0, |counts| counts.consumer_bytes) + bytes <= bytes_max {
+        if lock(&self.0).vhosts.get(vhost).map_or(0, |counts| counts.consumer_bytes) + bytes <= bytes_max {
             return Ok(());
         }
         let text = format!(
@@ -161,7 +161,7 @@ impl ConnectionRegistry {
     }
 
     fn update_consumer_bytes(&self, id: ConnectionId, update: impl Fn(usize) -> usize) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let RegistryState { connections, vhosts, .. } = &mut *state;
         let Some(connection) = connections.get_mut(&id) else { return };
         connection.consumer_bytes = update(connection.consumer_bytes);
@@ -171,7 +171,8 @@ impl ConnectionRegistry {
     }
 
     pub(crate) fn close_vhost_connections(&self, name: &str) {
-        self.close_matching(|connection| &*connection.vhost == name, &vhost_deleted_error(name));
+        let error = AmqpError::connection(ReplyCode::ConnectionForced, format!("vhost '{name}' is deleted"));
+        self.close_matching(|connection| &*connection.vhost == name, &error);
     }
 
     pub(crate) fn close_user_connections(&self, name: &str) {
@@ -179,18 +180,10 @@ impl ConnectionRegistry {
     }
 
     fn close_matching(&self, which: impl Fn(&RegisteredConnection) -> bool, error: &AmqpError) {
-        for connection in self.lock().connections.values().filter(|connection| which(connection)) {
+        for connection in lock(&self.0).connections.values().filter(|connection| which(connection)) {
             connection.link.mailbox.push(ClientInput::Close(Box::new(error.clone())));
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        lock(&self.0)
-    }
-}
-
-pub(crate) fn vhost_deleted_error(name: &str) -> AmqpError {
-    AmqpError::connection(ReplyCode::ConnectionForced, format!("vhost '{name}' is deleted"))
 }
 
 pub(crate) fn user_deleted_error(name: &str) -> AmqpError {
@@ -233,7 +226,7 @@ mod tests {
         registry.open_channel(3, one).unwrap();
         registry.unregister(1);
         registry.unregister(3);
-        let state = registry.lock();
+        let state = lock(&registry.0);
         assert!(state.connections.is_empty() && state.vhosts.is_empty() && state.users.is_empty());
     }
 }
