@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use super::directory::sync_dir;
 use super::error::StorageError;
-use super::lock::sync_dir;
 use warren_core::broker::versions::{self, ClusterVersion};
 
 /// The content for [`versions::FIRST`].

@@ -1,20 +1,20 @@
 //! Durable storage: the node's log, the cold store, and the directory that contains both.
 //!
 //! - `error`: errors of the store
-//! - `lock`: the data directory and its lock; `format_file`: its version
+//! - `directory`: the data directory and its lock; `format_file`: its version
 //! - `shared_buffers`: large messages of several queues, which are written once
 //! - `state_file`: a small file with facts about other files
 //! - `log`: the append-only log that receives all durable changes first
 //! - `cold`: RocksDB, for data that outlives its log segment
 
 pub mod cold;
+mod directory;
 pub mod error;
 mod format_file;
 #[cfg(test)]
 #[cfg(feature = "rocksdb")]
 #[path = "../../../tests/golden.rs"]
 mod golden;
-pub mod lock;
 pub mod log;
 pub mod shared_buffers;
 mod state_file;
@@ -22,9 +22,9 @@ mod state_file;
 pub use cold::{
     ColdBatch, ColdOptions, ColdSnapshot, ColdStore, SNAPSHOT_PIECE_BYTES, SnapshotRestore, SnapshotScope,
 };
+pub use directory::{DirectoryLock, open_directory};
 pub use error::StorageError;
 pub use format_file::FormatFile;
-pub use lock::{DirectoryLock, open_directory};
 pub use log::{
     Append, Entry, Log, LogHandle, LogOptions, LogPosition, LogWriter, PAYLOAD_BYTES_MAX, READABLE_SHARDS,
     ReadableLog, StoredRecord, SyncPolicy,

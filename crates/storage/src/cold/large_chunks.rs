@@ -15,7 +15,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Write},
     ops::Range,
     path::{Path, PathBuf},
     sync::{
@@ -29,8 +29,8 @@ use crc32c::{crc32c, crc32c_append};
 
 use super::batch::ALL_SEQS;
 use crate::{
+    directory::{create_dir, list, sync_dir},
     error::StorageError,
-    lock::{create_dir, sync_dir},
     shared_buffers::{Sharing, sharing_of},
 };
 
@@ -167,8 +167,7 @@ impl LargeChunks {
     ) -> Result<Self, StorageError> {
         create_dir(&dir)?;
         let mut keys = BTreeSet::new();
-        for file in fs::read_dir(&dir).map_err(StorageError::io("list", &dir))? {
-            let path = file.map_err(StorageError::io("list", &dir))?.path();
+        for path in list(&dir)? {
             match key_of(&path) {
                 Some(key) if has_descriptor(key.0, key.1)? => drop(keys.insert(key)),
                 Some(_) | None => remove(&path)?,
@@ -331,7 +330,7 @@ impl LargeChunks {
             return Ok(None);
         }
         let path = self.path(queue, first);
-        let bytes = match read_file(&path) {
+        let bytes = match fs::read(&path) {
             // The chunk was deleted after the lookup.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(StorageError::io("read", &path))?,
@@ -372,23 +371,9 @@ fn key_of(path: &Path) -> Option<(u64, u64)> {
 fn write_file(path: &Path, chunk: &LargeChunk) -> io::Result<()> {
     let mut file = File::create(path)?;
     let crc = crc32c_append(crc32c(&chunk.front), &chunk.records);
-    let mut front = Vec::with_capacity(HEADER_BYTES + chunk.front.len());
-    front.extend_from_slice(&MAGIC);
-    front.extend_from_slice(&crc.to_le_bytes());
-    front.extend_from_slice(&[0; 4]);
-    front.extend_from_slice(&chunk.front);
-    file.write_all(&front)?;
+    file.write_all(&[&MAGIC[..], &crc.to_le_bytes(), &[0; 4], &chunk.front].concat())?;
     file.write_all(&chunk.records)?;
     file.sync_data()
-}
-
-/// Reads a file into a buffer of exactly its size.
-fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
-    let length = usize::try_from(file.metadata()?.len()).unwrap_or(0);
-    let mut bytes = Vec::with_capacity(length);
-    file.read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 fn remove(path: &Path) -> Result<(), StorageError> {

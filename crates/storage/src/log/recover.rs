@@ -19,7 +19,7 @@ use super::{
     segment_table::{ClosedSegment, SegmentTable},
     state::{KnownState, LogState},
 };
-use crate::{error::StorageError, lock::create_dir, shared_buffers::share};
+use crate::{directory::create_dir, error::StorageError, shared_buffers::share};
 
 /// Number of segments that are read from disk ahead of the replay.
 const PREFETCHED_SEGMENTS: usize = 3;

@@ -17,7 +17,10 @@ use std::{
 use crc32c::crc32c;
 use rustix::{fs::FallocateFlags, io::Errno};
 
-use crate::{error::StorageError, lock::sync_dir};
+use crate::{
+    directory::{list, sync_dir},
+    error::StorageError,
+};
 
 const HEADER_BYTES: usize = 40;
 /// Offset of the first record.
@@ -102,26 +105,20 @@ impl SegmentFiles {
     /// Lists the directory and removes incomplete segments.
     pub(super) fn list(dir: &Path) -> Result<Self, StorageError> {
         let mut files = Self::default();
-        let listing = fs::read_dir(dir).map_err(StorageError::io("list", dir))?;
-        for file in listing {
-            let name = file.map_err(StorageError::io("list", dir))?.file_name();
-            files.add_file(dir, &name.to_string_lossy())?;
+        for path in list(dir)? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let Some((stem, suffix)) = name.split_once('.') else { continue };
+            let Some(number) = stem.parse().ok().filter(|_| stem.len() == 16) else { continue };
+            match suffix {
+                "log" => files.segments.push(number),
+                "spare" => files.spares.push(number),
+                "tmp" => remove(&path)?,
+                _ => {}
+            }
         }
         files.segments.sort_unstable();
         files.spares.sort_unstable();
         Ok(files)
-    }
-
-    fn add_file(&mut self, dir: &Path, name: &str) -> Result<(), StorageError> {
-        let Some((stem, suffix)) = name.split_once('.') else { return Ok(()) };
-        let Some(number) = stem.parse().ok().filter(|_| stem.len() == 16) else { return Ok(()) };
-        match suffix {
-            "log" => self.segments.push(number),
-            "spare" => self.spares.push(number),
-            "tmp" => remove(&dir.join(name))?,
-            _ => {}
-        }
-        Ok(())
     }
 
     /// Returns a number that was never used in this directory.

@@ -17,7 +17,7 @@ use super::{
     segment::{self, SegmentFiles, segment_path, spare_path},
     state::LogState,
 };
-use crate::{error::StorageError, lock::sync_dir};
+use crate::{directory::sync_dir, error::StorageError};
 
 /// A segment that is complete and synced.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use rocksdb::{
 use super::batch::{BatchOperation, Family};
 use super::engine::{ColdRows, Engine, KeyRange, View};
 use super::{ColdBatch, ColdOptions, ColdStore};
-use crate::{error::StorageError, lock::create_dir};
+use crate::{directory::create_dir, error::StorageError};
 use compaction::DeletedChunks;
 use manifest::ManifestRecord;
 

@@ -22,8 +22,8 @@ use crate::cold::{
     ColdBatch, ColdOptions, ColdStore, batch::Family, compression::decompress, keys, malformed,
 };
 use crate::{
+    directory::{create_dir, list, sync_dir},
     error::StorageError,
-    lock::{create_dir, sync_dir},
 };
 
 /// Size of the batches that are written to the new store.
@@ -163,7 +163,7 @@ fn copy_readable(
     part_count: PartCount,
 ) -> Result<(), StorageError> {
     let new = ColdStore::open(new_dir, options)?;
-    if fs::read_dir(tables_dir).map_err(StorageError::io("list", tables_dir))?.next().is_none() {
+    if list(tables_dir)?.is_empty() {
         return Ok(());
     }
     DB::repair(&options.database(), tables_dir).map_err(rocksdb_error("repair"))?;
@@ -259,13 +259,8 @@ fn chunk_key(key: &[u8]) -> Result<(u64, u64), StorageError> {
 
 /// Returns the files of a directory with this extension, ordered by name.
 fn files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, StorageError> {
-    let mut files = Vec::new();
-    for file in fs::read_dir(dir).map_err(StorageError::io("list", dir))? {
-        let path = file.map_err(StorageError::io("list", dir))?.path();
-        if path.extension().is_some_and(|found| found == extension) {
-            files.push(path);
-        }
-    }
+    let mut files = list(dir)?;
+    files.retain(|path| path.extension().is_some_and(|found| found == extension));
     files.sort();
     Ok(files)
 }

@@ -81,6 +81,12 @@ pub(super) fn sync_dir(dir: &Path) -> Result<(), StorageError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(StorageError::io("sync directory", dir))
 }
 
+/// Returns the paths of all entries in a directory.
+pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
+    let paths = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    paths.map_err(StorageError::io("list", dir))
+}
+
 fn parent_of(dir: &Path) -> &Path {
     match dir.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
@@ -91,12 +97,8 @@ fn parent_of(dir: &Path) -> &Path {
 
 fn lock(dir: &Path) -> Result<File, StorageError> {
     let path = dir.join("LOCK");
-    let file = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .map_err(StorageError::io("open", &path))?;
+    let file = File::options().create(true).truncate(false).write(true).open(&path);
+    let file = file.map_err(StorageError::io("open", &path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(StorageError::Locked { dir: dir.to_path_buf() }),
