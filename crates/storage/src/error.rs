@@ -1,6 +1,7 @@
 //! Errors of the store. Each text names the file and the reason.
 
-use std::{fmt, io, path::PathBuf};
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 /// An error of the store.
 #[derive(Debug)]
@@ -40,6 +41,10 @@ impl StorageError {
     pub(super) fn io(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { action, path, source }
+    }
+
+    pub(super) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> Self {
+        Self::Corrupt { path: path.to_path_buf(), offset, reason: reason.into() }
     }
 
     /// Creates the error for a record that cannot be replayed. Meant for the closure passed to
@@ -98,19 +103,7 @@ impl std::error::Error for StorageError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Io { source, .. } => Some(source),
-            Self::Locked { .. }
-            | Self::Format { .. }
-            | Self::UnsupportedVersion { .. }
-            | Self::Corrupt { .. }
-            | Self::MissingSegment { .. }
-            | Self::MissingPart { .. }
-            | Self::RecordTooLarge { .. }
-            | Self::IndexNotIncreasing { .. }
-            | Self::NotInLog { .. }
-            | Self::InvalidEntry { .. }
-            | Self::WriterPanicked
-            | Self::DamagedStore { .. }
-            | Self::Cold { .. } => None,
+            _ => None,
         }
     }
 }

@@ -339,8 +339,7 @@ impl LargeChunks {
             header[..8] == MAGIC && header[8..12] == crc32c(chunk).to_le_bytes()
         });
         if !is_whole {
-            let reason = "the chunk does not match its checksum".to_owned();
-            return Err(StorageError::Corrupt { path, offset: 0, reason });
+            return Err(StorageError::corrupt(&path, 0, "the chunk does not match its checksum"));
         }
         Ok(Some(Bytes::from(bytes).slice(HEADER_BYTES..)))
     }

@@ -18,11 +18,7 @@ impl ColdStore {
         let Some(stored) = self.engine.get(Family::Data, &keys::chunk(queue, first_seq))? else {
             return Ok(None);
         };
-        let damaged = || StorageError::Corrupt {
-            path: self.dir.clone(),
-            offset: 0,
-            reason: "a chunk cannot be decompressed".to_owned(),
-        };
+        let damaged = || StorageError::corrupt(&self.dir, 0, "a chunk cannot be decompressed");
         Ok(Some(compression::decompress(stored).ok_or_else(damaged)?.into()))
     }
 

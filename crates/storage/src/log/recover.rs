@@ -136,7 +136,7 @@ impl Recovery<'_> {
     /// a new log.
     fn set_aside(&self, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
         let last = segment_path(self.dir, files.next_number() - 1);
-        self.salvage_or_fail(corrupt(&last, 0, "no segment has a readable header".to_owned()))?;
+        self.salvage_or_fail(StorageError::corrupt(&last, 0, "no segment has a readable header"))?;
         for number in &files.segments {
             let path = segment_path(self.dir, *number);
             let damaged = path.with_extension("damaged");
@@ -191,11 +191,8 @@ impl Recovery<'_> {
         let newest = self.known.newest.filter(|newest| newest.number == header.number);
         let synced_end = newest.map_or(SEGMENT_HEADER_LEN, |newest| newest.synced_end);
         if let Some(end) = Some(end.unwrap_or(synced_end)).filter(|end| *end > size) {
-            self.salvage_or_fail(corrupt(
-                &path,
-                size,
-                format!("the file ends here, but its records end at {end}"),
-            ))?;
+            let reason = format!("the file ends here, but its records end at {end}");
+            self.salvage_or_fail(StorageError::corrupt(&path, size, reason))?;
         }
         let limit = end.map_or(size, |end| end.min(size));
         let scan = Scan::new(&file, header.seed(), limit);
@@ -242,7 +239,7 @@ impl Recovery<'_> {
                         Some((head, body)) => (self.replay)(header.entry(head, Some(body)))?,
                         None => {
                             let reason = "the record with the message of this one is damaged";
-                            self.salvage_or_fail(corrupt(path, offset, reason.to_owned()))?;
+                            self.salvage_or_fail(StorageError::corrupt(path, offset, reason))?;
                         }
                     }
                 } else {
@@ -292,7 +289,7 @@ impl Recovery<'_> {
     /// Returns the offset of the next valid record after the damage at `at`.
     fn skip_damage(&self, path: &Path, scan: &mut Scan<'_>, at: u64) -> Result<u64, StorageError> {
         let reason = "a synced record does not match its checksum";
-        self.salvage_or_fail(corrupt(path, at, reason.to_owned()))?;
+        self.salvage_or_fail(StorageError::corrupt(path, at, reason))?;
         let next = scan.next_record(at).map_err(StorageError::io("read", path))?;
         tracing::warn!("'{}': skipped offsets {at} to {next}", path.display());
         Ok(next)
@@ -342,10 +339,6 @@ fn warn_of_torn_record(path: &Path, scan: &mut Scan<'_>, at: u64) -> Result<(), 
         );
     }
     Ok(())
-}
-
-fn corrupt(path: &Path, offset: u64, reason: String) -> StorageError {
-    StorageError::Corrupt { path: path.to_path_buf(), offset, reason }
 }
 
 /// Cuts off the tail of the last segment and makes the rest durable.

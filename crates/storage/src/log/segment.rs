@@ -87,11 +87,7 @@ impl SegmentHeader {
 }
 
 fn damaged(path: &Path, reason: &str) -> StorageError {
-    StorageError::Corrupt {
-        path: path.to_path_buf(),
-        offset: 0,
-        reason: format!("the segment header {reason}"),
-    }
+    StorageError::corrupt(path, 0, format!("the segment header {reason}"))
 }
 
 /// Numbers of the files in a log directory, sorted.

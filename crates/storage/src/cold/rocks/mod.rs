@@ -129,7 +129,7 @@ impl Engine for Rocks {
         self.db.get_cf(self.family(family)?, key).map_err(|error| match error.kind() {
             // A damaged chunk affects only its queue.
             ErrorKind::Corruption if family == Family::Data => {
-                StorageError::Corrupt { path: self.dir.clone(), offset: 0, reason: error.into_string() }
+                StorageError::corrupt(&self.dir, 0, error.into_string())
             }
             _ => rocksdb_error("read")(error),
         })
