@@ -50,14 +50,13 @@ mod state;
 mod tests;
 mod writer;
 
-use std::path::Path;
-
 use bytes::Bytes;
 
 pub use handle::LogHandle;
 pub use metrics::{LogMetrics, LogStats, SYNC_BUCKETS_US};
 pub use options::{LogOptions, SyncPolicy};
 pub use record::PAYLOAD_BYTES_MAX;
+pub use recover::Log;
 pub use writer::LogWriter;
 
 use super::error::StorageError;
@@ -103,38 +102,6 @@ pub struct LogPosition {
     pub shard: u16,
     /// Index of the last record.
     pub index: u64,
-}
-
-/// A log on disk.
-#[derive(Debug)]
-pub struct Log;
-
-impl Log {
-    /// Whether `dir` contains a log.
-    ///
-    /// # Errors
-    /// When the directory exists and cannot be read.
-    pub fn exists(dir: &Path) -> Result<bool, StorageError> {
-        Ok(dir.is_dir() && !segment::SegmentFiles::list(dir)?.segments.is_empty())
-    }
-
-    /// Replays the log in `dir` in order and returns a writer that continues it.
-    ///
-    /// A torn tail was never reported as synced and is dropped. Damage to synced records is an error; with
-    /// `salvage`, it is logged as a warning and the damaged records are skipped. A missing directory is
-    /// created.
-    ///
-    /// # Errors
-    /// When the log is damaged (the error names segment and offset), cannot be read or written, or `replay`
-    /// fails.
-    pub fn recover(
-        dir: &Path,
-        options: &LogOptions,
-        replay: &mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>,
-        salvage: bool,
-    ) -> Result<LogWriter, StorageError> {
-        recover::recover(dir, options, replay, salvage)
-    }
 }
 
 /// Log shards whose records can be read while the node runs.

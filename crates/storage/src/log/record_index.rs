@@ -5,9 +5,8 @@
 //! seed and never match.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     fs::File,
-    io,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
@@ -51,8 +50,7 @@ pub(super) struct RecordIndex {
 struct IndexedSegment {
     number: u64,
     seed: u32,
-    /// Sorted by shard.
-    shards: Vec<(u16, ShardPositions)>,
+    shards: BTreeMap<u16, ShardPositions>,
 }
 
 /// Positions of a shard's records in a segment. Each takes four bytes.
@@ -81,7 +79,11 @@ impl RecordIndex {
         let mut segments = self.segments();
         let closed = segments.back_mut().into_iter().flat_map(|segment| &mut segment.shards);
         closed.for_each(|(_, positions)| positions.offsets.shrink_to_fit());
-        segments.push_back(IndexedSegment { number: header.number, seed: header.seed(), shards: Vec::new() });
+        segments.push_back(IndexedSegment {
+            number: header.number,
+            seed: header.seed(),
+            shards: BTreeMap::new(),
+        });
     }
 
     /// Makes records readable. Those in removed segments are ignored.
@@ -90,14 +92,13 @@ impl RecordIndex {
             return;
         }
         let mut segments = self.segments();
-        for record_position in positions {
-            if let Some(index) = position(&segments, record_position.segment) {
-                segments[index].add(record_position);
+        for record in positions {
+            if let Some(at) = position(&segments, record.segment) {
+                segments[at].shards.entry(record.shard).or_default().push(record.index, record.offset);
             }
         }
     }
 
-    /// Removes a segment.
     pub(super) fn forget_segment(&self, segment: u64) {
         let mut segments = self.segments();
         if let Some(at) = position(&segments, segment) {
@@ -146,7 +147,7 @@ impl RecordIndex {
         let segments = self.segments();
         // Recent records are requested most often.
         segments.iter().rev().find_map(|segment| {
-            let offsets = segment.positions(shard)?.offsets_from(from, to)?;
+            let offsets = segment.shards.get(&shard)?.offsets_from(from, to)?;
             Some(RecordRun { segment: segment.number, seed: segment.seed, offsets })
         })
     }
@@ -158,24 +159,6 @@ impl RecordIndex {
 
 fn position(segments: &VecDeque<IndexedSegment>, number: u64) -> Option<usize> {
     segments.binary_search_by_key(&number, |segment| segment.number).ok()
-}
-
-impl IndexedSegment {
-    fn add(&mut self, position: &RecordPosition) {
-        let index = match self.shards.binary_search_by_key(&position.shard, |(shard, _)| *shard) {
-            Ok(index) => index,
-            Err(index) => {
-                self.shards.insert(index, (position.shard, ShardPositions::default()));
-                index
-            }
-        };
-        self.shards[index].1.push(position.index, position.offset);
-    }
-
-    fn positions(&self, shard: u16) -> Option<&ShardPositions> {
-        let index = self.shards.binary_search_by_key(&shard, |(shard, _)| *shard).ok()?;
-        Some(&self.shards[index].1)
-    }
 }
 
 impl ShardPositions {
@@ -213,16 +196,26 @@ impl RecordRun {
         let size = file.metadata().map_err(StorageError::io("read the metadata of", path))?.len();
         let window_bytes = progress.bytes_left.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         let mut scan = Scan::new(&file, self.seed, size).with_window(window_bytes as u64);
-        for offset in &self.offsets {
-            match progress.read(&mut scan, *offset).map_err(StorageError::io("read", path))? {
-                ReadStep::Read => {}
-                ReadStep::Full => return Ok(true),
-                ReadStep::Damaged => {
-                    let reason =
-                        format!("record {} of shard {} cannot be read back", progress.next, progress.shard);
-                    return Err(StorageError::Corrupt { path: path.to_path_buf(), offset: *offset, reason });
-                }
+        let unreadable = |error| StorageError::io("read", path)(error);
+        for &offset in &self.offsets {
+            let (shard, index) = (progress.shard, progress.next);
+            let damaged = || {
+                let reason = format!("record {index} of shard {shard} cannot be read back");
+                StorageError::corrupt(path, offset, reason)
+            };
+            let is_expected = |header: &RecordHeader| {
+                !header.is_sync_mark && header.shard == shard && header.index == index
+            };
+            let header = scan.header(offset).map_err(unreadable)?.filter(is_expected).ok_or_else(damaged)?;
+            let bytes = header.len as usize;
+            if bytes > progress.bytes_left && !progress.records.is_empty() {
+                return Ok(true);
             }
+            let (_, payload) = scan.record(offset).map_err(unreadable)?.ok_or_else(damaged)?;
+            let payload = Bytes::copy_from_slice(payload);
+            progress.records.push(StoredRecord { index, kind: header.kind, payload });
+            progress.bytes_left = progress.bytes_left.saturating_sub(bytes);
+            progress.next = index.wrapping_add(1);
         }
         Ok(false)
     }
@@ -234,29 +227,4 @@ struct ReadProgress {
     next: u64,
     bytes_left: usize,
     records: Vec<StoredRecord>,
-}
-
-enum ReadStep {
-    Read,
-    Full,
-    Damaged,
-}
-
-impl ReadProgress {
-    fn read(&mut self, scan: &mut Scan<'_>, offset: u64) -> io::Result<ReadStep> {
-        let is_expected = |header: &RecordHeader| {
-            !header.is_sync_mark && header.shard == self.shard && header.index == self.next
-        };
-        let Some(header) = scan.header(offset)?.filter(is_expected) else { return Ok(ReadStep::Damaged) };
-        let bytes = header.len as usize;
-        if bytes > self.bytes_left && !self.records.is_empty() {
-            return Ok(ReadStep::Full);
-        }
-        let Some((header, payload)) = scan.record(offset)? else { return Ok(ReadStep::Damaged) };
-        let payload = Bytes::copy_from_slice(payload);
-        self.records.push(StoredRecord { index: header.index, kind: header.kind, payload });
-        self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        self.next = self.next.wrapping_add(1);
-        Ok(ReadStep::Read)
-    }
 }

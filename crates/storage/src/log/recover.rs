@@ -26,35 +26,57 @@ const PREFETCHED_SEGMENTS: usize = 3;
 
 type Replay<'r> = &'r mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>;
 
-/// See [`super::Log::recover`].
-pub(super) fn recover(
-    dir: &Path,
-    options: &LogOptions,
-    replay: Replay<'_>,
-    salvage: bool,
-) -> Result<LogWriter, StorageError> {
-    create_dir(dir)?;
-    let files = SegmentFiles::list(dir)?;
-    let state_file = LogState::open(dir)?;
-    let known = state_file.read();
-    if !files.segments.is_empty() && (known.oldest.is_none() || known.newest.is_none()) {
-        tracing::warn!(
-            "'{}' was missing or damaged: cannot check whether log segments are missing",
-            state_file.path().display()
-        );
+/// A log on disk.
+#[derive(Debug)]
+pub struct Log;
+
+impl Log {
+    /// Whether `dir` contains a log.
+    ///
+    /// # Errors
+    /// When the directory exists and cannot be read.
+    pub fn exists(dir: &Path) -> Result<bool, StorageError> {
+        Ok(dir.is_dir() && !SegmentFiles::list(dir)?.segments.is_empty())
     }
-    let table = SegmentTable::new(dir.to_path_buf(), options, state_file);
-    let next = if files.segments.is_empty() {
-        first_header(dir, &files)?
-    } else {
-        table.adopt_spares(&files)?;
-        let last_indexes = LastIndexes::default();
-        Recovery { dir, table: &table, replay, salvage, known, last_indexes }.run(&files)?
-    };
-    let writer = LogWriter::begin(options, table, next)?;
-    // Remove segments without records, so that restarts do not accumulate them.
-    writer.release(&[]);
-    Ok(writer)
+
+    /// Replays the log in `dir` in order and returns a writer that continues it.
+    ///
+    /// A torn tail was never reported as synced and is dropped. Damage to synced records is an error; with
+    /// `salvage`, it is logged as a warning and the damaged records are skipped. A missing directory is
+    /// created.
+    ///
+    /// # Errors
+    /// When the log is damaged (the error names segment and offset), cannot be read or written, or `replay`
+    /// fails.
+    pub fn recover(
+        dir: &Path,
+        options: &LogOptions,
+        replay: &mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>,
+        salvage: bool,
+    ) -> Result<LogWriter, StorageError> {
+        create_dir(dir)?;
+        let files = SegmentFiles::list(dir)?;
+        let state_file = LogState::open(dir)?;
+        let known = state_file.read();
+        if !files.segments.is_empty() && (known.oldest.is_none() || known.newest.is_none()) {
+            tracing::warn!(
+                "'{}' was missing or damaged: cannot check whether log segments are missing",
+                state_file.path().display()
+            );
+        }
+        let table = SegmentTable::new(dir.to_path_buf(), options, state_file);
+        let next = if files.segments.is_empty() {
+            first_header(dir, &files)?
+        } else {
+            table.adopt_spares(&files)?;
+            let last_indexes = LastIndexes::default();
+            Recovery { dir, table: &table, replay, salvage, known, last_indexes }.run(&files)?
+        };
+        let writer = LogWriter::begin(options, table, next)?;
+        // Remove segments without records, so that restarts do not accumulate them.
+        writer.release(&[]);
+        Ok(writer)
+    }
 }
 
 /// Returns the header of a new log. Removes spare segments of a lost log: its salt is unknown, so their old
@@ -99,11 +121,9 @@ impl Recovery<'_> {
         let mut previous_end = 0;
         files.segments.iter().take(PREFETCHED_SEGMENTS).for_each(|number| self.prefetch(*number));
         for (position, number) in files.segments.iter().enumerate() {
-            files
-                .segments
-                .get(position + PREFETCHED_SEGMENTS)
-                .into_iter()
-                .for_each(|number| self.prefetch(*number));
+            if let Some(ahead) = files.segments.get(position + PREFETCHED_SEGMENTS) {
+                self.prefetch(*ahead);
+            }
             let header = SegmentHeader { number: *number, salt, previous_end: 0 };
             let next = headers.get(position + 1);
             let end = next.and_then(|next| next.as_ref().map(|next| next.previous_end));
@@ -246,12 +266,8 @@ impl Recovery<'_> {
                     scanned.last_indexes.raise(header.shard, header.index);
                     (self.replay)(header.entry(payload, None))?;
                     if READABLE_SHARDS.contains(&header.shard) {
-                        self.index_record(RecordPosition {
-                            segment,
-                            shard: header.shard,
-                            index: header.index,
-                            offset,
-                        })?;
+                        let (shard, index) = (header.shard, header.index);
+                        self.index_record(RecordPosition { segment, shard, index, offset })?;
                     }
                 }
                 if header.is_final_mark() && !is_closed {
