@@ -78,13 +78,11 @@ pub(super) enum BatchOperation<'b> {
 }
 
 impl ColdBatch {
-    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether the batch contains no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
@@ -159,7 +157,6 @@ impl ColdBatch {
         self.push(ChangeKind::Put, Family::Chunks, &keys::chunk(queue, first_seq), descriptor);
     }
 
-    /// Deletes a chunk.
     pub fn delete_chunk(&mut self, queue: u64, first_seq: u64) {
         let key = keys::chunk(queue, first_seq);
         self.push(ChangeKind::Delete, Family::Chunks, &key, &[]);

@@ -71,15 +71,13 @@ impl ColdStore {
         &'s self,
         name: &'s str,
     ) -> impl Iterator<Item = Result<(u16, Box<[u8]>), StorageError>> + 's {
-        self.rows(Family::Default, between(keys::GROUP_PREFIX, keys::GROUPS_END)).filter_map(move |row| {
-            match row {
-                Ok((key, value)) => match keys::split_group_key(&key) {
-                    Some((group, found)) => (found == name.as_bytes()).then_some(Ok((group, value))),
-                    None => Some(Err(malformed(Family::Default))),
-                },
-                Err(error) => Some(Err(error)),
-            }
-        })
+        let select = move |row: Result<ColdRow, StorageError>| {
+            let (key, value) = row?;
+            let (group, found) = keys::split_group_key(&key).ok_or_else(|| malformed(Family::Default))?;
+            Ok((found == name.as_bytes()).then_some((group, value)))
+        };
+        let rows = self.rows(Family::Default, between(keys::GROUP_PREFIX, keys::GROUPS_END));
+        rows.map(select).filter_map(Result::transpose)
     }
 
     /// Returns the first sequence number and descriptor of each chunk of a queue, in order.

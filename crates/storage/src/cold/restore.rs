@@ -103,37 +103,29 @@ impl SnapshotRestore {
             return self.handle_large_part(store, part);
         }
         let Some(family) = part.family() else { return Ok(false) };
-        let partial = match mem::take(&mut self.partial) {
+        let mut value = match mem::take(&mut self.partial) {
             PartialValue::Empty if part.is_whole() => {
                 batch.put_row(family, part.key, part.bytes);
                 return Ok(true);
             }
             // Rows of queues with deduplication may be long. Memory is allocated only for received bytes, not
             // for the announced length.
-            PartialValue::Empty if part.at == 0 && part.total <= PAYLOAD_BYTES_MAX as u64 => {
-                PartialValue::Value {
-                    family,
-                    key: part.key.to_vec(),
-                    total: part.total,
-                    value: part.bytes.to_vec(),
-                }
-            }
-            PartialValue::Value { family: of, key, total, mut value }
+            PartialValue::Empty if part.at == 0 && part.total <= PAYLOAD_BYTES_MAX as u64 => Vec::new(),
+            PartialValue::Value { family: of, key, total, value }
                 if of == family
                     && key == part.key
                     && total == part.total
                     && value.len() as u64 == part.at =>
             {
-                value.extend_from_slice(part.bytes);
-                PartialValue::Value { family, key, total, value }
+                value
             }
             _ => return Ok(false),
         };
-        match partial {
-            PartialValue::Value { family, key, total, value } if value.len() as u64 == total => {
-                batch.put_row(family, &key, &value);
-            }
-            partial => self.partial = partial,
+        value.extend_from_slice(part.bytes);
+        if value.len() as u64 == part.total {
+            batch.put_row(family, part.key, &value);
+        } else {
+            self.partial = PartialValue::Value { family, key: part.key.to_vec(), total: part.total, value };
         }
         Ok(true)
     }

@@ -87,12 +87,6 @@ enum RowValue {
     File(File),
 }
 
-impl std::fmt::Debug for ColdSnapshot<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ColdSnapshot").field("scope", &self.scope).finish_non_exhaustive()
-    }
-}
-
 impl ColdStore {
     /// Takes a snapshot of the current state. It contains each batch completely or not at all. Deleted data
     /// keeps its disk space until the snapshot is dropped.
@@ -150,11 +144,8 @@ impl ColdSnapshot<'_> {
                 ReadStage::Queues => self.read_queues()?,
                 ReadStage::Group => self.read_group()?,
                 ReadStage::End => {
-                    self.rows.push_back(SnapshotRow::of(
-                        END_MARKER,
-                        Box::default(),
-                        self.rows_written.to_le_bytes().into(),
-                    ));
+                    let count = self.rows_written.to_le_bytes().into();
+                    self.rows.push_back(SnapshotRow::of(END_MARKER, Box::default(), count));
                     self.stage = ReadStage::Finished;
                 }
                 ReadStage::Finished => return Ok(None),

@@ -40,7 +40,7 @@ pub(super) fn read_records(path: &Path, handle: RecordHandler<'_>) -> Result<(),
     // The file ends with a footer, which is not a valid record.
     while let Some((record, next)) = Record::next(rest) {
         rest = next;
-        if !record.is_intact() {
+        if !record.is_intact {
             continue;
         }
         if !is_compressed {
@@ -55,8 +55,8 @@ pub(super) fn read_records(path: &Path, handle: RecordHandler<'_>) -> Result<(),
 struct Record<'f> {
     key: &'f [u8],
     value: &'f [u8],
-    content: &'f [u8],
-    crc: u32,
+    /// Key and value match their checksum.
+    is_intact: bool,
 }
 
 impl<'f> Record<'f> {
@@ -70,11 +70,7 @@ impl<'f> Record<'f> {
         let (key_length, value_length) = (length_at(0)?, length_at(8)?);
         let (content, rest) = rest.split_at_checked(key_length.checked_add(value_length)?)?;
         let (key, value) = content.split_at(key_length);
-        Some((Self { key, value, content, crc: u32_at(header, 28)? }, rest))
-    }
-
-    fn is_intact(&self) -> bool {
-        masked_crc(self.content) == self.crc
+        Some((Self { key, value, is_intact: u32_at(header, 28)? == masked_crc(content) }, rest))
     }
 }
 

@@ -5,21 +5,14 @@
 
 use std::{
     fs::{self, File},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use crate::{error::StorageError, state_file::StateFile};
 
-const STATE_FILE: &str = "STATE";
+pub(super) const STATE_FILE: &str = "STATE";
 /// Sector with the number and size of the manifest.
 const MANIFEST: u32 = 0;
-
-/// The state file of an open store.
-#[derive(Debug)]
-pub(super) struct ManifestRecord {
-    dir: PathBuf,
-    file: StateFile,
-}
 
 /// Returns whether the directory has contained a store.
 pub(super) fn has_store(dir: &Path) -> bool {
@@ -48,21 +41,14 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
     }
 }
 
-impl ManifestRecord {
-    pub(super) fn open(dir: &Path) -> Result<Self, StorageError> {
-        Ok(Self { dir: dir.to_path_buf(), file: StateFile::open(dir.join(STATE_FILE))? })
-    }
-
-    /// Records the current manifest.
-    pub(super) fn update(&self) -> Result<(), StorageError> {
-        // RocksDB may replace the manifest at any time. The next call records the new one.
-        let Some((number, manifest)) = current(&self.dir) else { return Ok(()) };
-        let path = &self.dir;
-        let bytes = manifest.metadata().map_err(StorageError::io("read the manifest in", path))?.len();
-        // RocksDB may just be writing to it. After a power failure it must not be shorter than recorded.
-        manifest.sync_data().map_err(StorageError::io("sync the manifest in", path))?;
-        self.file.write(MANIFEST, [number, bytes])
-    }
+/// Records the current manifest in the state file.
+pub(super) fn record(dir: &Path, state_file: &StateFile) -> Result<(), StorageError> {
+    // RocksDB may replace the manifest at any time. The next call records the new one.
+    let Some((number, manifest)) = current(dir) else { return Ok(()) };
+    let bytes = manifest.metadata().map_err(StorageError::io("read the manifest in", dir))?.len();
+    // RocksDB may just be writing to it. After a power failure it must not be shorter than recorded.
+    manifest.sync_data().map_err(StorageError::io("sync the manifest in", dir))?;
+    state_file.write(MANIFEST, [number, bytes])
 }
 
 /// Returns the number of the current manifest, and its file.

@@ -21,9 +21,8 @@ use rocksdb::{
 use super::batch::{BatchOperation, Family};
 use super::engine::{ColdRows, Engine, KeyRange, View};
 use super::{ColdBatch, ColdOptions, ColdStore};
-use crate::{directory::create_dir, error::StorageError};
+use crate::{directory::create_dir, error::StorageError, state_file::StateFile};
 use compaction::DeletedChunks;
-use manifest::ManifestRecord;
 
 pub(super) const FORMAT_KEY: &[u8] = b"format";
 const FORMAT: &[u8] = b"2";
@@ -31,7 +30,7 @@ const FORMAT: &[u8] = b"2";
 struct Rocks {
     db: DB,
     dir: PathBuf,
-    manifest: ManifestRecord,
+    state_file: StateFile,
     deleted_chunks: Mutex<DeletedChunks>,
 }
 
@@ -58,14 +57,14 @@ impl Rocks {
         let db = DB::open_cf_descriptors(&options.database(), dir, options.families())
             .map_err(rocksdb_error("open its files"))?;
         let rocks = Self::new(db, dir)?;
-        rocks.manifest.update()?;
+        manifest::record(dir, &rocks.state_file)?;
         rocks.check_format()?;
         Ok(rocks)
     }
 
     fn new(db: DB, dir: &Path) -> Result<Self, StorageError> {
-        let manifest = ManifestRecord::open(dir)?;
-        Ok(Self { db, dir: dir.to_path_buf(), manifest, deleted_chunks: Mutex::default() })
+        let state_file = StateFile::open(dir.join(manifest::STATE_FILE))?;
+        Ok(Self { db, dir: dir.to_path_buf(), state_file, deleted_chunks: Mutex::default() })
     }
 
     fn check_format(&self) -> Result<(), StorageError> {
@@ -172,7 +171,7 @@ impl Engine for Rocks {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.db.flush_cfs_opt(&self.families()?, &options).map_err(rocksdb_error("flush"))?;
-        self.manifest.update()
+        manifest::record(&self.dir, &self.state_file)
     }
 
     fn compact(&self) -> Result<(), StorageError> {
