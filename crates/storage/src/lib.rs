@@ -19,6 +19,8 @@ pub mod log;
 pub mod shared_buffers;
 mod state_file;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use cold::{
     ColdBatch, ColdOptions, ColdSnapshot, ColdStore, SNAPSHOT_PIECE_BYTES, SnapshotRestore, SnapshotScope,
 };
@@ -30,3 +32,9 @@ pub use log::{
     ReadableLog, StoredRecord, SyncPolicy,
 };
 pub use state_file::StateFile;
+
+/// Locks a mutex, also after a thread has panicked while holding it.
+#[inline]
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,11 +1,10 @@
 //! Buffers whose bytes several queues store. The log and the cold store recognize them and write them once.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use bytes::Bytes;
+
+use crate::lock;
 
 /// Minimum size of a shared buffer in bytes. Smaller ones are not worth the effort.
 pub const SHARED_BYTES_MIN: usize = 16 * 1024;
@@ -39,7 +38,7 @@ impl AsRef<[u8]> for SharedBuffer {
 
 impl Drop for SharedBuffer {
     fn drop(&mut self) {
-        buffers().by_address.remove(&self.0.as_ptr().addr());
+        lock(&BUFFERS).by_address.remove(&self.0.as_ptr().addr());
     }
 }
 
@@ -50,7 +49,7 @@ pub fn share(bytes: Bytes, queues: usize) -> Bytes {
         return bytes;
     }
     let queues = u32::try_from(queues).unwrap_or(u32::MAX);
-    let mut buffers = buffers();
+    let mut buffers = lock(&BUFFERS);
     buffers.last += 1;
     let sharing = Sharing { number: buffers.last, queues };
     buffers.by_address.insert(bytes.as_ptr().addr(), (bytes.len(), sharing));
@@ -63,12 +62,8 @@ pub(super) fn sharing_of(bytes: &Bytes) -> Option<Sharing> {
     if bytes.len() < SHARED_BYTES_MIN {
         return None;
     }
-    let (length, sharing) = *buffers().by_address.get(&bytes.as_ptr().addr())?;
+    let (length, sharing) = *lock(&BUFFERS).by_address.get(&bytes.as_ptr().addr())?;
     (length == bytes.len()).then_some(sharing)
-}
-
-fn buffers() -> MutexGuard<'static, SharedBuffers> {
-    BUFFERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::{
-        Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -31,6 +31,7 @@ use super::batch::ALL_SEQS;
 use crate::{
     directory::{create_dir, list, sync_dir},
     error::StorageError,
+    lock,
     shared_buffers::{Sharing, sharing_of},
 };
 
@@ -195,7 +196,7 @@ impl LargeChunks {
 
     /// Keeps the current files of these queues.
     pub(super) fn pin(&self, queues: &[u64]) -> Result<Vec<PinnedChunk>, StorageError> {
-        let all_keys = self.keys();
+        let all_keys = lock(&self.keys);
         let keys_of = |queue: &u64| all_keys.range((*queue, 0)..=(*queue, u64::MAX));
         let keys: Vec<_> = queues.iter().flat_map(keys_of).copied().collect();
         drop(all_keys);
@@ -237,7 +238,7 @@ impl LargeChunks {
         fs::rename(&draft.path, &path).map_err(StorageError::io("create", &path))?;
         draft.is_finished = true;
         sync_dir(&self.dir)?;
-        self.keys().insert(draft.key);
+        lock(&self.keys).insert(draft.key);
         Ok(true)
     }
 
@@ -258,21 +259,21 @@ impl LargeChunks {
             return Ok(());
         }
         sync_dir(&self.dir)?;
-        self.keys().extend(chunks.iter().map(|chunk| (chunk.queue, chunk.first)));
+        lock(&self.keys).extend(chunks.iter().map(|chunk| (chunk.queue, chunk.first)));
         Ok(())
     }
 
     /// Links to a file with the same content. Returns false if there is none, or the file system refuses.
     fn link_shared(&self, chunk: &LargeChunk, link: &Path) -> bool {
         let Some(Sharing { number, .. }) = sharing_of(&chunk.records) else { return false };
-        let files = self.shared_files();
+        let files = lock(&self.shared_files);
         let file = files.get(&number).filter(|file| file.front == chunk.front);
         file.is_some_and(|file| fs::hard_link(&file.path, link).is_ok())
     }
 
     fn remember_shared(&self, chunk: &LargeChunk, path: PathBuf) {
         let Some(Sharing { number, .. }) = sharing_of(&chunk.records) else { return };
-        let mut files = self.shared_files();
+        let mut files = lock(&self.shared_files);
         files.insert(number, SharedFile { front: chunk.front.clone(), path });
         if files.len() > SHARED_FILES_MAX {
             files.pop_first();
@@ -286,12 +287,12 @@ impl LargeChunks {
         deleted: &[(u64, Range<u64>)],
         written: &[LargeChunk],
     ) -> Result<(), StorageError> {
-        if deleted.is_empty() || self.keys().is_empty() {
+        if deleted.is_empty() || lock(&self.keys).is_empty() {
             return Ok(());
         }
         for (position, (queue, firsts)) in deleted.iter().enumerate() {
             let within = (*queue, firsts.start)..(*queue, firsts.end);
-            let deleted_keys: Vec<_> = self.keys().range(within).copied().collect();
+            let deleted_keys: Vec<_> = lock(&self.keys).range(within).copied().collect();
             for key in deleted_keys {
                 let is_new = |chunk: &LargeChunk| {
                     (chunk.queue, chunk.first) == key && chunk.deletions_before > position
@@ -300,9 +301,9 @@ impl LargeChunks {
                     continue;
                 }
                 // In this order, so that a concurrent reader does not find a key without its file.
-                self.keys().remove(&key);
+                lock(&self.keys).remove(&key);
                 if *firsts == ALL_SEQS {
-                    self.deleted_queue_chunks().push(key);
+                    lock(&self.deleted_queue_chunks).push(key);
                 } else {
                     remove(&self.path(key.0, key.1))?;
                 }
@@ -313,20 +314,20 @@ impl LargeChunks {
 
     /// Takes the chunks of deleted queues, for [`Self::remove_deleted_queue_chunks`].
     pub(super) fn take_deleted_queue_chunks(&self) -> Vec<(u64, u64)> {
-        std::mem::take(&mut *self.deleted_queue_chunks())
+        std::mem::take(&mut *lock(&self.deleted_queue_chunks))
     }
 
     /// Removes the files of deleted queues after the deletion was flushed.
     pub(super) fn remove_deleted_queue_chunks(&self, keys: &[(u64, u64)]) -> Result<(), StorageError> {
         let _lock = self.block_writes();
         // A snapshot restored since then may have files with the same names.
-        let is_unused = |key: &&(u64, u64)| !self.keys().contains(key);
+        let is_unused = |key: &&(u64, u64)| !lock(&self.keys).contains(key);
         keys.iter().filter(is_unused).try_for_each(|key| remove(&self.path(key.0, key.1)))
     }
 
     /// Returns a chunk if it is stored as a file.
     pub(super) fn get(&self, queue: u64, first: u64) -> Result<Option<Bytes>, StorageError> {
-        if !self.keys().contains(&(queue, first)) {
+        if !lock(&self.keys).contains(&(queue, first)) {
             return Ok(None);
         }
         let path = self.path(queue, first);
@@ -346,18 +347,6 @@ impl LargeChunks {
 
     fn path(&self, queue: u64, first: u64) -> PathBuf {
         self.dir.join(format!("{queue:016x}-{first:016x}.chunk"))
-    }
-
-    fn keys(&self) -> MutexGuard<'_, BTreeSet<(u64, u64)>> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn shared_files(&self) -> MutexGuard<'_, BTreeMap<u64, SharedFile>> {
-        self.shared_files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn deleted_queue_chunks(&self) -> MutexGuard<'_, Vec<(u64, u64)>> {
-        self.deleted_queue_chunks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,11 +3,11 @@
 //! them complete.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::batch::{BatchOperation, ColdBatch, Family};
 use super::engine::{ColdRows, Engine, KeyRange, View};
-use crate::error::StorageError;
+use crate::{error::StorageError, lock};
 
 type MemoryRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -29,7 +29,7 @@ struct StoreState {
 impl MemoryFiles {
     /// Simulates a power failure after which `batches_left` of the unflushed batches remain.
     pub fn crash(&self, batches_left: usize) {
-        let mut files = self.lock();
+        let mut files = lock(&self.0);
         let batches = std::mem::take(&mut files.unflushed);
         batches.iter().take(batches_left).for_each(|batch| apply(&mut files.flushed, batch));
         files.visible = files.flushed.clone();
@@ -38,22 +38,18 @@ impl MemoryFiles {
 
     /// Returns the number of unflushed batches.
     pub fn unflushed_batches(&self) -> usize {
-        self.lock().unflushed.len()
+        lock(&self.0).unflushed.len()
     }
 
     /// Makes writes and flushes fail or succeed.
     pub fn set_failing(&self, fails: bool) {
-        self.lock().is_failing = fails;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, StoreState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).is_failing = fails;
     }
 }
 
 impl Engine for Arc<MemoryFiles> {
     fn write(&self, batch: &ColdBatch) -> Result<(), StorageError> {
-        let mut files = self.lock();
+        let mut files = lock(&self.0);
         check_disk(files.is_failing)?;
         apply(&mut files.visible, batch);
         files.unflushed.push(batch.clone());
@@ -61,7 +57,7 @@ impl Engine for Arc<MemoryFiles> {
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        let mut files = self.lock();
+        let mut files = lock(&self.0);
         check_disk(files.is_failing)?;
         let batches = std::mem::take(&mut files.unflushed);
         batches.iter().for_each(|batch| apply(&mut files.flushed, batch));
@@ -69,12 +65,12 @@ impl Engine for Arc<MemoryFiles> {
     }
 
     fn snapshot(&self) -> Box<dyn View + Send + '_> {
-        let state = StoreState { visible: self.lock().visible.clone(), ..StoreState::default() };
+        let state = StoreState { visible: lock(&self.0).visible.clone(), ..StoreState::default() };
         Box::new(Self::new(MemoryFiles(Mutex::new(state))))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self.lock().visible[family as usize].get(key).cloned())
+        Ok(lock(&self.0).visible[family as usize].get(key).cloned())
     }
 
     fn compact(&self) -> Result<(), StorageError> {
@@ -85,7 +81,7 @@ impl Engine for Arc<MemoryFiles> {
 impl View for Arc<MemoryFiles> {
     fn rows(&self, family: Family, range: KeyRange) -> ColdRows<'_> {
         let (from, to) = range.unzip();
-        let rows: Vec<_> = self.lock().visible[family as usize]
+        let rows: Vec<_> = lock(&self.0).visible[family as usize]
             .range(from.unwrap_or_default()..)
             .take_while(|(key, _)| to.as_ref().is_none_or(|to| *key < to))
             .map(|(key, value)| Ok((key.as_slice().into(), value.as_slice().into())))

@@ -13,7 +13,7 @@ use super::metrics::LogMetrics;
 use super::{
     Append, LogPosition, ReadableLog, StoredRecord, segment_table::SegmentTable, stall::DiskActivity,
 };
-use crate::error::StorageError;
+use crate::{error::StorageError, lock};
 
 /// A running log. Clones share it; dropping the last one stops it.
 #[derive(Clone)]
@@ -123,7 +123,7 @@ impl RunningLog {
         let current_thread = thread::current().id();
         // When called from one of the writer's callbacks, the writer ends after the callback has returned.
         let is_other_thread = |writer: &mut JoinHandle<()>| writer.thread().id() != current_thread;
-        let writer = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take_if(is_other_thread);
+        let writer = lock(&self.thread).take_if(is_other_thread);
         if let Some(writer) = writer {
             // `on_failure` has reported a panic of the writer.
             let _ = writer.join();
@@ -165,7 +165,7 @@ pub(super) enum WakeReason {
 
 impl AppendQueue {
     fn push(&self, records: Vec<Append>, wakes_writer: bool) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.is_stopped {
             return;
         }
@@ -178,13 +178,13 @@ impl AppendQueue {
     }
 
     pub(super) fn stop(&self) {
-        self.state().is_stopped = true;
+        lock(&self.state).is_stopped = true;
         self.wake.notify_one();
     }
 
     /// Stops the queue and drops records that were not written.
     pub(super) fn abandon(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.is_stopped = true;
         let dropped = std::mem::take(&mut state.pending);
         drop(state);
@@ -193,17 +193,17 @@ impl AppendQueue {
 
     /// Takes all pending records. Returns false if there are none.
     pub(super) fn take_pending(&self, group: &mut Vec<Vec<Append>>) -> bool {
-        std::mem::swap(&mut self.state().pending, group);
+        std::mem::swap(&mut lock(&self.state).pending, group);
         !group.is_empty()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.state().pending.is_empty()
+        lock(&self.state).pending.is_empty()
     }
 
     /// Waits for records, at most until `due`, and swaps them into the empty `group`.
     pub(super) fn take(&self, group: &mut Vec<Vec<Append>>, due: Option<Instant>) -> WakeReason {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         loop {
             if !state.pending.is_empty() {
                 std::mem::swap(&mut state.pending, group);
@@ -231,9 +231,5 @@ impl AppendQueue {
             None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
             Some(left) => self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, AppendQueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -9,7 +9,7 @@ use std::{
     fs::File,
     ops::RangeInclusive,
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
 };
 
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use super::{
     scan::Scan,
     segment::{SegmentHeader, segment_path},
 };
-use crate::error::StorageError;
+use crate::{error::StorageError, lock};
 
 /// Maximum number of positions fetched at a time.
 const POSITIONS_MAX: usize = 512;
@@ -76,7 +76,7 @@ impl RecordIndex {
 
     /// Adds a new segment at the end.
     pub(super) fn begin_segment(&self, header: &SegmentHeader) {
-        let mut segments = self.segments();
+        let mut segments = lock(&self.segments);
         let closed = segments.back_mut().into_iter().flat_map(|segment| &mut segment.shards);
         closed.for_each(|(_, positions)| positions.offsets.shrink_to_fit());
         segments.push_back(IndexedSegment {
@@ -91,7 +91,7 @@ impl RecordIndex {
         if positions.is_empty() {
             return;
         }
-        let mut segments = self.segments();
+        let mut segments = lock(&self.segments);
         for record in positions {
             if let Some(at) = position(&segments, record.segment) {
                 segments[at].shards.entry(record.shard).or_default().push(record.index, record.offset);
@@ -100,7 +100,7 @@ impl RecordIndex {
     }
 
     pub(super) fn forget_segment(&self, segment: u64) {
-        let mut segments = self.segments();
+        let mut segments = lock(&self.segments);
         if let Some(at) = position(&segments, segment) {
             segments.remove(at);
         }
@@ -109,7 +109,7 @@ impl RecordIndex {
     /// Returns the last index of each shard.
     pub(super) fn last_indexes(&self) -> LastIndexes {
         let mut last_indexes = LastIndexes::default();
-        for (shard, positions) in self.segments().iter().flat_map(|segment| &segment.shards) {
+        for (shard, positions) in lock(&self.segments).iter().flat_map(|segment| &segment.shards) {
             if let Some(last) = positions.last() {
                 last_indexes.raise(*shard, last);
             }
@@ -132,7 +132,7 @@ impl RecordIndex {
             let path = segment_path(&self.dir, run.segment);
             let is_full = run.read(&path, &mut progress).map_err(|error| {
                 // If the segment was released in the meantime, its file is gone or was reused.
-                let is_indexed = position(&self.segments(), run.segment).is_some();
+                let is_indexed = position(&lock(&self.segments), run.segment).is_some();
                 if is_indexed { error } else { StorageError::NotInLog { shard, index: progress.next } }
             })?;
             if is_full || progress.next == 0 {
@@ -144,16 +144,12 @@ impl RecordIndex {
 
     /// Returns the record `from` and those that follow it in its segment.
     fn find_run(&self, shard: u16, from: u64, to: u64) -> Option<RecordRun> {
-        let segments = self.segments();
+        let segments = lock(&self.segments);
         // Recent records are requested most often.
         segments.iter().rev().find_map(|segment| {
             let offsets = segment.shards.get(&shard)?.offsets_from(from, to)?;
             Some(RecordRun { segment: segment.number, seed: segment.seed, offsets })
         })
-    }
-
-    fn segments(&self) -> MutexGuard<'_, VecDeque<IndexedSegment>> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     fs, io,
     path::PathBuf,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -17,7 +17,7 @@ use super::{
     segment::{self, SegmentFiles, segment_path, spare_path},
     state::LogState,
 };
-use crate::{directory::sync_dir, error::StorageError};
+use crate::{directory::sync_dir, error::StorageError, lock};
 
 /// A segment that is complete and synced.
 #[derive(Debug)]
@@ -68,22 +68,26 @@ impl SegmentTable {
     pub(super) fn adopt_spares(&self, files: &SegmentFiles) -> Result<(), StorageError> {
         for (position, number) in files.spares.iter().enumerate() {
             let path = spare_path(&self.dir, *number);
-            if position < self.spares_max { self.state().spares.push(path) } else { segment::remove(&path)? }
+            if position < self.spares_max {
+                lock(&self.state).spares.push(path);
+            } else {
+                segment::remove(&path)?;
+            }
         }
         Ok(())
     }
 
     pub(super) fn push_closed(&self, closed: ClosedSegment) {
-        self.state().closed.push_back(closed);
+        lock(&self.state).closed.push_back(closed);
     }
 
     /// Returns the number of the oldest closed segment.
     pub(super) fn oldest_closed(&self) -> Option<u64> {
-        self.state().closed.front().map(|closed| closed.number)
+        lock(&self.state).closed.front().map(|closed| closed.number)
     }
 
     pub(super) fn take_spare(&self) -> Option<PathBuf> {
-        self.state().spares.pop()
+        lock(&self.state).spares.pop()
     }
 
     /// Returns the bytes of records and headers in segments that were not released.
@@ -100,8 +104,8 @@ impl SegmentTable {
     /// A segment in the middle is kept until all earlier ones are released, so that a gap always means a
     /// missing file.
     pub(super) fn release(&self, up_to: &[LogPosition]) {
-        let _lock = self.release_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.state().released.raise_all(up_to);
+        let _lock = lock(&self.release_lock);
+        lock(&self.state).released.raise_all(up_to);
         let Some(last) = self.last_released() else { return };
         if let Err(error) = self.state_file.set_oldest(last + 1).and_then(|()| self.state_file.sync()) {
             tracing::warn!("cannot release log segments up to {last}: {error}");
@@ -111,7 +115,7 @@ impl SegmentTable {
             if let Err(error) = self.discard(&closed) {
                 // The segment will be replayed again after a restart, which is harmless.
                 tracing::warn!("cannot release log segment {}: {error}", closed.number);
-                self.state().closed.push_front(closed);
+                lock(&self.state).closed.push_front(closed);
                 return;
             }
             self.live_bytes.fetch_sub(closed.end, Ordering::Relaxed);
@@ -120,13 +124,13 @@ impl SegmentTable {
 
     /// Returns the number of the last segment before which all records are released.
     fn last_released(&self) -> Option<u64> {
-        let state = self.state();
+        let state = lock(&self.state);
         let is_released = |closed: &&ClosedSegment| closed.last_indexes.is_covered_by(&state.released);
         state.closed.iter().take_while(is_released).last().map(|closed| closed.number)
     }
 
     fn take_closed_up_to(&self, last: u64) -> Option<ClosedSegment> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.closed.front().filter(|closed| closed.number <= last)?;
         state.closed.pop_front()
     }
@@ -141,18 +145,14 @@ impl SegmentTable {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return sync_dir(&self.dir),
             Err(error) => return Err(StorageError::io("read the metadata of", &path)(error)),
         };
-        if bytes != self.segment_bytes || self.state().spares.len() >= self.spares_max {
+        if bytes != self.segment_bytes || lock(&self.state).spares.len() >= self.spares_max {
             segment::remove(&path)?;
             return sync_dir(&self.dir);
         }
         let spare = spare_path(&self.dir, closed.number);
         fs::rename(&path, &spare).map_err(StorageError::io("rename", &path))?;
         sync_dir(&self.dir)?;
-        self.state().spares.push(spare);
+        lock(&self.state).spares.push(spare);
         Ok(())
-    }
-
-    fn state(&self) -> MutexGuard<'_, SegmentTableState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -15,7 +15,7 @@ use std::{
     fs::File,
     io::{self, IoSlice, Write},
     os::unix::fs::FileExt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use super::{
@@ -24,7 +24,7 @@ use super::{
     handle::AppendQueue,
     writer::OnSynced,
 };
-use crate::error::StorageError;
+use crate::{error::StorageError, lock};
 
 /// Unit that a disk writes completely or not at all, in bytes.
 const SECTOR_BYTES: usize = 512;
@@ -141,28 +141,28 @@ struct UnsyncedWrite {
 impl SimulatedDisk {
     /// Makes a write fail after `bytes` more bytes, possibly in the middle.
     pub fn fail_write_after(&self, bytes: usize) {
-        self.disk().bytes_until_failure = Some(bytes);
+        lock(&self.0).bytes_until_failure = Some(bytes);
     }
 
     /// Makes the next sync fail.
     pub fn fail_sync(&self) {
-        self.disk().is_next_sync_failing = true;
+        lock(&self.0).is_next_sync_failing = true;
     }
 
     /// Makes all syncs succeed without effect: an injected fault.
     pub fn ignore_syncs(&self) {
-        self.disk().ignores_syncs = true;
+        lock(&self.0).ignores_syncs = true;
     }
 
     /// Number of bytes that a crash may revert.
     pub fn unsynced_bytes(&self) -> usize {
-        self.disk().unsynced.iter().map(|written| written.before.len()).sum()
+        lock(&self.0).unsynced.iter().map(|written| written.before.len()).sum()
     }
 
     /// Simulates a power failure. For each unsynced sector, in the order of writing, `is_kept` decides
     /// whether the new content remains. Drop the log's handle and writer first. Pending faults are cleared.
     pub fn crash(&self, is_kept: &mut dyn FnMut() -> bool) {
-        let mut disk = self.disk();
+        let mut disk = lock(&self.0);
         for UnsyncedWrite { file, at, before } in std::mem::take(&mut disk.unsynced) {
             let to_boundary = SECTOR_BYTES - usize::try_from(at % SECTOR_BYTES as u64).unwrap();
             let (first, rest) = before.split_at(to_boundary.min(before.len()));
@@ -181,10 +181,6 @@ impl SimulatedDisk {
         let disk = self.clone();
         Box::new(move |file, at| Ok(Box::new(SimulatedFile { file: Arc::new(file), at, disk: disk.clone() })))
     }
-
-    fn disk(&self) -> MutexGuard<'_, SimulatedDiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// A segment file on a simulated disk.
@@ -197,7 +193,7 @@ struct SimulatedFile {
 impl LogFile for SimulatedFile {
     fn write(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut bytes = parts.iter().flat_map(|part| part.iter().copied()).collect::<Vec<_>>();
-        let mut disk = self.disk.disk();
+        let mut disk = lock(&self.disk.0);
         if let Some(bytes_left) = &mut disk.bytes_until_failure {
             if *bytes_left == 0 {
                 return Err(io::Error::other("the simulated disk is broken"));
@@ -215,7 +211,7 @@ impl LogFile for SimulatedFile {
 
     /// Syncs the whole disk, because only one file is written at a time.
     fn sync(&mut self) -> io::Result<()> {
-        let mut disk = self.disk.disk();
+        let mut disk = lock(&self.disk.0);
         if std::mem::take(&mut disk.is_next_sync_failing) {
             return Err(io::Error::other("the simulated disk does not sync"));
         }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use super::metrics::DiskCounters;
+use crate::lock;
 
 /// Maximum interval between checks.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(300);
@@ -57,7 +58,7 @@ impl DiskActivity {
 
     /// Ends [`Self::watch`].
     pub(super) fn stop(&self) {
-        *self.is_stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.is_stopped) = true;
         self.stopped.notify_all();
     }
 
@@ -78,7 +79,7 @@ impl DiskActivity {
     }
 
     fn is_stopped_within(&self, timeout: Duration) -> bool {
-        let is_stopped = self.is_stopped.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_stopped = lock(&self.is_stopped);
         let result = self.stopped.wait_timeout_while(is_stopped, timeout, |is_stopped| !*is_stopped);
         *result.unwrap_or_else(PoisonError::into_inner).0
     }

@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     error::StorageError,
+    lock,
     shared_buffers::{Sharing, sharing_of},
 };
 
@@ -122,7 +123,7 @@ impl LogWriter {
     pub fn start(self, on_synced: OnSynced, on_failure: OnFailure) -> LogHandle {
         let queue = Arc::new(AppendQueue::default());
         let (table, disk_activity) = (self.table.clone(), self.disk_activity.clone());
-        let failure = Arc::new(std::sync::Mutex::new(Some(on_failure)));
+        let failure = Arc::new(Mutex::new(Some(on_failure)));
         let thread = thread::Builder::new().name("log".to_owned()).spawn({
             let (queue, failure) = (queue.clone(), failure.clone());
             move || {
@@ -354,13 +355,9 @@ impl ActiveSegment {
     }
 }
 
-fn report_failure(
-    queue: &AppendQueue,
-    on_failure: &std::sync::Mutex<Option<OnFailure>>,
-    error: StorageError,
-) {
+fn report_failure(queue: &AppendQueue, on_failure: &Mutex<Option<OnFailure>>, error: StorageError) {
     queue.abandon();
-    let on_failure = on_failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+    let on_failure = lock(on_failure).take();
     if let Some(on_failure) = on_failure {
         on_failure(error);
     }

@@ -5,17 +5,13 @@
 //! chunks first, so most files become unused as a whole. Only when half of all blob data is garbage, the live
 //! chunks in the oldest files are moved, a limited amount at a time.
 
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    sync::{MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
 
 use super::{Rocks, rocksdb_error};
 use crate::cold::{batch::Family, keys};
-use crate::error::StorageError;
+use crate::{error::StorageError, lock};
 
 /// Maximum number of compactions per call. The next call continues.
 const COMPACTIONS_MAX: usize = 32;
@@ -63,7 +59,7 @@ impl Rocks {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         for _ in 0..COMPACTIONS_MAX {
-            let Some((from, to)) = self.deleted_chunks().take() else { break };
+            let Some((from, to)) = lock(&self.deleted_chunks).take() else { break };
             let (from, to) = (keys::chunk(from.0, from.1), keys::chunk(to.0, to.1));
             self.db.compact_range_cf_opt(data, Some(from), Some(to), &options);
         }
@@ -102,12 +98,8 @@ impl Rocks {
         if deleted.is_empty() {
             return;
         }
-        let mut deleted_chunks = self.deleted_chunks();
+        let mut deleted_chunks = lock(&self.deleted_chunks);
         deleted.iter().for_each(|(queue, seqs)| deleted_chunks.note(*queue, seqs));
-    }
-
-    fn deleted_chunks(&self) -> MutexGuard<'_, DeletedChunks> {
-        self.deleted_chunks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
