@@ -59,10 +59,7 @@ async fn read_v2(
 ) -> Result<Option<ForwardedAddresses>, String> {
     header.resize(V2_FIXED_BYTES, 0);
     socket.read_exact(header.get_mut(PREFIX_BYTES..).unwrap_or_default()).await.map_err(unreadable)?;
-    let address_bytes = match header.get(V2_FIXED_BYTES - 2..) {
-        Some([high, low]) => usize::from(u16::from_be_bytes([*high, *low])),
-        _ => 0,
-    };
+    let address_bytes = usize::from(header.last_chunk().map_or(0, |length| u16::from_be_bytes(*length)));
     if address_bytes > V2_ADDRESS_BYTES_MAX {
         return Err(format!("the PROXY header is too long: {address_bytes} bytes"));
     }

@@ -44,15 +44,11 @@ fn text(value: &Any<'_>) -> String {
     let bytes = value.as_bytes();
     match value.tag() {
         Tag::BmpString => {
-            let units = bytes
-                .chunks_exact(2)
-                .map(|unit| unit.iter().fold(0, |all, byte| (all << 8) | u16::from(*byte)));
+            let units = bytes.as_chunks().0.iter().map(|unit| u16::from_be_bytes(*unit));
             char::decode_utf16(units).map(|found| found.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
         }
         Tag::UniversalString => {
-            let codes = bytes
-                .chunks_exact(4)
-                .map(|code| code.iter().fold(0, |all, byte| (all << 8) | u32::from(*byte)));
+            let codes = bytes.as_chunks().0.iter().map(|code| u32::from_be_bytes(*code));
             codes.map(|code| char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
         }
         Tag::TeletexString => bytes.iter().copied().map(char::from).collect(),
