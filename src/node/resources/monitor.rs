@@ -63,7 +63,7 @@ impl ResourceMonitor {
         let Some(used_bytes) = self.value_or_warn("memory", machine::resident_bytes()) else { return };
         let (limit_bytes, was_on) =
             (self.memory_limit_bytes, self.shared.resources.alarms.is_active(Resource::Memory));
-        self.shared.statistics.update_resource_usage(|usage| {
+        self.shared.statistics.update_resources(|usage| {
             (usage.memory_bytes, usage.memory_limit_bytes) = (used_bytes, limit_bytes);
         });
         // Incomplete messages and open transactions do not count. Otherwise one client could block all publishers.
@@ -124,7 +124,7 @@ impl ResourceMonitor {
         let dir = &self.shared.config.node.data_dir;
         let Some(free_bytes) = self.value_or_warn("disk", machine::free_bytes(dir)) else { return };
         let free_bytes_min = self.shared.live_config.load().disk.free_bytes_min;
-        self.shared.statistics.update_resource_usage(|usage| {
+        self.shared.statistics.update_resources(|usage| {
             (usage.disk_free_bytes, usage.disk_free_limit_bytes) = (free_bytes, free_bytes_min);
         });
         let was_on = self.shared.resources.alarms.is_active(Resource::Disk);

@@ -112,20 +112,16 @@ pub(crate) async fn respond(shared: &Shared, request: StatsRequest) -> StatsResp
 fn history(shared: &Shared, of: HistoryOf, spans: Spans) -> Option<Series> {
     let now_ms = shared.clock.now_ms();
     let connection = |id| shared.statistics.connections.get(&id).map(|record| Arc::clone(&record));
+    let histories = || shared.statistics.histories();
     let mut series = match of {
         HistoryOf::Connection(id) => connection(id)?.history(spans, now_ms),
         HistoryOf::Channel(id, number) => connection(id)?.channel_history(number, spans, now_ms),
-        HistoryOf::Node => shared.statistics.with_histories(|histories| Some(histories.node(spans, now_ms))),
-        HistoryOf::Queue(id) => {
-            shared.statistics.with_histories(|histories| histories.queue(id, spans, now_ms))
-        }
+        HistoryOf::Node => Some(histories().node(spans, now_ms)),
+        HistoryOf::Queue(id) => histories().queue(id, spans, now_ms),
         HistoryOf::Exchange { vhost, name } => {
-            let key = (vhost.into(), name.into());
-            shared.statistics.with_histories(|histories| histories.exchange(&key, spans, now_ms))
+            histories().exchange(&(vhost.into(), name.into()), spans, now_ms)
         }
-        HistoryOf::Vhost(name) => {
-            shared.statistics.with_histories(|histories| histories.vhost(&name, spans, now_ms))
-        }
+        HistoryOf::Vhost(name) => histories().vhost(&name, spans, now_ms),
     }?;
     for sample in series.0.iter_mut().flat_map(|(_, details)| &mut details.samples) {
         sample.timestamp = shared.clock.to_unix_ms(sample.timestamp);
@@ -236,11 +232,10 @@ pub(crate) async fn own_queue_stats(
     let (owners, mut stats) = (by_owner(shared, queues.iter()), Vec::new());
     query_owners(shared, &owners, with_consumers, QueueStatsReplyTo::PerQueue, |more| stats.extend(more))
         .await;
-    shared.statistics.with_histories(|histories| {
-        for queue in &mut stats {
-            queue.rates = histories.queue_rates(queue.id);
-        }
-    });
+    let histories = shared.statistics.histories();
+    for queue in &mut stats {
+        queue.rates = histories.queue_rates(queue.id);
+    }
     stats
 }
 
@@ -283,7 +278,7 @@ pub(crate) fn exchange_stats(shared: &Shared) -> Vec<ExchangeStats> {
     let all = shared.statistics.exchanges();
     let stats = |(vhost, name, counts): (Box<str>, Box<str>, _)| {
         let key = (vhost, name);
-        let rates = shared.statistics.with_histories(|histories| histories.exchange_rates(&key));
+        let rates = shared.statistics.histories().exchange_rates(&key);
         ExchangeStats { vhost: key.0.into(), name: key.1.into(), counts, rates }
     };
     all.into_iter().map(stats).collect()
@@ -293,8 +288,7 @@ fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {
     let all = shared.topology().vhosts().into_iter();
     let stats = |name: Arc<str>| {
         let counts = shared.statistics.vhost_counts(&name);
-        let (traffic_rates, rates) =
-            shared.statistics.with_histories(|histories| histories.vhost_rates(&name));
+        let (traffic_rates, rates) = shared.statistics.histories().vhost_rates(&name);
         VhostStats {
             name: name.to_string(),
             recv_oct: counts.recv_oct,
@@ -315,7 +309,8 @@ pub(crate) async fn node_stats(shared: &Shared) -> NodeStats {
 /// Returns the statistics of this node, with queue totals that the caller has just collected.
 pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: TotalsByType) -> NodeStats {
     let statistics = &shared.statistics;
-    let (client_counts, usage) = (statistics.client_counts(), statistics.resource_usage());
+    let client_counts = statistics.client_counts();
+    let message_rates = statistics.histories().node_rates();
     let (mut channels, mut publishers) = (0, 0);
     for record in &statistics.connections {
         record.with_stats(|stats| {
@@ -334,15 +329,10 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
         process_id: std::process::id(),
         processors: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
         resources: ResourceStats {
-            memory_bytes: usage.memory_bytes,
-            memory_limit_bytes: usage.memory_limit_bytes,
-            disk_free_bytes: usage.disk_free_bytes,
-            disk_free_limit_bytes: usage.disk_free_limit_bytes,
-            fds: usage.fds,
-            fds_max: usage.fds_max,
             memory_alarm: alarms.is_active(Resource::Memory),
             disk_alarm: alarms.is_active(Resource::Disk),
             majority_alarm: alarms.is_active(Resource::Majority),
+            ..statistics.resources()
         },
         clients: ClientStats {
             connections: statistics.connections.len() as u64,
@@ -353,7 +343,7 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
             messages: client_counts.messages,
             received_confirm: client_counts.received_confirm,
             routed: client_counts.routed,
-            message_rates: shared.statistics.with_histories(|histories| histories.node_rates()),
+            message_rates,
             traffic: client_counts.traffic,
             sizes: cumulative_counts(&client_counts.sizes),
             size_sum: client_counts.size_sum,

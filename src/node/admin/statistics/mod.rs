@@ -19,7 +19,6 @@ pub(crate) mod sampler;
 
 pub use crate::storage::log::SYNC_BUCKETS_US;
 pub use collector::HistoryOf;
-pub(crate) use histories::Histories;
 pub use history::{MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
     ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,

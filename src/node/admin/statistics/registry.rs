@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
@@ -11,8 +11,8 @@ use dashmap::DashMap;
 use super::histories::{HISTORIES_MAX, Histories};
 use super::history::{HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{
-    Churn, ConnectionDetails, ConnectionStats, ConsumerDetails, QueueTotals, SIZE_BOUNDS_BYTES, StorageStats,
-    TlsDetails, Traffic, TrafficRates,
+    Churn, ConnectionDetails, ConnectionStats, ConsumerDetails, QueueTotals, ResourceStats,
+    SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates,
 };
 use crate::broker::arguments::QueueType;
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
@@ -283,18 +283,6 @@ pub(crate) struct VhostCounts {
     pub(crate) messages: MessageCounts,
 }
 
-/// Measured resource use of the process and its machine.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ResourceUsage {
-    pub(crate) memory_bytes: u64,
-    pub(crate) memory_limit_bytes: u64,
-    pub(crate) disk_free_bytes: u64,
-    pub(crate) disk_free_limit_bytes: u64,
-    pub(crate) fds: u64,
-    pub(crate) fds_max: u64,
-    pub(crate) cold_bytes: u64,
-}
-
 /// Creation or deletion of an object. The order matches the fields of [`Churn`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ChurnEvent {
@@ -326,7 +314,9 @@ pub(crate) struct Statistics {
     deaths: AtomicCounts<{ DeadLetterCounts::COUNT }>,
     /// Counts of queues that were deleted or moved to another node: classic, quorum.
     deleted_queues: Mutex<[MessageCounts; QueueType::ALL.len()]>,
-    resource_usage: Mutex<ResourceUsage>,
+    /// The latest measurements. The alarms are not set.
+    resources: Mutex<ResourceStats>,
+    cold_bytes: AtomicU64,
     histories: Mutex<Histories>,
 }
 
@@ -365,7 +355,7 @@ impl Statistics {
         let log = self.log.get().map(LogMetrics::stats).unwrap_or_default();
         StorageStats {
             log_bytes: log.live_bytes,
-            cold_bytes: self.resource_usage().cold_bytes,
+            cold_bytes: self.cold_bytes.load(Ordering::Relaxed),
             log_syncs: log.syncs,
             log_written_bytes: log.written_bytes,
             log_sync_us: log.sync_us,
@@ -467,18 +457,20 @@ impl Statistics {
         *lock(&self.deleted_queues)
     }
 
-    /// Calls `change` with the locked histories.
-    pub(crate) fn with_histories<T>(&self, change: impl FnOnce(&mut Histories) -> T) -> T {
-        change(&mut lock(&self.histories))
+    pub(super) fn histories(&self) -> MutexGuard<'_, Histories> {
+        lock(&self.histories)
     }
 
-    /// Updates the resource measurements.
-    pub(crate) fn update_resource_usage(&self, change: impl FnOnce(&mut ResourceUsage)) {
-        change(&mut lock(&self.resource_usage));
+    pub(crate) fn update_resources(&self, change: impl FnOnce(&mut ResourceStats)) {
+        change(&mut lock(&self.resources));
     }
 
-    pub(crate) fn resource_usage(&self) -> ResourceUsage {
-        *lock(&self.resource_usage)
+    pub(super) fn resources(&self) -> ResourceStats {
+        lock(&self.resources).clone()
+    }
+
+    pub(super) fn set_cold_bytes(&self, bytes: u64) {
+        self.cold_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 

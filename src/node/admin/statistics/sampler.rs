@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::{Map, Set};
 use crate::node::admin::statistics::collector::{node_stats_with, own_queue_totals};
-use crate::node::admin::statistics::{ClientSlots, Histories, QueueStats, TotalsByType};
+use crate::node::admin::statistics::{ClientSlots, QueueStats, TotalsByType};
 use crate::node::resources::machine;
 use crate::node::shared::Shared;
 
@@ -27,7 +27,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 
 async fn sample(shared: &Shared, client_slots: &mut ClientSlots) {
     measure_files(shared).await;
-    shared.statistics.with_histories(Histories::start_round);
+    shared.statistics.histories().start_round();
     let (totals, lengths) = sample_queues(shared).await;
     let now_ms = shared.clock.now_ms();
     client_slots.start_round();
@@ -37,7 +37,7 @@ async fn sample(shared: &Shared, client_slots: &mut ClientSlots) {
     sample_exchanges(shared, now_ms);
     sample_vhosts(shared, &lengths, now_ms);
     let node = node_stats_with(shared, totals).await;
-    shared.statistics.with_histories(|histories| histories.record_node(&node, now_ms));
+    shared.statistics.histories().record_node(&node, now_ms);
 }
 
 /// Runs on a blocking thread: with many connections the list of open files is long, and sizes may have to be
@@ -46,9 +46,8 @@ async fn measure_files(shared: &Shared) {
     let cold_dir = shared.config.node.data_dir.join("cold");
     let measure = move || (machine::open_files(), machine::directory_bytes(&cold_dir));
     let Ok(((fds, fds_max), cold_bytes)) = tokio::task::spawn_blocking(measure).await else { return };
-    shared.statistics.update_resource_usage(|usage| {
-        (usage.fds, usage.fds_max, usage.cold_bytes) = (fds, fds_max, cold_bytes);
-    });
+    shared.statistics.update_resources(|usage| (usage.fds, usage.fds_max) = (fds, fds_max));
+    shared.statistics.set_cold_bytes(cold_bytes);
 }
 
 /// Ready and unacknowledged messages by vhost.
@@ -66,12 +65,11 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
         drop(topology);
         active.extend(queues.iter().map(|queue| queue.id));
         let now_ms = shared.clock.now_ms();
-        shared.statistics.with_histories(|histories| {
-            queues.iter().for_each(|queue| histories.record_queue(queue, now_ms));
-        });
+        let mut histories = shared.statistics.histories();
+        queues.iter().for_each(|queue| histories.record_queue(queue, now_ms));
     };
     let totals = own_queue_totals(shared, sample).await;
-    shared.statistics.with_histories(|histories| histories.retain_queues(|id| active.contains(&id)));
+    shared.statistics.histories().retain_queues(|id| active.contains(&id));
     (totals, lengths)
 }
 
@@ -82,12 +80,12 @@ fn sample_exchanges(shared: &Shared, now_ms: u64) {
     };
     shared.statistics.retain_exchanges(exists);
     let all = shared.statistics.exchanges();
-    shared.statistics.with_histories(|histories| histories.record_exchanges(&all, now_ms));
+    shared.statistics.histories().record_exchanges(&all, now_ms);
 }
 
 fn sample_vhosts(shared: &Shared, lengths: &LengthsByVhost, now_ms: u64) {
     shared.statistics.retain_vhosts(|name| shared.topology().has_vhost(name));
     let vhosts = shared.topology().vhosts().into_iter();
     let all: Vec<_> = vhosts.map(|name| (Arc::clone(&name), shared.statistics.vhost_counts(&name))).collect();
-    shared.statistics.with_histories(|histories| histories.record_vhosts(&all, lengths, now_ms));
+    shared.statistics.histories().record_vhosts(&all, lengths, now_ms);
 }
