@@ -26,6 +26,6 @@ pub use model::{
     ResourceStats, SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, VhostStats,
 };
 pub(crate) use registry::{
-    ChurnEvent, ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,
+    ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,
     TotalsByType, type_index,
 };

@@ -283,18 +283,6 @@ pub(crate) struct VhostCounts {
     pub(crate) messages: MessageCounts,
 }
 
-/// Creation or deletion of an object. The order matches the fields of [`Churn`].
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ChurnEvent {
-    Connection,
-    ConnectionClosed,
-    Channel,
-    ChannelClosed,
-    QueueDeclared,
-    QueueCreated,
-    QueueDeleted,
-}
-
 /// Statistics reported by the node's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
@@ -310,7 +298,7 @@ pub(crate) struct Statistics {
     sizes: AtomicCounts<{ SIZE_BOUNDS_BYTES.len() + 1 }>,
     /// Metrics of the log, once it is open.
     log: OnceLock<LogMetrics>,
-    churn: AtomicCounts<7>,
+    churn: Mutex<Churn>,
     deaths: AtomicCounts<{ DeadLetterCounts::COUNT }>,
     /// Counts of queues that were deleted or moved to another node: classic, quorum.
     deleted_queues: Mutex<[MessageCounts; QueueType::ALL.len()]>,
@@ -398,25 +386,12 @@ impl Statistics {
     }
 
     /// Counts created or deleted objects.
-    pub(crate) fn count_churn(&self, event: ChurnEvent, count: u64) {
-        let mut counts = [0; 7];
-        if let Some(slot) = counts.get_mut(event as usize) {
-            *slot = count;
-        }
-        self.churn.add(counts);
+    pub(crate) fn count_churn(&self, change: impl FnOnce(&mut Churn)) {
+        change(&mut lock(&self.churn));
     }
 
-    pub(crate) fn churn(&self) -> Churn {
-        let counts = self.churn.get();
-        Churn {
-            connection_created: counts[ChurnEvent::Connection as usize],
-            connection_closed: counts[ChurnEvent::ConnectionClosed as usize],
-            channel_created: counts[ChurnEvent::Channel as usize],
-            channel_closed: counts[ChurnEvent::ChannelClosed as usize],
-            queue_declared: counts[ChurnEvent::QueueDeclared as usize],
-            queue_created: counts[ChurnEvent::QueueCreated as usize],
-            queue_deleted: counts[ChurnEvent::QueueDeleted as usize],
-        }
+    pub(super) fn churn(&self) -> Churn {
+        *lock(&self.churn)
     }
 
     /// Counts messages that left a queue without an acknowledgement.

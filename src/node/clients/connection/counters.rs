@@ -10,8 +10,8 @@ use crate::broker::counts::{ExchangeCounts, MessageCounts};
 use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
 use crate::node::admin::statistics::{
-    ChannelStats, ChurnEvent, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState,
-    ConnectionStats, ConsumerRecord,
+    ChannelStats, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState, ConnectionStats,
+    ConsumerRecord,
 };
 use crate::protocol::connection::Connection;
 use crate::protocol::inbound::Publish;
@@ -117,7 +117,7 @@ impl Context {
             activity: ConnectionActivity::default(),
         });
         events::emit_connection_created(&self.shared, &record);
-        self.shared.statistics.count_churn(ChurnEvent::Connection, 1);
+        self.shared.statistics.count_churn(|churn| churn.connection_created += 1);
         self.shared.statistics.connections.insert(self.link.id, Arc::clone(&record));
         self.counters.record = Some(record);
         self.counters.report_soon();
@@ -127,7 +127,7 @@ impl Context {
     pub(super) fn unregister_connection(&mut self) {
         if let Some(record) = self.counters.record.take() {
             self.shared.statistics.connections.remove(&self.link.id);
-            self.shared.statistics.count_churn(ChurnEvent::ConnectionClosed, 1);
+            self.shared.statistics.count_churn(|churn| churn.connection_closed += 1);
             events::emit_connection_closed(&self.shared, &record);
         }
     }

@@ -11,7 +11,6 @@ use super::direct_reply::is_reply_name;
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::{Command, Destination, without_line_breaks};
 use crate::node::admin::events::topology::publish_deletions;
-use crate::node::admin::statistics::ChurnEvent;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
 use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
@@ -154,7 +153,7 @@ impl Context {
                 owner: self.link.id,
             };
             let applied = self.change_topology(command).await?;
-            self.shared.statistics.count_churn(ChurnEvent::QueueDeclared, 1);
+            self.shared.statistics.count_churn(|churn| churn.queue_declared += 1);
             let Some(entry) = applied.outcome.queue else { continue };
             // A new queue is empty, and its shard gets it before any later request.
             let counts = if applied.outcome.created && self.shared.cluster.is_none() {

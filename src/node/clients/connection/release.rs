@@ -8,7 +8,6 @@ use crate::broker::channel::Channel;
 use crate::broker::ids::TargetQueue;
 use crate::broker::queue::ConsumerId;
 use crate::broker::topology::Command;
-use crate::node::admin::statistics::ChurnEvent;
 use crate::node::inputs::MetadataInput;
 use crate::node::queues::requests::QueueRequest;
 
@@ -46,7 +45,7 @@ impl Session {
         }
         self.context.channels.remove(number);
         self.context.emit_channel_event("channel.closed", number);
-        self.context.shared.statistics.count_churn(ChurnEvent::ChannelClosed, 1);
+        self.context.shared.statistics.count_churn(|churn| churn.channel_closed += 1);
         self.context.counters.report_soon();
         self.context.shared.clients.registry.close_channel(self.context.link.id);
     }
@@ -91,7 +90,7 @@ impl Session {
         }
         let Context { shared, link, channels, .. } = &mut self.context;
         channels.retain(|channel| !is_idle(channel));
-        shared.statistics.count_churn(ChurnEvent::ChannelClosed, (before - channels.len()) as u64);
+        shared.statistics.count_churn(|churn| churn.channel_closed += (before - channels.len()) as u64);
         (channels.len()..before).for_each(|_| shared.clients.registry.close_channel(link.id));
     }
 }
@@ -118,7 +117,7 @@ impl Drop for Session {
         self.drain_mailbox();
         let Context { shared, channels, .. } = &mut self.context;
         channels.iter_mut().for_each(|channel| channel.unacked.release_all());
-        shared.statistics.count_churn(ChurnEvent::ChannelClosed, channels.len() as u64);
+        shared.statistics.count_churn(|churn| churn.channel_closed += channels.len() as u64);
         self.report_counters();
         self.context.unregister_connection();
         let Context { shared, channels, .. } = &self.context;

@@ -16,7 +16,7 @@ use super::timeouts::AckTimeouts;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
-use crate::node::admin::statistics::{ChurnEvent, ConnectionState};
+use crate::node::admin::statistics::ConnectionState;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::clients::connection_slots::ConnectionSlot;
 use crate::node::inputs::ClientInput;
@@ -217,7 +217,7 @@ impl Session {
             Event::ChannelOpened(number) => {
                 self.epoch = self.epoch.wrapping_add(1);
                 self.context.channels.insert(number, Channel::new(self.epoch));
-                self.context.shared.statistics.count_churn(ChurnEvent::Channel, 1);
+                self.context.shared.statistics.count_churn(|churn| churn.channel_created += 1);
                 self.context.counters.report_soon();
                 self.context.emit_channel_event("channel.created", number);
             }

@@ -20,7 +20,6 @@ use crate::broker::queue::{
 };
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions;
-use crate::node::admin::statistics::ChurnEvent;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
 use crate::node::queues::requests::{
@@ -115,7 +114,7 @@ impl Shard {
             ShardInput::Create(entry) => {
                 let queue = Queue::new(queue_options(&entry), now_ms);
                 self.insert(entry, queue);
-                self.shared.statistics.count_churn(ChurnEvent::QueueCreated, 1);
+                self.shared.statistics.count_churn(|churn| churn.queue_created += 1);
             }
             ShardInput::Reconfigure(entries) => {
                 self.reconfigurations.extend(entries.into_iter().map(Reconfiguration::Queue));
@@ -436,7 +435,7 @@ impl Shard {
         }
         if let Some(slot) = self.slots.remove(&id) {
             slot.retain_counts(&self.shared);
-            self.shared.statistics.count_churn(ChurnEvent::QueueDeleted, 1);
+            self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
             self.clean_up_deleted(id, *slot);
         }
         Ok(ready)
