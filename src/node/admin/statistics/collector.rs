@@ -13,7 +13,7 @@ use super::model::{
     ClientStats, ConnectionDetails, ConnectionStats, ConsumerDetails, ExchangeStats, GroupStats, MemberStats,
     NodeStats, QueueStats, ResourceStats, VhostStats,
 };
-use super::registry::TotalsByType;
+use super::registry::{ExchangeKey, TotalsByType};
 use crate::broker::ids::{ConnectionId, Home, METADATA_GROUP, QueueId};
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
@@ -275,13 +275,11 @@ fn consumer_details(shared: &Shared) -> Vec<ConsumerDetails> {
 }
 
 pub(crate) fn exchange_stats(shared: &Shared) -> Vec<ExchangeStats> {
-    let all = shared.statistics.exchanges();
-    let stats = |(vhost, name, counts): (Box<str>, Box<str>, _)| {
-        let key = (vhost, name);
+    let stats = |(key, counts): (ExchangeKey, _)| {
         let rates = shared.statistics.histories().exchange_rates(&key);
         ExchangeStats { vhost: key.0.into(), name: key.1.into(), counts, rates }
     };
-    all.into_iter().map(stats).collect()
+    shared.statistics.exchanges().into_iter().map(stats).collect()
 }
 
 fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {

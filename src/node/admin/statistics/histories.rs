@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::history::{History, HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{NodeStats, QueueStats, TrafficRates};
-use super::registry::VhostCounts;
+use super::registry::{ExchangeKey, VhostCounts};
 use crate::broker::counts::{ExchangeCounts, MessageCounts};
 use crate::broker::maps::Map;
 
@@ -43,29 +43,15 @@ const NODE_METRIC_NAMES: [&str; 16] = [
 ];
 const NODE_METRIC_COUNT: usize = NODE_METRIC_NAMES.len() + MessageCounts::COUNT;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Histories {
     node: History<NODE_METRIC_COUNT>,
     queues: Map<u64, ObjectHistory<QUEUE_METRIC_COUNT>>,
     queue_slots: HistorySlots,
-    exchanges: Map<(Box<str>, Box<str>), ObjectHistory<{ ExchangeCounts::COUNT }>>,
+    exchanges: Map<ExchangeKey, ObjectHistory<{ ExchangeCounts::COUNT }>>,
     exchange_slots: HistorySlots,
-    vhosts: Map<Box<str>, ObjectHistory<VHOST_METRIC_COUNT>>,
+    vhosts: Map<Arc<str>, ObjectHistory<VHOST_METRIC_COUNT>>,
     vhost_slots: HistorySlots,
-}
-
-impl Default for Histories {
-    fn default() -> Self {
-        Self {
-            node: History::default(),
-            queues: Map::default(),
-            queue_slots: HistorySlots::new(HISTORIES_MAX),
-            exchanges: Map::default(),
-            exchange_slots: HistorySlots::new(HISTORIES_MAX),
-            vhosts: Map::default(),
-            vhost_slots: HistorySlots::new(VHOST_HISTORIES_MAX),
-        }
-    }
 }
 
 /// Concatenates two groups of metrics.
@@ -80,12 +66,10 @@ fn concatenate<const N: usize>(
 impl Histories {
     /// Records a sample of the node.
     pub(crate) fn record_node(&mut self, node: &NodeStats, now_ms: u64) {
-        let ready = node.queues().ready;
-        let unacked = node.queues().unacked;
-        let churn = &node.churn;
+        let (queues, churn) = (node.queues(), &node.churn);
         let own = [
-            ready,
-            unacked,
+            queues.ready,
+            queues.unacked,
             node.resources.memory_bytes,
             node.resources.disk_free_bytes,
             node.resources.fds,
@@ -117,9 +101,9 @@ impl Histories {
 
     /// Starts a round of samples of all objects.
     pub(crate) fn start_round(&mut self) {
-        self.queue_slots.start_round();
-        self.exchange_slots.start_round();
-        self.vhost_slots.start_round();
+        self.queue_slots.start_round(HISTORIES_MAX);
+        self.exchange_slots.start_round(HISTORIES_MAX);
+        self.vhost_slots.start_round(VHOST_HISTORIES_MAX);
     }
 
     /// Records a sample of a queue, if the queue was recently active.
@@ -150,10 +134,9 @@ impl Histories {
     }
 
     /// Records samples of exchanges, and removes all others.
-    pub(crate) fn record_exchanges(&mut self, all: &[(Box<str>, Box<str>, ExchangeCounts)], now_ms: u64) {
+    pub(crate) fn record_exchanges(&mut self, all: Vec<(ExchangeKey, ExchangeCounts)>, now_ms: u64) {
         let mut before = std::mem::take(&mut self.exchanges);
-        for (vhost, name, counts) in all {
-            let key = (vhost.clone(), name.clone());
+        for (key, counts) in all {
             let mut history = before.remove(&key).unwrap_or_default();
             history.record(now_ms, counts.to_array(), &mut self.exchange_slots);
             self.exchanges.insert(key, history);
@@ -161,12 +144,12 @@ impl Histories {
     }
 
     /// Returns the current message rates of an exchange.
-    pub(crate) fn exchange_rates(&self, key: &(Box<str>, Box<str>)) -> [f32; ExchangeCounts::COUNT] {
+    pub(crate) fn exchange_rates(&self, key: &ExchangeKey) -> [f32; ExchangeCounts::COUNT] {
         self.exchanges.get(key).map(ObjectHistory::rates).unwrap_or_default()
     }
 
     /// Returns the histories of an exchange, if they are kept.
-    pub(crate) fn exchange(&self, key: &(Box<str>, Box<str>), spans: Spans, now_ms: u64) -> Option<Series> {
+    pub(crate) fn exchange(&self, key: &ExchangeKey, spans: Spans, now_ms: u64) -> Option<Series> {
         Some(self.exchanges.get(key)?.samples()?.series(&ExchangeCounts::NAMES, spans, now_ms))
     }
 
@@ -180,11 +163,11 @@ impl Histories {
     ) {
         let mut before = std::mem::take(&mut self.vhosts);
         for (name, counts) in all {
-            let mut history = before.remove(&**name).unwrap_or_default();
+            let mut history = before.remove(name).unwrap_or_default();
             let lengths = lengths.get(name).copied().unwrap_or_default();
             let own = lengths.into_iter().chain([counts.recv_oct, counts.send_oct]);
             history.record(now_ms, concatenate(own, counts.messages.to_array()), &mut self.vhost_slots);
-            self.vhosts.insert((&**name).into(), history);
+            self.vhosts.insert(Arc::clone(name), history);
         }
     }
 

@@ -78,15 +78,9 @@ pub struct MetricDetails {
 }
 
 /// History of `N` metrics that are sampled together.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct History<const N: usize> {
     rings: [VecDeque<(u64, [u64; N])>; RINGS.len()],
-}
-
-impl<const N: usize> Default for History<N> {
-    fn default() -> Self {
-        Self { rings: Default::default() }
-    }
 }
 
 impl<const N: usize> History<N> {
@@ -130,11 +124,10 @@ impl<const N: usize> History<N> {
         spans: Spans,
         now_ms: u64,
     ) -> Series {
-        let names = names.into_iter().enumerate();
-        let details = |(at, name): (usize, &&'static str)| {
+        let details = |(at, name): (usize, &&str)| {
             ((*name).to_owned(), self.details(at, spans.for_metric(name), now_ms))
         };
-        Series(names.map(details).collect())
+        Series(names.into_iter().enumerate().map(details).collect())
     }
 
     fn details(&self, at: usize, span: Span, now_ms: u64) -> MetricDetails {
@@ -163,9 +156,8 @@ impl<const N: usize> History<N> {
 }
 
 /// Limits the number of objects of one kind with a history. All objects are sampled in rounds.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct HistorySlots {
-    max: usize,
     /// Histories found or started in this round.
     used: usize,
     /// Histories that may still start in this round.
@@ -175,13 +167,10 @@ pub(crate) struct HistorySlots {
 }
 
 impl HistorySlots {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { max, used: 0, free: max, is_short: [false; 2] }
-    }
-
-    /// Starts a round. Objects that were deleted since the last one have released their slots.
-    pub(crate) fn start_round(&mut self) {
-        self.free = self.max.saturating_sub(std::mem::take(&mut self.used));
+    /// Starts a round with at most `max` histories. Objects that were deleted since the last one have released
+    /// their slots.
+    pub(crate) fn start_round(&mut self, max: usize) {
+        self.free = max.saturating_sub(std::mem::take(&mut self.used));
         self.is_short = [false, self.is_short[0]];
     }
 
@@ -375,11 +364,11 @@ mod tests {
 
     #[test]
     fn the_number_of_histories_is_limited() {
-        let mut slots = HistorySlots::new(2);
+        let mut slots = HistorySlots::default();
         let mut objects: [ObjectHistory<1>; 4] = Default::default();
         // The last object is always idle, the first one only later.
         let mut sample = |objects: &mut [ObjectHistory<1>; 4], at_s: u64| {
-            slots.start_round();
+            slots.start_round(2);
             for (index, object) in objects.iter_mut().enumerate() {
                 let value = [at_s.min(1000), at_s, at_s, 0][index];
                 object.record(at_s * 1000, [value], &mut slots);

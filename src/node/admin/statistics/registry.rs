@@ -59,23 +59,17 @@ struct ConnectionSamples {
 }
 
 /// Limits the histories of connections and channels.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ClientSlots {
     connections: HistorySlots,
     channels: HistorySlots,
 }
 
-impl Default for ClientSlots {
-    fn default() -> Self {
-        Self { connections: HistorySlots::new(HISTORIES_MAX), channels: HistorySlots::new(HISTORIES_MAX) }
-    }
-}
-
 impl ClientSlots {
     /// Starts a round of samples of all connections.
     pub(crate) fn start_round(&mut self) {
-        self.connections.start_round();
-        self.channels.start_round();
+        self.connections.start_round(HISTORIES_MAX);
+        self.channels.start_round(HISTORIES_MAX);
     }
 }
 
@@ -149,11 +143,8 @@ impl ConnectionRecord {
 
     /// Returns the histories of a channel, if they are kept.
     pub(crate) fn channel_history(&self, number: u16, spans: Spans, now_ms: u64) -> Option<Series> {
-        Some(lock(&self.activity.samples).channel(number)?.samples()?.series(
-            &MessageCounts::NAMES,
-            spans,
-            now_ms,
-        ))
+        let samples = lock(&self.activity.samples);
+        Some(samples.channel(number)?.samples()?.series(&MessageCounts::NAMES, spans, now_ms))
     }
 }
 
@@ -232,7 +223,7 @@ impl<const N: usize> AtomicCounts<N> {
     }
 
     fn get(&self) -> [u64; N] {
-        std::array::from_fn(|at| self.0.get(at).map_or(0, |sum| sum.load(Ordering::Relaxed)))
+        self.0.each_ref().map(|sum| sum.load(Ordering::Relaxed))
     }
 }
 
@@ -283,13 +274,15 @@ pub(crate) struct VhostCounts {
     pub(crate) messages: MessageCounts,
 }
 
+/// Vhost and name of an exchange.
+pub(super) type ExchangeKey = (Box<str>, Box<str>);
+
 /// Statistics reported by the node's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
     pub(crate) connections: DashMap<ConnectionId, Arc<ConnectionRecord>>,
     pub(crate) consumers: DashMap<ConsumerId, Arc<ConsumerRecord>>,
-    /// Message counts of exchanges, by vhost and name.
-    exchanges: DashMap<(Box<str>, Box<str>), ExchangeCounts>,
+    exchanges: DashMap<ExchangeKey, ExchangeCounts>,
     vhosts: DashMap<Box<str>, VhostCounts>,
     messages: AtomicCounts<{ MessageCounts::COUNT }>,
     /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
@@ -300,7 +293,7 @@ pub(crate) struct Statistics {
     log: OnceLock<LogMetrics>,
     churn: Mutex<Churn>,
     deaths: AtomicCounts<{ DeadLetterCounts::COUNT }>,
-    /// Counts of queues that were deleted or moved to another node: classic, quorum.
+    /// Counts of queues that were deleted or moved to another node, by type.
     deleted_queues: Mutex<[MessageCounts; QueueType::ALL.len()]>,
     /// The latest measurements. The alarms are not set.
     resources: Mutex<ResourceStats>,
@@ -356,10 +349,8 @@ impl Statistics {
         self.exchanges.entry((vhost.into(), exchange.into())).or_default().add(counts);
     }
 
-    /// Returns vhost, name and message counts of all exchanges.
-    pub(crate) fn exchanges(&self) -> Vec<(Box<str>, Box<str>, ExchangeCounts)> {
-        let all = self.exchanges.iter();
-        all.map(|entry| (entry.key().0.clone(), entry.key().1.clone(), *entry.value())).collect()
+    pub(super) fn exchanges(&self) -> Vec<(ExchangeKey, ExchangeCounts)> {
+        self.exchanges.iter().map(|entry| (entry.key().clone(), *entry.value())).collect()
     }
 
     /// Removes deleted exchanges.
@@ -427,7 +418,7 @@ impl Statistics {
         }
     }
 
-    /// Returns the counts of queues that were deleted or moved to another node: classic, quorum.
+    /// Returns the counts of queues that were deleted or moved to another node, by type.
     pub(crate) fn deleted_queue_counts(&self) -> [MessageCounts; QueueType::ALL.len()] {
         *lock(&self.deleted_queues)
     }

@@ -80,7 +80,7 @@ fn sample_exchanges(shared: &Shared, now_ms: u64) {
     };
     shared.statistics.retain_exchanges(exists);
     let all = shared.statistics.exchanges();
-    shared.statistics.histories().record_exchanges(&all, now_ms);
+    shared.statistics.histories().record_exchanges(all, now_ms);
 }
 
 fn sample_vhosts(shared: &Shared, lengths: &LengthsByVhost, now_ms: u64) {
