@@ -8,7 +8,6 @@ use tokio::sync::oneshot;
 use super::ClusterAdmin;
 use crate::broker::ids::{ConnectionId, Home, NodeId, node_of};
 use crate::broker::maps::Map;
-use crate::broker::queue::ConsumerId;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::statistics::collector::{self, StatsRequest, StatsResponse};
 use crate::node::admin::statistics::{
@@ -156,10 +155,7 @@ impl ClusterStatistics {
         let vhosts = topology.vhosts();
         let queues = vhosts.iter().map(|vhost| topology.queues(vhost).len() as u64).sum();
         let exchanges = vhosts.iter().map(|vhost| topology.exchanges(vhost).len() as u64 + 1).sum();
-
-        drop(topology);
-        let node = self.shared.config.node.name.clone();
-        Overview { nodes, node, queues, exchanges }
+        Overview { nodes, node: self.shared.config.node.name.clone(), queues, exchanges }
     }
 
     /// Returns the statistics of all nodes.
@@ -220,8 +216,7 @@ impl ClusterStatistics {
     /// Returns a queue with its consumers, or `None` if it does not exist.
     pub async fn queue_detail(&self, vhost: &str, name: &str) -> Option<QueueDetail> {
         let queue = self.find_queues(Some(vhost), Some(name)).await.pop()?;
-        let ids = queue.stats.as_ref().map(|stats| stats.consumers.ids.clone()).unwrap_or_default();
-        let consumers = if ids.is_empty() { Vec::new() } else { self.consumers_by_ids(&ids, &queue).await };
+        let consumers = self.consumers_of(&queue).await;
         let owner = match queue.entry.exclusive {
             Some(owner) => self.connection_by_id(owner).await.map(|connection| connection.details),
             None => None,
@@ -229,7 +224,9 @@ impl ClusterStatistics {
         Some(QueueDetail { queue, consumers, owner })
     }
 
-    async fn consumers_by_ids(&self, ids: &[ConsumerId], queue: &QueueInfo) -> Vec<ConsumerInfo> {
+    async fn consumers_of(&self, queue: &QueueInfo) -> Vec<ConsumerInfo> {
+        let ids = queue.stats.as_ref().map(|stats| &stats.consumers.ids);
+        let Some(ids) = ids.filter(|ids| !ids.is_empty()) else { return Vec::new() };
         let all = self.consumer_details().await;
         let mut by_id: Map<_, _> = all.into_iter().map(|details| (details.id, details)).collect();
         let found = ids.iter().filter_map(|id| by_id.remove(id));
@@ -272,7 +269,7 @@ impl ClusterStatistics {
         answered: &BTreeSet<NodeId>,
         members: &BTreeMap<u16, Vec<NodeId>>,
     ) -> QueueInfo {
-        let (node, stats) = found.map_or((0, None), |(node, stats)| (node, Some(stats)));
+        let (leader, stats) = found.unzip();
         let nodes = match entry.home {
             Home::Node(home) => vec![home],
             Home::Group(group) => members.get(&group).cloned().unwrap_or_default(),
@@ -283,13 +280,11 @@ impl ClusterStatistics {
             (false, Home::Group(_)) => QueueState::Minority,
             (false, Home::Node(_)) => QueueState::Down,
         };
-        let names = |nodes: &mut dyn Iterator<Item = &NodeId>| {
-            nodes.map(|node| self.shared.node_name(*node)).collect::<Vec<_>>()
-        };
+        let name = |node: &NodeId| self.shared.node_name(*node);
         QueueInfo {
-            node: if node == 0 { String::new() } else { self.shared.node_name(node) },
-            members: names(&mut nodes.iter()),
-            online: names(&mut nodes.iter().filter(|node| answered.contains(node))),
+            node: leader.as_ref().map(name).unwrap_or_default(),
+            members: nodes.iter().map(name).collect(),
+            online: nodes.iter().filter(|node| answered.contains(node)).map(name).collect(),
             stats,
             state,
             entry,
@@ -299,26 +294,23 @@ impl ClusterStatistics {
     /// Returns the members of each group, as reported by its leader. Sends no request if all queues are local
     /// to a node.
     async fn group_members(&self, entries: &[Arc<QueueEntry>]) -> BTreeMap<u16, Vec<NodeId>> {
-        let mut members = BTreeMap::new();
         if entries.iter().all(|entry| matches!(entry.home, Home::Node(_))) {
-            return members;
+            return BTreeMap::new();
         }
-        let status = ClusterAdmin::new(&self.shared).status(false).await.unwrap_or_default();
-        for group in status.groups {
-            members.insert(group.group, group.members.iter().map(|member| member.node).collect());
-        }
-        members
+        let groups = ClusterAdmin::new(&self.shared).status(false).await.unwrap_or_default().groups;
+        groups
+            .iter()
+            .map(|group| (group.group, group.members.iter().map(|member| member.node).collect()))
+            .collect()
     }
 
     /// Returns all connections, sorted by the client's address.
     pub async fn connection_list(&self) -> Vec<ConnectionInfo> {
-        let responses = self.query_nodes(StatsRequest::Connections).await.value;
-        let lists = responses.into_iter().filter_map(|(_, response)| match response {
-            StatsResponse::Connections(connections) => Some(connections),
-            _ => None,
-        });
-        let info = |(details, stats)| ConnectionInfo { details, stats };
-        let mut connections: Vec<_> = lists.flatten().map(info).collect();
+        let mut connections = Vec::new();
+        for (_, response) in self.query_nodes(StatsRequest::Connections).await.value {
+            let StatsResponse::Connections(more) = response else { continue };
+            connections.extend(more.into_iter().map(|(details, stats)| ConnectionInfo { details, stats }));
+        }
         connections.sort_unstable_by_key(|connection| (connection.details.peer, connection.details.id));
         connections
     }
@@ -401,12 +393,10 @@ impl ClusterStatistics {
 
     /// Closes a connection with a reason. Returns false if there is no such connection.
     pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> bool {
-        let node = node_of(id);
-        let own = self.shared.cluster.as_ref().is_none_or(|cluster| cluster.own_node() == node);
-        if own {
+        let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
+        else {
             return close_own_connection(&self.shared, id, reason);
-        }
-        let Some(cluster) = &self.shared.cluster else { return false };
+        };
         cluster.any_node_confirms(AdminRequest::CloseConnection { id, reason: reason.to_owned() }).await
     }
 }

@@ -139,10 +139,7 @@ pub(crate) fn declared_queues(
     match (vhost, name) {
         (Some(vhost), Some(name)) => topology.queue(vhost, name).cloned().into_iter().collect(),
         (Some(vhost), None) => topology.queues(vhost),
-        (None, _) => {
-            let vhosts = topology.vhosts();
-            vhosts.iter().flat_map(|vhost| topology.queues(vhost)).collect()
-        }
+        (None, _) => topology.vhosts().iter().flat_map(|vhost| topology.queues(vhost)).collect(),
     }
 }
 
@@ -153,23 +150,18 @@ enum QueueOwner {
     Group(u16),
 }
 
-/// Returns `None` for a queue of another node.
-fn owner_of(shared: &Shared, queue: &QueueEntry) -> Option<QueueOwner> {
-    match queue.home {
-        Home::Node(home) => (home == shared.own_node()).then_some(QueueOwner::Shard(queue.shard)),
-        Home::Group(group) => Some(QueueOwner::Group(group)),
-    }
-}
-
 type QueuesByOwner = BTreeMap<QueueOwner, Vec<QueueId>>;
 
 /// Returns the queues that this node may lead, sorted by ID. Shards find them faster in this order.
 fn by_owner<'q>(shared: &Shared, queues: impl Iterator<Item = &'q Arc<QueueEntry>>) -> QueuesByOwner {
     let mut owners = QueuesByOwner::new();
     for queue in queues {
-        if let Some(owner) = owner_of(shared, queue) {
-            owners.entry(owner).or_default().push(queue.id);
-        }
+        let owner = match queue.home {
+            Home::Node(home) if home == shared.own_node() => QueueOwner::Shard(queue.shard),
+            Home::Node(_) => continue,
+            Home::Group(group) => QueueOwner::Group(group),
+        };
+        owners.entry(owner).or_default().push(queue.id);
     }
     owners.values_mut().for_each(|ids| ids.sort_unstable());
     owners
