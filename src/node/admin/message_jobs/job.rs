@@ -7,15 +7,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
 use super::pages::{MessagePages, PageMessage};
 use super::queue_access::QueueAccess;
 use super::transfers::prepare_transfer;
-use super::{PAGE_BYTES, PAGE_MESSAGES, Yielding, interrupted, read_message};
+use super::{PAGE_BYTES, PAGE_MESSAGES, Yielding, read_message};
 use crate::broker::queue::{
     BrowseRequest, MessageState, Operation, OperationResult, QueueCommand, is_before_ends,
 };
 use crate::broker::{batch, delay};
-use crate::node::admin::message_jobs::job_request::{JobAction, JobState, TransferDestination};
+use crate::node::admin::message_jobs::job_request::{
+    JobAction, JobSpec, JobState, JobStatus, TransferDestination,
+};
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::PublishSource;
@@ -35,10 +39,10 @@ const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Runs the job and records its result.
-pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &Arc<MessageJob>) {
-    let spec = &job.spec;
+pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJob) {
+    let JobStatus { id, spec, .. } = job.status().clone();
     tracing::info!(
-        job = job.id(),
+        job = id,
         user = spec.user,
         vhost = spec.name.vhost,
         queue = spec.name.queue,
@@ -46,20 +50,19 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &Arc<Mess
         dry_run = spec.dry_run,
         "message job started"
     );
-    let job_run = JobRun { shared, queue, job };
-    let outcome = job_run.run().await;
-    let state = match &outcome {
+    let job_run = JobRun { shared, queue, job, spec: &spec };
+    let state = match job_run.run().await {
         Ok(()) if job.is_cancelled() => JobState::Cancelled,
         Ok(()) => JobState::Finished,
-        Err(_) => JobState::Failed,
+        Err(reason) => {
+            job.status().reason = Some(reason);
+            JobState::Failed
+        }
     };
-    if let Err(reason) = outcome {
-        job.progress().reason = Some(reason);
-    }
     job.end(state, shared.clock.now_ms());
-    let progress = job.progress().clone();
+    let progress = job.status().clone();
     tracing::info!(
-        job = job.id(),
+        job = id,
         user = spec.user,
         vhost = spec.name.vhost,
         queue = spec.name.queue,
@@ -77,23 +80,31 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &Arc<Mess
 struct JobRun<'a> {
     shared: &'a Arc<Shared>,
     queue: QueueAccess,
-    job: &'a Arc<MessageJob>,
+    job: &'a MessageJob,
+    spec: &'a JobSpec,
+}
+
+impl Drop for JobRun<'_> {
+    /// A job that panics must not be listed as running.
+    fn drop(&mut self) {
+        self.job.end(JobState::Failed, self.shared.clock.now_ms());
+    }
 }
 
 impl JobRun<'_> {
     async fn run(&self) -> Result<(), String> {
         let counts = self.queue.counts().await?;
-        self.job.progress().total = counts.ready + counts.unacked + counts.delayed;
+        self.job.status().total = counts.ready + counts.unacked + counts.delayed;
         let request =
             BrowseRequest { from: 0, skip: 0, messages_max: self.page_messages(), bytes_max: PAGE_BYTES };
         let mut pages = MessagePages::new(self.queue.clone(), request);
-        pages.narrow(&self.job.spec.filter, &self.shared.clock).await?;
-        let started = tokio::time::Instant::now();
+        pages.narrow(&self.spec.filter, &self.shared.clock).await?;
+        let started = Instant::now();
         while self.may_continue().await
-            && let Some(page) = pages.next(self.job.spec.filter.ids()).await?
+            && let Some(page) = pages.next(self.spec.filter.ids()).await?
         {
             let selected = self.choose(page, &mut pages).await;
-            if !selected.is_empty() && !self.job.spec.dry_run {
+            if !selected.is_empty() && !self.spec.dry_run {
                 self.process(selected).await?;
             }
             if self.remaining() == 0 {
@@ -108,20 +119,25 @@ impl JobRun<'_> {
     /// Whether the job should continue. Jobs that publish wait for resource alarms like publishers; deleting
     /// frees resources and does not wait.
     async fn may_continue(&self) -> bool {
-        let publishes = self.job.spec.action.destination().is_some() && !self.job.spec.dry_run;
+        let publishes = self.spec.action.destination().is_some() && !self.spec.dry_run;
         let is_ending = || self.job.is_cancelled() || self.shared.is_stopping();
         while publishes && self.shared.resources.alarms.any_active() && !is_ending() {
-            tokio::select! {
-                () = tokio::time::sleep(ALARM_CHECK_INTERVAL) => {}
-                () = interrupted(self.shared, self.job) => {}
-            }
+            let _ = timeout(ALARM_CHECK_INTERVAL, self.interrupted()).await;
         }
         !is_ending()
     }
 
+    /// Waits until the job is cancelled or the node stops.
+    async fn interrupted(&self) {
+        tokio::select! {
+            () = self.job.cancelled() => {}
+            () = self.shared.stopped() => {}
+        }
+    }
+
     /// Page size; small steps keep to the rate limit.
     fn page_messages(&self) -> usize {
-        let step = self.job.spec.rate.map_or(u64::MAX, |rate| (rate / RATE_STEPS_PER_SECOND).max(1));
+        let step = self.spec.rate.map_or(u64::MAX, |rate| (rate / RATE_STEPS_PER_SECOND).max(1));
         usize::try_from(step).unwrap_or(usize::MAX).min(PAGE_MESSAGES)
     }
 
@@ -130,21 +146,21 @@ impl JobRun<'_> {
     async fn choose(&self, page: Vec<PageMessage>, pages: &mut MessagePages) -> Vec<PageMessage> {
         let limit = self.remaining();
         let ends_retries =
-            self.job.spec.action == JobAction::Release && self.queue.entry.delay_queue_of.is_none();
+            self.spec.action == JobAction::Release && self.queue.entry.delay_queue_of.is_none();
         let state = if ends_retries { MessageState::Delayed } else { MessageState::Ready };
         let mut yielding = Yielding::new(&self.shared.clock);
         let (mut page, mut selected) = (page.into_iter(), Vec::new());
         while (selected.len() as u64) < limit
             && let Some(message) = page.next()
         {
-            self.job.progress().scanned += 1;
+            self.job.status().scanned += 1;
             if message.state != state || !is_before_ends(message.seq, pages.end_seqs()) {
                 continue;
             }
             yielding.yield_if_due(message.record.len()).await;
             let content = read_message(self.shared, &message.record);
-            if content.is_some_and(|content| self.job.spec.filter.matches(message.seq, &content)) {
-                self.job.progress().matched += 1;
+            if content.is_some_and(|content| self.spec.filter.matches(message.seq, &content)) {
+                self.job.status().matched += 1;
                 selected.push(message);
             }
         }
@@ -154,27 +170,23 @@ impl JobRun<'_> {
 
     /// Messages left until the job's limit.
     fn remaining(&self) -> u64 {
-        self.job.spec.limit.map_or(u64::MAX, |limit| limit.saturating_sub(self.processed()))
+        self.spec.limit.map_or(u64::MAX, |limit| limit.saturating_sub(self.processed()))
     }
 
     /// Processed messages, without those that consumers took first.
     fn processed(&self) -> u64 {
-        let progress = self.job.progress();
-        if self.job.spec.dry_run { progress.matched } else { progress.done + progress.failed }
+        let progress = self.job.status();
+        if self.spec.dry_run { progress.matched } else { progress.done + progress.failed }
     }
 
-    async fn limit_rate(&self, started: tokio::time::Instant) {
-        let Some(rate) = self.job.spec.rate.filter(|rate| *rate > 0) else { return };
+    async fn limit_rate(&self, started: Instant) {
+        let Some(rate) = self.spec.rate.filter(|rate| *rate > 0) else { return };
         let next_at = started + Duration::from_millis(self.processed().saturating_mul(1000) / rate);
-        tokio::select! {
-            () = tokio::time::sleep_until(next_at) => {}
-            () = interrupted(self.shared, self.job) => {}
-        }
+        let _ = timeout_at(next_at, self.interrupted()).await;
     }
 
     async fn process(&self, selected: Vec<PageMessage>) -> Result<(), String> {
-        let job = Arc::clone(self.job);
-        match &job.spec.action {
+        match &self.spec.action {
             JobAction::Delete => self.delete(&selected).await,
             JobAction::Release => self.release(&selected).await,
             JobAction::Move(to) => self.move_to(selected, to).await,
@@ -184,7 +196,7 @@ impl JobRun<'_> {
 
     async fn delete(&self, selected: &[PageMessage]) -> Result<(), String> {
         let claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
-        self.job.progress().done += claimed.seqs.len() as u64;
+        self.job.status().done += claimed.seqs.len() as u64;
         claimed.settle();
         Ok(())
     }
@@ -192,11 +204,11 @@ impl JobRun<'_> {
     async fn release(&self, selected: &[PageMessage]) -> Result<(), String> {
         let operation = Operation::Release(selected.iter().map(|message| message.seq).collect());
         if let OperationResult::Done(count) = self.queue.operate(operation, Vec::new()).await? {
-            self.job.progress().done += count;
+            self.job.status().done += count;
         }
         // Released messages need memory until their targets have them.
         while self.queue.counts().await?.dead_lettering > RELEASED_MAX && self.may_continue().await {
-            tokio::time::sleep(ALARM_CHECK_INTERVAL).await;
+            sleep(ALARM_CHECK_INTERVAL).await;
         }
         Ok(())
     }
@@ -222,14 +234,14 @@ impl JobRun<'_> {
     async fn send(&self, seqs: &[u64], mut transfers: TaskTransfers) -> Vec<u64> {
         tokio::select! {
             () = transfers.send(self.shared) => {}
-            () = interrupted(self.shared, self.job) => return Vec::new(),
+            () = self.interrupted() => return Vec::new(),
         }
         tokio::select! {
             () = transfers.wait() => {}
-            () = interrupted(self.shared, self.job) => {}
+            () = self.interrupted() => {}
         }
         // After the timeout, the remaining messages count as failed.
-        let _ = tokio::time::timeout(CONFIRM_GRACE_PERIOD, transfers.wait()).await;
+        let _ = timeout(CONFIRM_GRACE_PERIOD, transfers.wait()).await;
         let outcomes = seqs.iter().zip(transfers.outcomes());
         outcomes
             .filter(|(_, outcome)| **outcome == Some(TransferOutcome::Stored))
@@ -244,7 +256,7 @@ impl JobRun<'_> {
         to: &TransferDestination,
     ) -> Result<(Vec<u64>, TaskTransfers), String> {
         let now_ms = self.shared.clock.now_ms();
-        let vhost = &self.job.spec.name.vhost;
+        let vhost = &self.spec.name.vhost;
         let (mut seqs, mut transfers) = (Vec::new(), TaskTransfers::new(PublishSource::Transfer));
         let mut failure_reason = None;
         for message in selected {
@@ -255,21 +267,19 @@ impl JobRun<'_> {
             let content =
                 header.as_ref().map_or(content, |header| delay::release_message(&content, header, now_ms));
             match prepare_transfer(self.shared, vhost, to, &content, now_ms, &mut transfers) {
-                Ok(()) => {
-                    seqs.push(message.seq);
-                }
+                Ok(()) => seqs.push(message.seq),
                 Err(reason) => failure_reason = Some(reason),
             }
         }
         if let Some(reason) = failure_reason {
-            self.job.progress().reason = Some(reason);
+            self.job.status().reason = Some(reason);
             self.count(0, selected.len() - seqs.len())?;
         }
         Ok((seqs, transfers))
     }
 
     fn count(&self, done: usize, failed: usize) -> Result<(), String> {
-        let mut progress = self.job.progress();
+        let mut progress = self.job.status();
         progress.done += done as u64;
         progress.failed += failed as u64;
         if failed > 0 && progress.reason.is_none() {

@@ -1,10 +1,10 @@
 //! Running and finished message jobs.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use tokio::sync::Notify;
+use tokio::sync::SetOnce;
 
 use super::job_request::{JobSpec, JobState, JobStatus};
 use crate::node::lock;
@@ -23,24 +23,8 @@ pub(crate) struct MessageJobs {
 
 #[derive(Debug)]
 pub(crate) struct MessageJob {
-    id: String,
-    pub(crate) spec: JobSpec,
-    started_ms: u64,
-    is_cancelled: AtomicBool,
-    cancelled: Notify,
-    progress: Mutex<JobProgress>,
-}
-
-/// Progress of a job.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct JobProgress {
-    pub(crate) scanned: u64,
-    pub(crate) matched: u64,
-    pub(crate) done: u64,
-    pub(crate) failed: u64,
-    pub(crate) total: u64,
-    pub(crate) reason: Option<String>,
-    end: Option<(JobState, u64)>,
+    status: Mutex<JobStatus>,
+    cancelled: SetOnce<()>,
 }
 
 impl MessageJobs {
@@ -51,7 +35,7 @@ impl MessageJobs {
     pub(crate) fn begin(&self, node: u16, spec: JobSpec, now_ms: u64) -> Result<Arc<MessageJob>, String> {
         let mut all = lock(&self.all);
         let running = || all.iter().filter(|job| job.is_running());
-        let of_user = running().filter(|job| job.spec.user == spec.user).count();
+        let of_user = running().filter(|job| job.status().spec.user == spec.user).count();
         if of_user >= RUNNING_PER_USER_MAX {
             let user = &spec.user;
             return Err(format!(
@@ -63,14 +47,21 @@ impl MessageJobs {
             return Err(format!("{running} jobs are already running: wait until one ends, or cancel it"));
         }
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
-        let job = Arc::new(MessageJob {
+        let status = JobStatus {
             id: format!("{node}-{now_ms}-{number}"),
+            node: String::new(),
             spec,
+            state: JobState::Running,
+            scanned: 0,
+            matched: 0,
+            done: 0,
+            failed: 0,
+            total: 0,
             started_ms: now_ms,
-            is_cancelled: AtomicBool::new(false),
-            cancelled: Notify::new(),
-            progress: Mutex::default(),
-        });
+            ended_ms: None,
+            reason: None,
+        };
+        let job = Arc::new(MessageJob { status: Mutex::new(status), cancelled: SetOnce::new() });
         all.push_back(Arc::clone(&job));
         while all.len() > FINISHED_JOBS_MAX
             && let Some(oldest) = all.iter().position(|job| !job.is_running())
@@ -86,7 +77,7 @@ impl MessageJobs {
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<Arc<MessageJob>> {
-        lock(&self.all).iter().find(|job| job.id == id).cloned()
+        lock(&self.all).iter().find(|job| job.status().id == id).cloned()
     }
 
     /// Returns whether a job is running.
@@ -96,60 +87,37 @@ impl MessageJobs {
 }
 
 impl MessageJob {
-    /// Returns the status of the job. `node` is the name of this node.
-    pub(crate) fn status(&self, node: &str) -> JobStatus {
-        let progress = self.progress().clone();
-        JobStatus {
-            id: self.id.clone(),
-            node: node.to_owned(),
-            spec: self.spec.clone(),
-            state: progress.end.map_or(JobState::Running, |(state, _)| state),
-            scanned: progress.scanned,
-            matched: progress.matched,
-            done: progress.done,
-            failed: progress.failed,
-            total: progress.total,
-            started_ms: self.started_ms,
-            ended_ms: progress.end.map(|(_, at_ms)| at_ms),
-            reason: progress.reason,
-        }
+    /// Locks the status, which has times of the node's clock and no name of the node. Hold the lock only for a
+    /// short time.
+    pub(crate) fn status(&self) -> MutexGuard<'_, JobStatus> {
+        lock(&self.status)
     }
 
-    pub(crate) fn id(&self) -> &str {
-        &self.id
-    }
-
-    /// Locks the progress. Hold the lock only for a short time.
-    pub(crate) fn progress(&self) -> MutexGuard<'_, JobProgress> {
-        lock(&self.progress)
-    }
-
-    /// Marks the job as ended.
+    /// Marks the job as ended, unless it has ended before.
     pub(crate) fn end(&self, state: JobState, now_ms: u64) {
-        self.progress().end = Some((state, now_ms));
+        let mut status = self.status();
+        if status.state == JobState::Running {
+            (status.state, status.ended_ms) = (state, Some(now_ms));
+        }
     }
 
     /// Asks the job to stop as soon as possible.
     pub(crate) fn cancel(&self) {
-        self.is_cancelled.store(true, Ordering::SeqCst);
-        self.cancelled.notify_waiters();
+        // Fails if it was cancelled before.
+        let _ = self.cancelled.set(());
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.is_cancelled.load(Ordering::SeqCst)
+        self.cancelled.initialized()
     }
 
     /// Waits until the job is cancelled.
     pub(crate) async fn cancelled(&self) {
-        let mut notified = std::pin::pin!(self.cancelled.notified());
-        notified.as_mut().enable();
-        if !self.is_cancelled() {
-            notified.await;
-        }
+        self.cancelled.wait().await;
     }
 
     fn is_running(&self) -> bool {
-        self.progress().end.is_none()
+        self.status().state == JobState::Running
     }
 }
 
@@ -185,10 +153,11 @@ mod tests {
         assert!(jobs.begin(1, of_user("ann"), 0).is_err());
         let _others: Vec<_> = begin("bob");
         assert!(jobs.begin(1, of_user("eve"), 0).is_err());
-        let found = jobs.get(running[0].id()).unwrap();
+        let id = running[0].status().id.clone();
+        let found = jobs.get(&id).unwrap();
         found.cancel();
         found.end(JobState::Cancelled, 7);
-        assert_eq!(found.status("n").ended_ms, Some(7));
+        assert_eq!(found.status().ended_ms, Some(7));
         assert!(jobs.begin(1, of_user("eve"), 0).is_ok());
     }
 }

@@ -28,7 +28,7 @@ use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
 use crate::node::admin::message_jobs::found_message::{FoundMessage, state_name};
 use crate::node::admin::message_jobs::job_request::{
-    JobRequest, JobResponse, JobSpec, JobState, JobStatus, MessageSearch, QueueName, SearchResult,
+    JobRequest, JobResponse, JobSpec, JobStatus, MessageSearch, QueueName, SearchResult,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
@@ -44,34 +44,29 @@ const BYTES_PER_CLOCK_READ: usize = 4096;
 
 /// Handles a request if this node leads the queue.
 pub(crate) async fn handle_request(shared: &Arc<Shared>, request: JobRequest) -> JobResponse {
-    let node = shared.node_name(shared.own_node());
+    try_request(shared, request).await.unwrap_or_else(|error| error)
+}
+
+async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobResponse, JobResponse> {
+    let jobs = &shared.admin.message_jobs;
     match request {
-        JobRequest::Search(name, search) => match own_queue(shared, &name).await {
-            Ok(queue) => search_messages(shared, queue, search)
-                .await
-                .map_or_else(JobResponse::Rejected, JobResponse::Findings),
-            Err(response) => response,
-        },
-        JobRequest::Operate(name, operation) => match own_queue(shared, &name).await {
-            Ok(queue) => operations::run(shared, queue, operation)
-                .await
-                .map_or_else(JobResponse::Rejected, JobResponse::Operated),
-            Err(response) => response,
-        },
-        JobRequest::Begin(spec) => match own_queue(shared, &spec.name).await {
-            Ok(queue) => start_job(shared, queue, spec),
-            Err(response) => response,
-        },
-        JobRequest::Jobs => JobResponse::Jobs(
-            shared.admin.message_jobs.list().iter().map(|job| status(shared, job, &node)).collect(),
-        ),
-        JobRequest::Cancel(id) => match shared.admin.message_jobs.get(&id) {
-            Some(job) => {
-                job.cancel();
-                JobResponse::Job(Box::new(status(shared, &job, &node)))
-            }
-            None => JobResponse::NotFound(format!("no job '{id}'")),
-        },
+        JobRequest::Search(name, search) => {
+            let found = search_messages(shared, own_queue(shared, &name).await?, search).await;
+            found.map(JobResponse::Findings).map_err(JobResponse::Rejected)
+        }
+        JobRequest::Operate(name, operation) => {
+            let result = operations::run(shared, own_queue(shared, &name).await?, operation).await;
+            result.map(JobResponse::Operated).map_err(JobResponse::Rejected)
+        }
+        JobRequest::Begin(spec) => start_job(shared, own_queue(shared, &spec.name).await?, spec),
+        JobRequest::Jobs => {
+            Ok(JobResponse::Jobs(jobs.list().iter().map(|job| status(shared, job)).collect()))
+        }
+        JobRequest::Cancel(id) => {
+            let job = jobs.get(&id).ok_or_else(|| JobResponse::NotFound(format!("no job '{id}'")))?;
+            job.cancel();
+            Ok(JobResponse::Job(Box::new(status(shared, &job))))
+        }
     }
 }
 
@@ -167,8 +162,9 @@ async fn search_messages(
 }
 
 /// Returns the status of a job with times of the system clock.
-fn status(shared: &Shared, job: &MessageJob, node: &str) -> JobStatus {
-    let mut status = job.status(node);
+fn status(shared: &Shared, job: &MessageJob) -> JobStatus {
+    let mut status = job.status().clone();
+    status.node = shared.node_name(shared.own_node());
     status.started_ms = shared.clock.to_unix_ms(status.started_ms);
     status.ended_ms = status.ended_ms.map(|ended_ms| shared.clock.to_unix_ms(ended_ms));
     status
@@ -212,46 +208,16 @@ fn found_message(
 }
 
 #[expect(clippy::disallowed_methods, reason = "each job runs in its own task")]
-fn start_job(shared: &Arc<Shared>, queue: QueueAccess, mut spec: JobSpec) -> JobResponse {
-    if let Err(reason) = prepare_filter(&mut spec.filter, &queue) {
-        return JobResponse::Rejected(reason);
-    }
-    if let Err(reason) = transfers::check_destination(shared, &spec) {
-        return JobResponse::NotFound(reason);
-    }
-    let node = shared.own_node();
-    let job = match shared.admin.message_jobs.begin(node, spec, shared.clock.now_ms()) {
-        Ok(job) => job,
-        Err(reason) => return JobResponse::Rejected(reason),
-    };
-    let status = status(shared, &job, &shared.node_name(node));
-    let shared = Arc::clone(shared);
-    tokio::spawn(async move {
-        // A job that panics must not be listed as running.
-        let guard = JobGuard { shared: Arc::clone(&shared), job: Arc::clone(&job) };
-        job::run(&shared, queue, &job).await;
-        drop(guard);
-    });
-    JobResponse::Job(Box::new(status))
-}
-
-struct JobGuard {
-    shared: Arc<Shared>,
-    job: Arc<MessageJob>,
-}
-
-impl Drop for JobGuard {
-    fn drop(&mut self) {
-        if self.job.status("").state == JobState::Running {
-            self.job.end(JobState::Failed, self.shared.clock.now_ms());
-        }
-    }
-}
-
-/// Waits until the job is cancelled or the node stops.
-async fn interrupted(shared: &Shared, job: &MessageJob) {
-    tokio::select! {
-        () = job.cancelled() => {}
-        () = shared.stopped() => {}
-    }
+fn start_job(
+    shared: &Arc<Shared>,
+    queue: QueueAccess,
+    mut spec: JobSpec,
+) -> Result<JobResponse, JobResponse> {
+    prepare_filter(&mut spec.filter, &queue).map_err(JobResponse::Rejected)?;
+    transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
+    let job = shared.admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
+    let job = job.map_err(JobResponse::Rejected)?;
+    let (status, shared) = (status(shared, &job), Arc::clone(shared));
+    tokio::spawn(async move { job::run(&shared, queue, &job).await });
+    Ok(JobResponse::Job(Box::new(status)))
 }

@@ -217,7 +217,7 @@ async fn messages_taken_by_consumers_do_not_count_towards_the_limit() {
     queues.taken_by_consumers = 2;
     let job = queues.begin(move_all(), Some(4));
     queues.run(&job).await;
-    let progress = job.progress().clone();
+    let progress = job.status().clone();
     assert_eq!((progress.done, progress.failed), (4, 0));
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![2, 3, 4, 5], vec![6, 7, 8, 9]));
 }
@@ -232,7 +232,7 @@ async fn messages_in_flight_are_not_duplicated_when_a_job_is_interrupted() {
         queues.on_publish =
             Some(Box::new(move || if stops { shared.begin_stop() } else { cancelled.cancel() }));
         queues.run(&job).await;
-        assert_eq!(job.progress().done, 3);
+        assert_eq!(job.status().done, 3);
         assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![0, 1, 2], vec![]));
     }
 }
@@ -246,7 +246,7 @@ async fn cancelled_job_ends_without_confirms() {
     let cancelled = Arc::clone(&job);
     queues.on_publish = Some(Box::new(move || cancelled.cancel()));
     queues.run(&job).await;
-    assert_eq!(job.progress().done, 0);
+    assert_eq!(job.status().done, 0);
     assert_eq!(queues.queue(FROM).counts().ready, 3, "unconfirmed messages must be kept");
 }
 
@@ -262,11 +262,11 @@ async fn moves_wait_for_resource_alarms() {
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![], vec![0, 1, 2]));
     let deletion = queues.begin(JobAction::Delete, Some(1));
     queues.run(&deletion).await;
-    assert_eq!(deletion.progress().done, 1, "deletes must not wait for alarms");
+    assert_eq!(deletion.status().done, 1, "deletes must not wait for alarms");
     let cancelled = queues.begin(move_all(), None);
     cancelled.cancel();
     queues.run(&cancelled).await;
-    assert_eq!(cancelled.progress().done, 0);
+    assert_eq!(cancelled.status().done, 0);
     shared.resources.alarms.set(Resource::Disk, false);
     queues.serve(run).await;
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![1, 2], vec![]));
