@@ -22,7 +22,7 @@ mod transfers;
 use std::sync::Arc;
 
 use pages::MessagePages;
-use queue_access::{QueueAccess, locate};
+use queue_access::{QueueAccess, find_leader};
 
 use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
@@ -73,15 +73,14 @@ async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobRes
 /// Returns access to a queue that this node leads.
 async fn own_queue(shared: &Arc<Shared>, name: &QueueName) -> Result<QueueAccess, JobResponse> {
     let entry = name.find(&shared.topology()).map_err(JobResponse::NotFound)?;
-    match locate(shared, &entry).await.map_err(JobResponse::Rejected)? {
-        queue_access::QueueLocation::Here(access) => Ok(access),
-        queue_access::QueueLocation::Node(node) => {
-            let node = shared.node_name(node);
-            let text =
-                format!("queue '{}' is led by node '{node}' now: send the request to that node", name.queue);
-            Err(JobResponse::Rejected(text))
-        }
+    let leader = find_leader(shared, &entry).await.map_err(JobResponse::Rejected)?;
+    if leader != shared.own_node() {
+        let node = shared.node_name(leader);
+        let text =
+            format!("queue '{}' is led by node '{node}' now: send the request to that node", name.queue);
+        return Err(JobResponse::Rejected(text));
     }
+    Ok(QueueAccess::new(shared, entry))
 }
 
 fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), String> {

@@ -17,14 +17,6 @@ use crate::node::shared::Shared;
 const DELETED: &str = "the queue was deleted";
 const MOVED: &str = "the queue is led by another node now";
 
-/// The node that leads a queue.
-pub(crate) enum QueueLocation {
-    /// This node.
-    Here(QueueAccess),
-    /// Another node.
-    Node(NodeId),
-}
-
 /// Access to a queue on this node.
 #[derive(Clone)]
 pub(crate) struct QueueAccess {
@@ -40,6 +32,19 @@ enum QueueMailbox {
 }
 
 impl QueueAccess {
+    /// Returns access to a queue for which [`find_leader`] has returned this node.
+    pub(super) fn new(shared: &Shared, entry: Arc<QueueEntry>) -> Self {
+        let group = match (&shared.cluster, entry.home) {
+            (Some(cluster), Home::Group(group)) => cluster.group(group),
+            _ => None,
+        };
+        let mailbox = match group {
+            Some(group) => QueueMailbox::Group(Arc::clone(group)),
+            None => QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))),
+        };
+        Self { id: entry.id, entry, mailbox }
+    }
+
     pub(super) async fn counts(&self) -> Result<QueueCounts, String> {
         let (reply_to, response) = ReplyTo::requester();
         self.push(ShardInput::Request(self.id, QueueRequest::Counts, reply_to));
@@ -74,11 +79,7 @@ impl QueueAccess {
     ) -> Result<T, String> {
         let (reply, answer) = oneshot::channel();
         self.push(request(reply));
-        match answer.await {
-            Ok(Some(answer)) => Ok(answer),
-            Ok(None) => Err(DELETED.to_owned()),
-            Err(_) => Err(MOVED.to_owned()),
-        }
+        answer.await.map_err(|_| MOVED)?.ok_or_else(|| DELETED.to_owned())
     }
 }
 
@@ -86,27 +87,18 @@ impl QueueAccess {
 ///
 /// # Errors
 /// When there is no leader, as far as this node knows.
-pub(crate) async fn locate(shared: &Shared, entry: &QueueEntry) -> Result<QueueLocation, String> {
-    let here = |mailbox| {
-        Ok(QueueLocation::Here(QueueAccess { id: entry.id, entry: Arc::new(entry.clone()), mailbox }))
-    };
-    let Some(cluster) = &shared.cluster else {
-        return here(QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))));
-    };
+pub(crate) async fn find_leader(shared: &Shared, entry: &QueueEntry) -> Result<NodeId, String> {
+    let Some(cluster) = &shared.cluster else { return Ok(shared.own_node()) };
     match entry.home {
-        Home::Node(node) if node == cluster.own_node() => {
-            here(QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))))
-        }
-        Home::Node(node) => Ok(QueueLocation::Node(node)),
-        Home::Group(number) => {
+        Home::Node(node) => Ok(node),
+        Home::Group(group) => {
             let no_leader = || format!("queue '{}' has no leader at the moment", entry.name);
-            let group = cluster.group(number).ok_or_else(no_leader)?;
             let (reply, status) = oneshot::channel();
-            group.push(GroupInput::Control(GroupControl::Status(reply)));
-            match status.await.map_err(|_| no_leader())?.leader.ok_or_else(no_leader)? {
-                leader if leader == cluster.own_node() => here(QueueMailbox::Group(Arc::clone(group))),
-                leader => Ok(QueueLocation::Node(leader)),
-            }
+            cluster
+                .group(group)
+                .ok_or_else(no_leader)?
+                .push(GroupInput::Control(GroupControl::Status(reply)));
+            status.await.ok().and_then(|status| status.leader).ok_or_else(no_leader)
         }
     }
 }

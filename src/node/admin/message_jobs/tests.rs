@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::job;
 use super::pages::MessagePages;
-use super::queue_access::{QueueAccess, QueueLocation, locate};
+use super::queue_access::QueueAccess;
 use super::{PAGE_BYTES, PAGE_MESSAGES};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::ids::{MailboxLayout, QueueId};
@@ -66,12 +66,9 @@ impl TestQueues {
         }
     }
 
-    async fn access(&self) -> QueueAccess {
+    fn access(&self) -> QueueAccess {
         let entry = self.shared.topology().queue("/", FROM).cloned().unwrap();
-        match locate(&self.shared, &entry).await.unwrap() {
-            QueueLocation::Here(queue) => queue,
-            QueueLocation::Node(node) => panic!("node {node} leads the queue"),
-        }
+        QueueAccess::new(&self.shared, entry)
     }
 
     fn queue(&mut self, name: &str) -> &mut Queue {
@@ -123,7 +120,7 @@ impl TestQueues {
     }
 
     async fn run(&mut self, job: &Arc<MessageJob>) {
-        let (shared, queue) = (Arc::clone(&self.shared), self.access().await);
+        let (shared, queue) = (Arc::clone(&self.shared), self.access());
         self.serve(job::run(&shared, queue, job)).await;
     }
 
@@ -197,7 +194,7 @@ async fn page_size_is_limited_by_bytes_read_from_disk() {
     let all: Vec<u64> = (0..9).collect();
     for ids in [None, Some(&all[..])] {
         let request = BrowseRequest { from: 0, skip: 0, messages_max: PAGE_MESSAGES, bytes_max: PAGE_BYTES };
-        let mut pages = MessagePages::new(queues.access().await, request);
+        let mut pages = MessagePages::new(queues.access(), request);
         let mut pages_seen = Vec::new();
         while let Some(page) = queues.serve(pages.next(ids)).await.unwrap() {
             pages_seen.push(page.iter().map(|message| message.seq).collect::<Vec<_>>());
@@ -256,7 +253,7 @@ async fn moves_wait_for_resource_alarms() {
     queues.fill(0..3, 8);
     queues.shared.resources.alarms.set(Resource::Disk, true);
     let job = queues.begin(move_all(), None);
-    let (shared, queue) = (Arc::clone(&queues.shared), queues.access().await);
+    let (shared, queue) = (Arc::clone(&queues.shared), queues.access());
     let mut run = pin!(job::run(&shared, queue, &job));
     assert!(queues.serve(tokio::time::timeout(Duration::from_secs(60), run.as_mut())).await.is_err());
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![], vec![0, 1, 2]));

@@ -67,10 +67,8 @@ impl Messages {
     /// # Errors
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn job(&self, id: &str) -> Result<JobStatus, ControlError> {
-        let missing = || ControlError::NotFound(format!("no job '{id}'"));
-        let node = node_of_job(id).filter(|node| self.nodes().contains(node)).ok_or_else(missing)?;
-        match self.send_to_node(node, JobRequest::Jobs).await? {
-            JobResponse::Jobs(jobs) => jobs.into_iter().find(|job| job.id == id).ok_or_else(missing),
+        match self.send_to_node(self.node_of_job(id)?, JobRequest::Jobs).await? {
+            JobResponse::Jobs(jobs) => jobs.into_iter().find(|job| job.id == id).ok_or_else(|| no_job(id)),
             other => Err(job_error(other)),
         }
     }
@@ -80,9 +78,7 @@ impl Messages {
     /// # Errors
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn cancel_job(&self, id: &str) -> Result<JobStatus, ControlError> {
-        let missing = || ControlError::NotFound(format!("no job '{id}'"));
-        let node = node_of_job(id).filter(|node| self.nodes().contains(node)).ok_or_else(missing)?;
-        match self.send_to_node(node, JobRequest::Cancel(id.to_owned())).await? {
+        match self.send_to_node(self.node_of_job(id)?, JobRequest::Cancel(id.to_owned())).await? {
             JobResponse::Job(job) => Ok(*job),
             other => Err(job_error(other)),
         }
@@ -94,11 +90,7 @@ impl Messages {
         entry: &QueueEntry,
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
-        let owner = queue_access::locate(&self.shared, entry).await.map_err(ControlError::Invalid)?;
-        let node = match owner {
-            queue_access::QueueLocation::Here(_) => self.shared.own_node(),
-            queue_access::QueueLocation::Node(node) => node,
-        };
+        let node = queue_access::find_leader(&self.shared, entry).await.map_err(ControlError::Invalid)?;
         // An older node would take the name for that of a queue, and could not replay the changes.
         let only_reads =
             matches!(request, JobRequest::Search(..) | JobRequest::Operate(_, Operation::Statistics));
@@ -129,11 +121,16 @@ impl Messages {
         }
         nodes
     }
+
+    /// Returns the node of a job. Job IDs begin with their node's ID.
+    fn node_of_job(&self, id: &str) -> Result<NodeId, ControlError> {
+        let node = id.split('-').next().and_then(|node| node.parse().ok());
+        node.filter(|node| self.nodes().contains(node)).ok_or_else(|| no_job(id))
+    }
 }
 
-/// Returns the node of a job. Job IDs begin with their node's ID.
-fn node_of_job(id: &str) -> Option<NodeId> {
-    id.split('-').next()?.parse().ok()
+fn no_job(id: &str) -> ControlError {
+    ControlError::NotFound(format!("no job '{id}'"))
 }
 
 pub(super) fn job_error(answer: JobResponse) -> ControlError {
