@@ -102,19 +102,11 @@ impl MessageFilter {
         single.chain(pairs).sum()
     }
 
-    /// Returns the selected IDs, if the filter has any.
-    pub(crate) fn ids(&self) -> Option<&[u64]> {
-        self.ids.as_deref()
-    }
-
     /// Returns whether the filter selects a message.
     pub(crate) fn matches(&self, seq: u64, message: &Message<'_>) -> bool {
-        let is = |expected: &Option<String>, text: &[u8]| {
-            expected.as_ref().is_none_or(|expected| matches_glob(expected.as_bytes(), text))
-        };
         self.ids.as_ref().is_none_or(|ids| ids.binary_search(&seq).is_ok())
             && self.exchange.as_ref().is_none_or(|exchange| exchange.as_bytes() == message.exchange)
-            && is(&self.routing_key, message.routing_key)
+            && self.routing_key.as_ref().is_none_or(|key| matches_glob(key.as_bytes(), message.routing_key))
             && self.before_ms.is_none_or(|before_ms| message.enqueued_ms < before_ms)
             && self.since_ms.is_none_or(|since_ms| message.enqueued_ms >= since_ms)
             && self.in_doubt.is_none_or(|in_doubt| in_doubt == (message.role == Role::InDoubt))

@@ -4,7 +4,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::broker::queue::MessageState;
 use crate::node::admin::control::MessageProperties;
 
 /// A message in a queue.
@@ -51,16 +50,6 @@ impl FoundMessage {
     #[must_use]
     pub fn properties(&self) -> MessageProperties {
         MessageProperties::from_header(&self.header)
-    }
-}
-
-/// Returns the name of a message state.
-pub(crate) fn state_name(state: MessageState) -> &'static str {
-    match state {
-        MessageState::Ready => "ready",
-        MessageState::Unacked => "unacknowledged",
-        MessageState::Delayed => "delayed",
-        MessageState::DeadLettering => "dead_lettering",
     }
 }
 

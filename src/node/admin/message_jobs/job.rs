@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::pages::{MessagePages, PageMessage};
+use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
 use super::queue_access::QueueAccess;
 use super::transfers::prepare_transfer;
-use super::{PAGE_BYTES, PAGE_MESSAGES, Yielding, read_message};
+use super::{Yielding, read_message};
 use crate::broker::queue::{
     BrowseRequest, MessageState, Operation, OperationResult, QueueCommand, is_before_ends,
 };
@@ -95,13 +95,12 @@ impl JobRun<'_> {
     async fn run(&self) -> Result<(), String> {
         let counts = self.queue.counts().await?;
         self.job.status().total = counts.ready + counts.unacked + counts.delayed;
-        let request =
-            BrowseRequest { from: 0, skip: 0, messages_max: self.page_messages(), bytes_max: PAGE_BYTES };
+        let request = BrowseRequest { messages_max: self.page_messages(), ..FIRST_PAGE };
         let mut pages = MessagePages::new(self.queue.clone(), request);
         pages.narrow(&self.spec.filter, &self.shared.clock).await?;
         let started = Instant::now();
         while self.may_continue().await
-            && let Some(page) = pages.next(self.spec.filter.ids()).await?
+            && let Some(page) = pages.next(self.spec.filter.ids.as_deref()).await?
         {
             let selected = self.choose(page, &mut pages).await;
             if !selected.is_empty() && !self.spec.dry_run {
@@ -138,7 +137,7 @@ impl JobRun<'_> {
     /// Page size; small steps keep to the rate limit.
     fn page_messages(&self) -> usize {
         let step = self.spec.rate.map_or(u64::MAX, |rate| (rate / RATE_STEPS_PER_SECOND).max(1));
-        usize::try_from(step).unwrap_or(usize::MAX).min(PAGE_MESSAGES)
+        usize::try_from(step).unwrap_or(usize::MAX).min(FIRST_PAGE.messages_max)
     }
 
     /// Selects matching messages of a page, up to the job's limit. Returns the rest to the next page, because

@@ -21,12 +21,12 @@ mod transfers;
 
 use std::sync::Arc;
 
-use pages::MessagePages;
+use pages::{FIRST_PAGE, MessagePages};
 use queue_access::{QueueAccess, find_leader};
 
 use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
-use crate::node::admin::message_jobs::found_message::{FoundMessage, state_name};
+use crate::node::admin::message_jobs::found_message::FoundMessage;
 use crate::node::admin::message_jobs::job_request::{
     JobRequest, JobResponse, JobSpec, JobStatus, MessageSearch, QueueName, SearchResult,
 };
@@ -34,9 +34,6 @@ use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
 use crate::node::shared::Shared;
 
-/// Maximum size of a page. A shard returns one in well under a millisecond.
-const PAGE_MESSAGES: usize = 512;
-const PAGE_BYTES: usize = 1024 * 1024;
 /// Time after which long work lets other tasks run.
 const YIELD_INTERVAL_US: u64 = 1000;
 /// Reading the clock for each small message would take a quarter of the time of a search.
@@ -126,16 +123,11 @@ async fn search_messages(
     let is_exchange = queue.entry.delay_queue_of.is_some();
     let until_ms = shared.clock.now_ms() + search.timeout_ms;
     let mut yielding = Yielding::new(&shared.clock);
-    let request = BrowseRequest {
-        from: search.from,
-        skip: search.offset,
-        messages_max: PAGE_MESSAGES,
-        bytes_max: PAGE_BYTES,
-    };
+    let request = BrowseRequest { from: search.from, skip: search.offset, ..FIRST_PAGE };
     let mut pages = MessagePages::new(queue, request);
     pages.narrow(&search.filter, &shared.clock).await?;
     let (mut result, mut bytes) = (SearchResult::default(), 0);
-    while let Some(page) = pages.next(search.filter.ids()).await? {
+    while let Some(page) = pages.next(search.filter.ids.as_deref()).await? {
         for found in page {
             result.next = Some(found.seq);
             if result.messages.len() >= search.limit || bytes >= search.result_bytes_max {
@@ -183,12 +175,15 @@ fn found_message(
     shown_bytes: usize,
     is_exchange: bool,
 ) -> FoundMessage {
-    let state = match message.role {
-        Role::Half | Role::InDoubt if found.state != MessageState::Ready => "committed",
-        Role::Half => "pending",
-        Role::InDoubt => "in_doubt",
-        _ if is_exchange => state_name(MessageState::Delayed),
-        _ => state_name(found.state),
+    let state = match (message.role, found.state) {
+        (Role::Half, MessageState::Ready) => "pending",
+        (Role::InDoubt, MessageState::Ready) => "in_doubt",
+        (Role::Half | Role::InDoubt, _) => "committed",
+        _ if is_exchange => "delayed",
+        (_, MessageState::Ready) => "ready",
+        (_, MessageState::Unacked) => "unacknowledged",
+        (_, MessageState::Delayed) => "delayed",
+        (_, MessageState::DeadLettering) => "dead_lettering",
     };
     FoundMessage {
         number: found.seq,

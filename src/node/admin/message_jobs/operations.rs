@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::filter::MessageFilter;
 use super::job_request::MessageSearch;
-use super::pages::MessagePages;
+use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::QueueAccess;
-use super::{PAGE_BYTES, PAGE_MESSAGES, search_messages};
+use super::search_messages;
 use crate::broker::arguments::StreamStart;
-use crate::broker::queue::{BrowseRequest, Operation, OperationResult};
+use crate::broker::queue::{Operation, OperationResult};
 use crate::node::shared::Shared;
 
 pub(super) async fn run(
@@ -24,8 +24,7 @@ pub(super) async fn run(
     }
     let result = queue.operate(operation.clone(), Vec::new()).await?;
     let OperationResult::NeedsRecords(seqs) = result else { return Ok(result) };
-    let request = BrowseRequest { from: 0, skip: 0, messages_max: PAGE_MESSAGES, bytes_max: PAGE_BYTES };
-    let (mut pages, mut done) = (MessagePages::new(queue.clone(), request), 0);
+    let (mut pages, mut done) = (MessagePages::new(queue.clone(), FIRST_PAGE), 0);
     while let Some(page) = pages.next(Some(&seqs)).await? {
         let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
         match queue.operate(operation.clone(), records).await? {

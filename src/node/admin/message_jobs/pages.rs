@@ -13,6 +13,10 @@ use crate::broker::queue::{
 use crate::node::clock::Clock;
 use crate::node::inputs::ShardInput;
 
+/// A full page from the beginning of a queue. A shard returns one in well under a millisecond.
+pub(super) const FIRST_PAGE: BrowseRequest =
+    BrowseRequest { from: 0, skip: 0, messages_max: 512, bytes_max: 1024 * 1024 };
+
 /// A message with its record.
 pub(super) struct PageMessage {
     pub(super) seq: u64,

@@ -8,9 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::job;
-use super::pages::MessagePages;
+use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::QueueAccess;
-use super::{PAGE_BYTES, PAGE_MESSAGES};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::ids::{MailboxLayout, QueueId};
 use crate::broker::queue::{
@@ -193,8 +192,7 @@ async fn page_size_is_limited_by_bytes_read_from_disk() {
     assert!(queues.chunks.len() > 4, "most messages must be on disk");
     let all: Vec<u64> = (0..9).collect();
     for ids in [None, Some(&all[..])] {
-        let request = BrowseRequest { from: 0, skip: 0, messages_max: PAGE_MESSAGES, bytes_max: PAGE_BYTES };
-        let mut pages = MessagePages::new(queues.access(), request);
+        let mut pages = MessagePages::new(queues.access(), FIRST_PAGE);
         let mut pages_seen = Vec::new();
         while let Some(page) = queues.serve(pages.next(ids)).await.unwrap() {
             pages_seen.push(page.iter().map(|message| message.seq).collect::<Vec<_>>());

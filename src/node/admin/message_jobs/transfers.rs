@@ -13,22 +13,16 @@ use crate::protocol::table;
 
 /// Checks that a job's destination exists.
 pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), String> {
-    let (vhost, topology) = (&spec.name.vhost, shared.topology());
+    let vhost = &spec.name.vhost;
     match spec.action.destination() {
-        Some(TransferDestination::Queue(name)) if topology.queue(vhost, name).is_none() => {
-            Err(format!("no queue '{name}' in vhost '{vhost}'"))
-        }
-        Some(TransferDestination::Exchange(name, _)) if topology.exchange(vhost, name).is_none() => {
-            Err(format!("no exchange '{name}' in vhost '{vhost}'"))
-        }
-        Some(TransferDestination::Exchange(name, _))
-            if topology.exchange(vhost, name).is_some_and(|exchange| exchange.internal) =>
-        {
-            Err(format!(
-                "exchange '{name}' in vhost '{vhost}' is internal: \
-                 it accepts messages only from other exchanges"
-            ))
-        }
+        Some(TransferDestination::Queue(name)) => queue(shared, vhost, name).map(drop),
+        Some(TransferDestination::Exchange(name, _)) => match shared.topology().exchange(vhost, name) {
+            None => Err(format!("no exchange '{name}' in vhost '{vhost}'")),
+            Some(exchange) if exchange.internal => Err(format!(
+                "exchange '{name}' in vhost '{vhost}' is internal: it accepts messages only from other exchanges"
+            )),
+            Some(_) => Ok(()),
+        },
         _ => Ok(()),
     }
 }
@@ -121,6 +115,7 @@ fn route(
 }
 
 /// The exchange, routing key and queue of a message's first death.
+#[derive(Clone)]
 struct FirstDeath {
     queue: String,
     exchange: String,
@@ -138,28 +133,20 @@ fn first_death(properties: &Properties<'_>) -> Option<FirstDeath> {
             && exchange.as_ref().is_none_or(|exchange| *exchange == death.exchange)
     };
     // The latest death is first in the list.
-    let first = deaths.iter().rev().find(is_first).or_else(|| deaths.last())?;
-    Some(FirstDeath {
-        queue: queue.unwrap_or_else(|| first.queue.clone()),
-        exchange: first.exchange.clone(),
-        key: first.key.clone(),
-    })
+    let first = deaths.iter().rev().find(is_first).or_else(|| deaths.last())?.clone();
+    Some(FirstDeath { queue: queue.unwrap_or(first.queue), ..first })
 }
 
 fn death(value: &AMQPValue) -> Option<FirstDeath> {
     let AMQPValue::FieldTable(table) = value else { return None };
     let field = |name: &str| match table.inner().get(name)? {
-        AMQPValue::LongString(text) => Some(String::from_utf8_lossy(text.as_bytes()).into_owned()),
-        AMQPValue::ShortString(text) => Some(text.to_string()),
+        AMQPValue::LongString(value) => Some(text(value.as_bytes())),
+        AMQPValue::ShortString(value) => Some(value.to_string()),
         _ => None,
     };
-    let key = match table.inner().get("routing-keys") {
-        Some(AMQPValue::FieldArray(keys)) => match keys.as_slice().first() {
-            Some(AMQPValue::LongString(key)) => String::from_utf8_lossy(key.as_bytes()).into_owned(),
-            _ => String::new(),
-        },
-        _ => String::new(),
-    };
+    let keys = table.inner().get("routing-keys").and_then(AMQPValue::as_array);
+    let key = keys.and_then(|keys| keys.as_slice().first()?.as_long_string());
+    let key = key.map(|key| text(key.as_bytes())).unwrap_or_default();
     Some(FirstDeath { queue: field("queue")?, exchange: field("exchange").unwrap_or_default(), key })
 }
 
