@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{ControlError, MessageProperties, Messages};
+use tokio::sync::oneshot;
+
+use super::{ControlError, MessageProperties, Messages, control_error};
 use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::delivery_count;
@@ -105,7 +107,7 @@ impl Messages {
         truncate: Option<usize>,
     ) -> FetchResult {
         let messages = self.clone();
-        let (requester, result) = tokio::sync::oneshot::channel();
+        let (requester, result) = oneshot::channel();
         tokio::spawn(async move {
             let fetched = messages.fetch(&entry, count, mode, truncate, &requester).await;
             // The caller may have disappeared.
@@ -121,7 +123,7 @@ impl Messages {
         count: usize,
         mode: AckMode,
         truncate: Option<usize>,
-        requester: &tokio::sync::oneshot::Sender<FetchResult>,
+        requester: &oneshot::Sender<FetchResult>,
     ) -> FetchResult {
         let no_ack = mode == AckMode::AckRequeueFalse;
         let mut unsettled = UnsettledMessages {
@@ -132,15 +134,9 @@ impl Messages {
         };
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         while fetched.len() < count.min(GET_MESSAGES_MAX) && bytes < GET_BYTES_MAX && !requester.is_closed() {
-            let GetReply::Message { seq, record, redelivered, requeues, ready } = self
-                .shared
-                .get(entry, no_ack)
-                .await
-                .map_err(|error| super::control_error(&error))?
-                .ok_or_else(|| no_queue(&entry.vhost, &entry.name))?
-            else {
-                break;
-            };
+            let reply = self.shared.get(entry, no_ack).await.map_err(|error| control_error(&error))?;
+            let reply = reply.ok_or_else(|| no_queue(&entry.vhost, &entry.name))?;
+            let GetReply::Message { seq, record, redelivered, requeues, ready } = reply else { break };
             if !no_ack {
                 unsettled.seqs.push(seq);
             }
