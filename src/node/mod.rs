@@ -36,14 +36,14 @@ mod upgrade;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use admin::control::{
-    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
-};
-pub use admin::control::{
     ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
 };
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
     QueueState,
+};
+pub use admin::control::{
+    FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
 pub use admin::events::log_lines::{LineWriter, LogLines, LogWriter};
 pub use admin::logging::{

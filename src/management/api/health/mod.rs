@@ -13,9 +13,10 @@ use serde_json::{Map, Value, json};
 
 use super::rights::Rights;
 use crate::broker::arguments::describe_object;
+use crate::broker::channel::unacked::Settlement;
 use crate::management::http::{Api, ApiError, ApiResult, Manager, Monitoring, NamePattern, reply};
 use crate::node::statistics::NodeStats;
-use crate::node::{AckMode, GroupOverview, MessageProperties, Publication, QueueOverview, QueueSpec};
+use crate::node::{GroupOverview, MessageProperties, Publication, QueueOverview, QueueSpec};
 
 pub(super) fn routes() -> Router<Api> {
     let check = |path: &str| format!("/api/health/checks/{path}");
@@ -301,8 +302,7 @@ async fn aliveness(Manager(caller): Manager, State(api): State<Api>, Path(vhost)
         body: b"test_message".to_vec(),
     };
     caller.control(&api).messages().publish(&publication).await?;
-    let messages =
-        caller.control(&api).messages().get((&vhost, queue), 1, AckMode::AckRequeueFalse, None).await?;
+    let messages = caller.control(&api).messages().get((&vhost, queue), 1, Settlement::Ack, None).await?;
     if messages.is_empty() {
         return Ok(failed("the test message was not received", json!({})));
     }

@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
 use super::payload::{Encoding, JsonMessages, body_of, number, properties_of, properties_to_json};
 
+use crate::broker::channel::unacked::Settlement;
 use crate::management::api::common::exchange_name;
 use crate::management::api::queues::require_queue;
-use crate::node::{AckMode, FetchedMessage, GET_BYTES_MAX, Publication};
+use crate::node::{FetchedMessage, GET_BYTES_MAX, Publication};
 
 pub(super) async fn publish(
     Manager(caller): Manager,
@@ -43,9 +44,13 @@ pub(super) async fn get(
 ) -> ApiResult {
     require_queue(&api, &caller, &vhost, &queue)?;
     body.require(&["ackmode", "count", "encoding"])?;
-    let mode = body.text("ackmode")?.unwrap_or_default();
-    let mode = AckMode::from_name(mode)
-        .ok_or_else(|| ApiError::bad_request(format!("Unsupported ackmode '{mode}'.")))?;
+    let mode = match body.text("ackmode")?.unwrap_or_default() {
+        "ack_requeue_true" => Settlement::Requeue,
+        "ack_requeue_false" => Settlement::Ack,
+        "reject_requeue_true" => Settlement::Fail,
+        "reject_requeue_false" => Settlement::Reject,
+        other => return Err(ApiError::bad_request(format!("Unsupported ackmode '{other}'."))),
+    };
     let encoding = Encoding::of(body.text("encoding")?)?;
     let count = number(&body, "count")?.unwrap_or(0);
     let truncate = number(&body, "truncate")?;

@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use cluster::ClusterAdmin;
 pub use messages::{
-    AckMode, FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
+    FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
 pub use permissions::Permissions;
 pub use queues::{NO_CONNECTION, QueueSpec};

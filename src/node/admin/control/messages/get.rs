@@ -21,33 +21,6 @@ use crate::node::shared::Shared;
 const GET_MESSAGES_MAX: usize = 10_000;
 pub const GET_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Settlement of fetched messages (RabbitMQ: `ackmode`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AckMode {
-    /// Requeue the messages, as when a channel closes.
-    AckRequeueTrue,
-    /// Remove the messages from the queue.
-    AckRequeueFalse,
-    /// Reject the messages and requeue them.
-    RejectRequeueTrue,
-    /// Reject the messages, which dead-letters or drops them.
-    RejectRequeueFalse,
-}
-
-impl AckMode {
-    /// Returns the mode with this RabbitMQ name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        match name {
-            "ack_requeue_true" => Some(Self::AckRequeueTrue),
-            "ack_requeue_false" => Some(Self::AckRequeueFalse),
-            "reject_requeue_true" => Some(Self::RejectRequeueTrue),
-            "reject_requeue_false" => Some(Self::RejectRequeueFalse),
-            _ => None,
-        }
-    }
-}
-
 /// A message fetched from a queue.
 #[derive(Clone, Debug)]
 pub struct FetchedMessage {
@@ -87,7 +60,7 @@ impl Messages {
         &self,
         (vhost, queue): (&str, &str),
         count: usize,
-        mode: AckMode,
+        mode: Settlement,
         truncate: Option<usize>,
     ) -> Result<Vec<FetchedMessage>, ControlError> {
         let entry = self.queue_for_messages(vhost, queue)?;
@@ -103,7 +76,7 @@ impl Messages {
         &self,
         entry: Arc<QueueEntry>,
         count: usize,
-        mode: AckMode,
+        mode: Settlement,
         truncate: Option<usize>,
     ) -> FetchResult {
         let messages = self.clone();
@@ -121,11 +94,11 @@ impl Messages {
         &self,
         entry: &QueueEntry,
         count: usize,
-        mode: AckMode,
+        mode: Settlement,
         truncate: Option<usize>,
         requester: &oneshot::Sender<FetchResult>,
     ) -> FetchResult {
-        let no_ack = mode == AckMode::AckRequeueFalse;
+        let no_ack = mode == Settlement::Ack;
         let mut unsettled = UnsettledMessages {
             shared: Arc::clone(&self.shared),
             target: entry.target(),
@@ -162,7 +135,7 @@ impl Messages {
 struct UnsettledMessages {
     shared: Arc<Shared>,
     target: TargetQueue,
-    mode: AckMode,
+    mode: Settlement,
     seqs: Vec<u64>,
 }
 
@@ -177,12 +150,7 @@ impl Drop for UnsettledMessages {
             .chunk_by(|one, other| one + 1 == *other)
             .filter_map(|run| Some((*run.first()?, run.len() as u64)))
             .collect();
-        let kind = match self.mode {
-            AckMode::AckRequeueTrue => Settlement::Requeue,
-            AckMode::AckRequeueFalse => Settlement::Ack,
-            AckMode::RejectRequeueTrue => Settlement::Fail,
-            AckMode::RejectRequeueFalse => Settlement::Reject,
-        };
+        let kind = self.mode;
         self.shared.send(self.target, QueueRequest::Settle { consumer: BASIC_GET_CONSUMER, kind, ranges });
     }
 }
@@ -223,8 +191,7 @@ mod tests {
     async fn a_message_fetched_for_a_cancelled_request_is_requeued() {
         let (shared, entry) = node();
         let messages = Control::new(Arc::clone(&shared)).messages();
-        let mut request =
-            Box::pin(messages.get_detached(Arc::clone(&entry), 10, AckMode::AckRequeueTrue, None));
+        let mut request = Box::pin(messages.get_detached(Arc::clone(&entry), 10, Settlement::Requeue, None));
         assert!(poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx).is_pending())).await);
         let ShardInput::Request(_, QueueRequest::Get { no_ack: false }, reply) = next_input(&shared).await
         else {

@@ -13,7 +13,7 @@ mod search;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-pub use get::{AckMode, FetchedMessage, GET_BYTES_MAX};
+pub use get::{FetchedMessage, GET_BYTES_MAX};
 pub use properties::MessageProperties;
 pub use search::VhostSearchResult;
 
