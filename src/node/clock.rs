@@ -139,6 +139,12 @@ impl Clock {
         at_ms.saturating_add_signed(self.shared.ahead_ms.load(Ordering::Relaxed))
     }
 
+    /// Returns the current time of the system clock.
+    #[must_use]
+    pub(crate) fn now_unix_ms(&self) -> u64 {
+        self.to_unix_ms(self.now_ms())
+    }
+
     /// Converts a time of the system clock to the node's time.
     #[must_use]
     pub(crate) fn node_ms_of(&self, unix_ms: u64) -> u64 {

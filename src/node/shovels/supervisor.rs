@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -13,6 +13,7 @@ use super::status::ShovelStatus;
 use super::worker::Worker;
 use crate::broker::shovel::Shovel;
 use crate::node::admin::control::Control;
+use crate::node::lock;
 use crate::node::shared::Shared;
 
 /// Interval in which changes on other nodes are noticed.
@@ -34,7 +35,7 @@ pub(crate) struct RunningShovels {
 
 impl RunningShovels {
     pub(crate) fn statuses(&self) -> Vec<ShovelStatus> {
-        self.workers().values().map(|(worker, _)| worker.status().clone()).collect()
+        lock(&self.workers).values().map(|(worker, _)| worker.status().clone()).collect()
     }
 
     /// Makes the supervisor check the definitions now.
@@ -45,7 +46,7 @@ impl RunningShovels {
     /// Stops all shovels permanently, and waits until they have completed their messages or timed out.
     pub(crate) async fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
-        let workers = std::mem::take(&mut *self.workers());
+        let workers = std::mem::take(&mut *lock(&self.workers));
         workers.values().for_each(|(worker, _)| worker.request_stop());
         for (_, task) in workers.into_values() {
             let _ = task.await;
@@ -56,7 +57,7 @@ impl RunningShovels {
     fn stop_unwanted(&self, wanted: Vec<Arc<Shovel>>) -> BTreeMap<ShovelKey, Arc<Shovel>> {
         let with_key = |shovel: Arc<Shovel>| ((shovel.vhost().to_owned(), shovel.name().to_owned()), shovel);
         let mut missing: BTreeMap<_, _> = wanted.into_iter().map(with_key).collect();
-        let mut workers = self.workers();
+        let mut workers = lock(&self.workers);
         workers.retain(|_, (_, task)| !task.is_finished());
         for (key, (worker, _)) in &*workers {
             if !missing.remove(key).is_some_and(|shovel| Arc::ptr_eq(&shovel, worker.shovel())) {
@@ -70,16 +71,12 @@ impl RunningShovels {
     fn start(&self, shared: &Arc<Shared>, key: ShovelKey, shovel: Arc<Shovel>) {
         let is_current =
             shared.topology().shovel(&key.0, &key.1).is_some_and(|now| Arc::ptr_eq(now, &shovel));
-        let mut workers = self.workers();
+        let mut workers = lock(&self.workers);
         if is_current && !self.is_stopping.load(Ordering::SeqCst) {
             let (shared, worker) = (Arc::clone(shared), Arc::new(Worker::new(shared, shovel)));
             workers
                 .insert(key, (Arc::clone(&worker), tokio::spawn(async move { worker.run(&shared).await })));
         }
-    }
-
-    fn workers(&self) -> MutexGuard<'_, Workers> {
-        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

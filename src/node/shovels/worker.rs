@@ -1,11 +1,11 @@
 //! The task of one shovel: connects to both ends, forwards messages, and reconnects after errors.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, confirm, queue};
 use amq_protocol::types::ShortString;
-use tokio::sync::watch;
+use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
 
 use super::client::AmqpClient;
@@ -15,6 +15,7 @@ use super::transport;
 use crate::broker::shovel::{DeleteAfter, HeaderEditor, Shovel, ShovelEnd};
 use crate::broker::topology::Command;
 use crate::node::admin::events::topology::INTERNAL_USER;
+use crate::node::lock;
 use crate::node::shared::Shared;
 use crate::protocol::uri::AmqpUri;
 
@@ -35,7 +36,7 @@ const DESTINATION: usize = 1;
 pub(super) struct Worker {
     shovel: Arc<Shovel>,
     status: Mutex<ShovelStatus>,
-    must_stop: watch::Sender<bool>,
+    must_stop: SetOnce<()>,
 }
 
 impl Worker {
@@ -44,15 +45,14 @@ impl Worker {
             vhost: shovel.vhost().to_owned(),
             name: shovel.name().to_owned(),
             node: shared.config.node.name.clone(),
-            since_ms: unix_ms(shared),
-            remaining: if let DeleteAfter::Count(count) = shovel.settings().delete_after {
-                Some(count)
-            } else {
-                None
+            since_ms: shared.clock.now_unix_ms(),
+            remaining: match shovel.settings().delete_after {
+                DeleteAfter::Count(count) => Some(count),
+                _ => None,
             },
             ..ShovelStatus::default()
         };
-        Self { shovel, status: Mutex::new(status), must_stop: watch::Sender::new(false) }
+        Self { shovel, status: Mutex::new(status), must_stop: SetOnce::new() }
     }
 
     pub(super) fn shovel(&self) -> &Arc<Shovel> {
@@ -60,15 +60,16 @@ impl Worker {
     }
 
     pub(super) fn status(&self) -> MutexGuard<'_, ShovelStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.status)
     }
 
     pub(super) fn request_stop(&self) {
-        self.must_stop.send_replace(true);
+        // Fails if a stop was requested before.
+        let _ = self.must_stop.set(());
     }
 
     pub(super) async fn stop_requested(&self) {
-        let _ = self.must_stop.subscribe().wait_for(|must_stop| *must_stop).await;
+        self.must_stop.wait().await;
     }
 
     /// Runs the shovel until a stop is requested.
@@ -111,7 +112,7 @@ impl Worker {
             let forwarded_before = self.status().forwarded;
             let Err(error) = self.forward(shared).await else { return };
             let last = self.record_failure(shared, error);
-            let uptime = Duration::from_millis(unix_ms(shared).saturating_sub(last.since_ms));
+            let uptime = Duration::from_millis(shared.clock.now_unix_ms().saturating_sub(last.since_ms));
             let was_stable = last.state == ShovelState::Running && uptime > delay;
             if was_stable || last.forwarded > forwarded_before {
                 delay = first_delay;
@@ -129,7 +130,7 @@ impl Worker {
         let before = status.clone();
         if before.state != ShovelState::Terminated || before.last_error.as_ref() != Some(&error) {
             tracing::warn!(vhost = before.vhost, name = before.name, error, "shovel failed");
-            (status.state, status.since_ms) = (ShovelState::Terminated, unix_ms(shared));
+            (status.state, status.since_ms) = (ShovelState::Terminated, shared.clock.now_unix_ms());
         }
         (status.pending, status.is_blocked, status.last_error) = (0, false, Some(error));
         before
@@ -166,7 +167,7 @@ impl Worker {
         let source_queue = in_time(self.prepare_source(&mut source)).await.map_err(at_source)?;
         let editor = HeaderEditor::new(&self.shovel, &shared.cluster_name(), from, to);
         let mut status = self.status();
-        (status.state, status.since_ms) = (ShovelState::Running, unix_ms(shared));
+        (status.state, status.since_ms) = (ShovelState::Running, shared.clock.now_unix_ms());
         Ok(ShovelConnections { source, source_queue, destination, editor })
     }
 
@@ -241,8 +242,4 @@ async fn in_time<T>(step: impl Future<Output = Result<T, String>>) -> Result<T, 
 /// Shortens a delay by up to a quarter, so that the shovels to a failed broker do not all reconnect at once.
 fn with_jitter(delay: Duration) -> Duration {
     delay - delay / 1000 * (getrandom::u32().unwrap_or(0) % 250)
-}
-
-fn unix_ms(shared: &Shared) -> u64 {
-    shared.clock.to_unix_ms(shared.clock.now_ms())
 }

@@ -175,7 +175,7 @@ impl Control {
     /// Returns the time of the system clock in Unix milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
-        self.shared.clock.to_unix_ms(self.shared.clock.now_ms())
+        self.shared.clock.now_unix_ms()
     }
 
     /// Returns the node's listeners with RabbitMQ's protocol names.

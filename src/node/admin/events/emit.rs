@@ -54,11 +54,10 @@ impl Shared {
     }
 
     fn send_event(&self, name: &str, fields: &EventFields) {
-        let now_ms = self.clock.to_unix_ms(self.clock.now_ms());
+        let now_ms = self.clock.now_unix_ms();
         let mut headers = Vec::new();
         fields.iter().for_each(|(name, value)| table::put_field(&mut headers, name.as_bytes(), value));
-        let at_ms = AMQPValue::LongLongInt(i64::try_from(now_ms).unwrap_or(i64::MAX));
-        table::put_field(&mut headers, b"timestamp_in_ms", &at_ms);
+        table::put_field(&mut headers, b"timestamp_in_ms", &number(now_ms));
         let properties = Properties {
             headers: Some(&headers),
             delivery_mode: Some(2),

@@ -74,7 +74,7 @@ impl LogLines {
         let properties = Properties {
             content_type: Some(self.content_type.as_bytes()),
             headers: Some(&headers),
-            timestamp: Some(shared.clock.to_unix_ms(shared.clock.now_ms()) / 1000),
+            timestamp: Some(shared.clock.now_unix_ms() / 1000),
             ..Properties::default()
         };
         shared.publish_internal(LOG_EXCHANGE, line.routing_key, &properties, &line.text)
