@@ -11,7 +11,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, reload};
 use warren::config::{Config, LogFormat};
-use warren::node::{ClientLineLimit, LogFilter, LogLines, LogOutput, LogWriter, Logging, TextFields};
+use warren::node::{ClientLineLimit, LogFilter, LogLines, LogOutput, Logging, TextFields};
 
 /// Level names accepted in a filter without a module path.
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
@@ -23,7 +23,7 @@ pub(crate) fn start(config: &Config) -> Result<Logging, String> {
     let output = LogOutput::start(std::io::stderr(), is_json)
         .map_err(|error| format!("cannot start the thread of the log: {error}"))?;
     let stderr_layer = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(output.clone());
-    let exchange_layer = fmt::layer().with_ansi(false).with_writer(LogWriter::new(&lines));
+    let exchange_layer = fmt::layer().with_ansi(false).with_writer(lines.clone());
     let (stderr_filter, filter) = reloadable_filter(&config.logging.filter)?;
     let (exchange_filter, exchange) = reloadable_filter(&config.logging.exchange)?;
     // Trace events describe single steps, including those of publishing log lines, so the exchange would feed

@@ -45,7 +45,7 @@ pub use admin::control::{
 pub use admin::control::{
     FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
 };
-pub use admin::events::log_lines::{LineWriter, LogLines, LogWriter};
+pub use admin::events::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
 };

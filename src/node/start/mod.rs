@@ -329,7 +329,7 @@ impl Node {
 
     /// Gives the node access to the log configuration of the process.
     pub fn set_logging(&self, logging: Arc<Logging>) {
-        let lines = Arc::clone(&logging.lines);
+        let lines = logging.lines.clone();
         if self.shared.admin.logging.set(logging).is_ok() {
             self.supervise("log exchange", log_exchange::run(Arc::clone(&self.shared), lines));
         }

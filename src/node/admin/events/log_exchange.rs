@@ -9,7 +9,7 @@ use crate::node::shared::Shared;
 const WARNING_INTERVAL_MS: u64 = 60_000;
 
 /// Publishes log lines until the node stops.
-pub(crate) async fn run(shared: Arc<Shared>, lines: Arc<LogLines>) {
+pub(crate) async fn run(shared: Arc<Shared>, lines: LogLines) {
     let mut next_warning_ms = 0;
     loop {
         tokio::select! {

@@ -29,16 +29,16 @@ thread_local! {
     static IS_PUBLISHING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Log lines that wait to be published.
-#[derive(Debug)]
+/// Log lines that wait to be published, and the writer for a `tracing` layer. Clones share the lines.
+#[derive(Clone, Debug)]
 pub struct LogLines {
-    queued: Mailbox<LogLine>,
-    dropped: AtomicU64,
+    queued: Arc<Mailbox<LogLine>>,
+    dropped: Arc<AtomicU64>,
     content_type: &'static str,
 }
 
 #[derive(Debug)]
-pub(crate) struct LogLine {
+struct LogLine {
     routing_key: &'static str,
     text: Vec<u8>,
 }
@@ -46,12 +46,12 @@ pub(crate) struct LogLine {
 impl LogLines {
     /// Creates an empty queue. `is_json` selects the content type.
     #[must_use]
-    pub fn new(is_json: bool) -> Arc<Self> {
-        Arc::new(Self {
-            queued: Mailbox::new(QUEUED_BYTES_MAX),
-            dropped: AtomicU64::new(0),
+    pub fn new(is_json: bool) -> Self {
+        Self {
+            queued: Arc::new(Mailbox::new(QUEUED_BYTES_MAX)),
+            dropped: Arc::default(),
             content_type: if is_json { "application/json" } else { "text/plain" },
-        })
+        }
     }
 
     /// Waits until there are lines to publish.
@@ -102,27 +102,15 @@ pub(crate) fn without_republishing<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Writer for a `tracing` layer.
-#[derive(Clone, Debug)]
-pub struct LogWriter(Arc<LogLines>);
-
-impl LogWriter {
-    /// Creates a writer that appends to `lines`.
-    #[must_use]
-    pub fn new(lines: &Arc<LogLines>) -> Self {
-        Self(Arc::clone(lines))
-    }
-}
-
-impl<'a> MakeWriter<'a> for LogWriter {
+impl<'a> MakeWriter<'a> for LogLines {
     type Writer = LineWriter<'a>;
 
     fn make_writer(&'a self) -> LineWriter<'a> {
-        LineWriter { lines: &self.0, key: "info" }
+        LineWriter { lines: self, key: "info" }
     }
 
     fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> LineWriter<'a> {
-        LineWriter { lines: &self.0, key: level_name(*metadata.level()) }
+        LineWriter { lines: self, key: level_name(*metadata.level()) }
     }
 }
 

@@ -11,7 +11,7 @@ mod output;
 mod recent;
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use tracing::Level;
 
@@ -68,7 +68,7 @@ pub struct Logging {
     /// Filter for lines that are published to the log exchange.
     pub exchange: LogFilter,
     /// Lines that wait to be published.
-    pub lines: Arc<LogLines>,
+    pub lines: LogLines,
     /// Lines that wait to be written.
     pub output: LogOutput,
 }
