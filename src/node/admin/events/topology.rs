@@ -29,118 +29,113 @@ impl PendingEvents {
     /// Publishes the events after the command has been applied.
     pub(crate) fn publish(self, shared: &Shared, outcome: &Outcome) {
         publish_deletions(shared, &self.user, outcome);
-        let user = self.user.clone();
-        let policies = self.queue_policy_events(outcome);
-        for (name, fields) in policies.into_iter().chain(self.events(outcome)) {
-            publish_event_by(shared, &user, name, fields);
+        let policies = queue_policy_events(&self.command, outcome);
+        for (name, fields) in policies.into_iter().chain(command_events(self.command, outcome)) {
+            publish_event_by(shared, &self.user, name, fields);
         }
     }
+}
 
-    fn events(self, outcome: &Outcome) -> Vec<NamedEvent> {
-        let (is_new, is_changed) = (outcome.created, !outcome.changes.is_empty());
-        match self.command {
-            Command::CreateVhost { name } if is_new => vec![("vhost.created", vec![("name", text(&name))])],
-            Command::DeleteVhost { name } => vec![("vhost.deleted", vec![("name", text(&name))])],
-            Command::UpdateVhostMetadata { name, description, tags, default_queue_type } if is_changed => {
-                let default_queue_type = default_queue_type.unwrap_or_default();
-                let fields = [
-                    ("description", description),
-                    ("tags", tags),
-                    ("default_queue_type", default_queue_type),
-                ];
-                let fields = fields.iter().map(|(name, value)| (*name, text(value)));
-                vec![("vhost.updated", [("name", text(&name))].into_iter().chain(fields).collect())]
-            }
-            Command::ProtectVhost { name, is_protected } if is_changed => {
-                let protection = ("deletion_protection", AMQPValue::Boolean(is_protected));
-                vec![("vhost.updated", vec![("name", text(&name)), protection])]
-            }
-            Command::SetVhostLimits { name, limits } => vhost_limit_events(&name, limits),
-            Command::PutUser { name, password_hash, tags } => {
-                user_events(&name, &password_hash, &tags, is_new)
-            }
-            Command::DeleteUser { name } => vec![("user.deleted", vec![("name", text(&name))])],
-            Command::SetUserLimits { name, limits } => vec![user_limit_event(&name, limits)],
-            Command::PutParameter { name, value } => {
-                vec![json_parameter_event(None, "global", &name, value.as_deref())]
-            }
-            Command::PutShovel { vhost, name, spec, .. } => {
-                let value = spec.map(|spec| shovel::hide_passwords(&spec.definition).to_string());
-                vec![json_parameter_event(Some(&vhost), shovel::COMPONENT, &name, value.as_deref())]
-            }
-            Command::SetPermissions { user, vhost, spec } => {
-                let patterns = [("configure", spec.configure), ("write", spec.write), ("read", spec.read)];
-                vec![("permission.created", permission_fields(&user, &vhost, patterns))]
-            }
-            Command::ClearPermissions { user, vhost } => {
-                vec![("permission.deleted", permission_fields(&user, &vhost, []))]
-            }
-            Command::SetTopicPermissions { user, vhost, exchange, spec } => {
-                let patterns = [("exchange", exchange), ("write", spec.write), ("read", spec.read)];
-                vec![("topic.permission.created", permission_fields(&user, &vhost, patterns))]
-            }
-            Command::ClearTopicPermissions { user, vhost, exchange } => {
-                let exchange = exchange.map(|exchange| ("exchange", exchange));
-                vec![("topic.permission.deleted", permission_fields(&user, &vhost, exchange))]
-            }
-            Command::SetPolicy { vhost, scope, name, spec } => policy_set_events(&vhost, scope, &name, &spec),
-            Command::ClearPolicy { vhost, scope, name } => policy_cleared_events(&vhost, scope, &name),
-            Command::DeclareExchange {
-                vhost, name, kind, durable, auto_delete, internal, arguments, ..
-            } if is_new => {
-                let fields = vec![
-                    ("name", text(&name)),
-                    ("vhost", text(&vhost)),
-                    ("type", text(&kind)),
-                    ("durable", AMQPValue::Boolean(durable)),
-                    ("auto_delete", AMQPValue::Boolean(auto_delete)),
-                    ("internal", AMQPValue::Boolean(internal)),
-                    ("arguments", AMQPValue::FieldTable(arguments)),
-                ];
-                vec![("exchange.created", fields)]
-            }
-            Command::DeclareQueue { vhost, name, durable, exclusive, auto_delete, arguments, .. }
-                if is_new =>
-            {
-                let fields = vec![
-                    ("name", text(&name)),
-                    ("vhost", text(&vhost)),
-                    ("durable", AMQPValue::Boolean(durable)),
-                    ("auto_delete", AMQPValue::Boolean(auto_delete)),
-                    ("exclusive", AMQPValue::Boolean(exclusive)),
-                    ("arguments", AMQPValue::FieldTable(arguments)),
-                ];
-                vec![("queue.created", fields)]
-            }
-            Command::PauseQueue { vhost, name, paused } if !outcome.changed_queues.is_empty() => {
-                let event = if paused { "queue.paused" } else { "queue.resumed" };
-                vec![(event, vec![("name", text(&name)), ("vhost", text(&vhost))])]
-            }
-            Command::Bind { vhost, source, destination, routing_key, arguments, .. } if is_new => {
-                let entry = BindingEntry { source: source.into(), destination, routing_key, arguments };
-                vec![("binding.created", binding_fields(&vhost, &entry))]
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    /// Returns events for the queues whose effective policy has changed.
-    fn queue_policy_events(&self, outcome: &Outcome) -> Vec<NamedEvent> {
-        let (event, fields) = match &self.command {
-            Command::SetPolicy { spec, .. } => ("queue.policy.updated", policy_fields(spec)),
-            Command::ClearPolicy { .. } => ("queue.policy.cleared", Vec::new()),
-            _ => return Vec::new(),
-        };
-        let changed = outcome.changed_queues.iter().map(|queue| {
-            let own = [
-                ("name", text(&queue.name)),
-                ("vhost", text(&queue.vhost)),
-                ("type", text(queue.settings.queue_type.name())),
+fn command_events(command: Command, outcome: &Outcome) -> Vec<NamedEvent> {
+    let (is_new, is_changed) = (outcome.created, !outcome.changes.is_empty());
+    match command {
+        Command::CreateVhost { name } if is_new => vec![("vhost.created", vec![("name", text(&name))])],
+        Command::DeleteVhost { name } => vec![("vhost.deleted", vec![("name", text(&name))])],
+        Command::UpdateVhostMetadata { name, description, tags, default_queue_type } if is_changed => {
+            let fields = vec![
+                ("name", text(&name)),
+                ("description", text(&description)),
+                ("tags", text(&tags)),
+                ("default_queue_type", text(&default_queue_type.unwrap_or_default())),
             ];
-            (event, own.into_iter().chain(fields.clone()).collect())
-        });
-        changed.collect()
+            vec![("vhost.updated", fields)]
+        }
+        Command::ProtectVhost { name, is_protected } if is_changed => {
+            let protection = ("deletion_protection", AMQPValue::Boolean(is_protected));
+            vec![("vhost.updated", vec![("name", text(&name)), protection])]
+        }
+        Command::SetVhostLimits { name, limits } => vhost_limit_events(&name, limits),
+        Command::PutUser { name, password_hash, tags } => user_events(&name, &password_hash, &tags, is_new),
+        Command::DeleteUser { name } => vec![("user.deleted", vec![("name", text(&name))])],
+        Command::SetUserLimits { name, limits } => vec![user_limit_event(&name, limits)],
+        Command::PutParameter { name, value } => {
+            vec![json_parameter_event(None, "global", &name, value.as_deref())]
+        }
+        Command::PutShovel { vhost, name, spec, .. } => {
+            let value = spec.map(|spec| shovel::hide_passwords(&spec.definition).to_string());
+            vec![json_parameter_event(Some(&vhost), shovel::COMPONENT, &name, value.as_deref())]
+        }
+        Command::SetPermissions { user, vhost, spec } => {
+            let patterns = [("configure", spec.configure), ("write", spec.write), ("read", spec.read)];
+            vec![("permission.created", permission_fields(&user, &vhost, patterns))]
+        }
+        Command::ClearPermissions { user, vhost } => {
+            vec![("permission.deleted", permission_fields(&user, &vhost, []))]
+        }
+        Command::SetTopicPermissions { user, vhost, exchange, spec } => {
+            let patterns = [("exchange", exchange), ("write", spec.write), ("read", spec.read)];
+            vec![("topic.permission.created", permission_fields(&user, &vhost, patterns))]
+        }
+        Command::ClearTopicPermissions { user, vhost, exchange } => {
+            let exchange = exchange.map(|exchange| ("exchange", exchange));
+            vec![("topic.permission.deleted", permission_fields(&user, &vhost, exchange))]
+        }
+        Command::SetPolicy { vhost, scope, name, spec } => policy_set_events(&vhost, scope, &name, &spec),
+        Command::ClearPolicy { vhost, scope, name } => policy_cleared_events(&vhost, scope, &name),
+        Command::DeclareExchange { vhost, name, kind, durable, auto_delete, internal, arguments, .. }
+            if is_new =>
+        {
+            let fields = [
+                ("type", text(&kind)),
+                ("durable", AMQPValue::Boolean(durable)),
+                ("auto_delete", AMQPValue::Boolean(auto_delete)),
+                ("internal", AMQPValue::Boolean(internal)),
+                ("arguments", AMQPValue::FieldTable(arguments)),
+            ];
+            vec![("exchange.created", object_fields(&name, &vhost, fields))]
+        }
+        Command::DeclareQueue { vhost, name, durable, exclusive, auto_delete, arguments, .. } if is_new => {
+            let fields = [
+                ("durable", AMQPValue::Boolean(durable)),
+                ("auto_delete", AMQPValue::Boolean(auto_delete)),
+                ("exclusive", AMQPValue::Boolean(exclusive)),
+                ("arguments", AMQPValue::FieldTable(arguments)),
+            ];
+            vec![("queue.created", object_fields(&name, &vhost, fields))]
+        }
+        Command::PauseQueue { vhost, name, paused } if !outcome.changed_queues.is_empty() => {
+            let event = if paused { "queue.paused" } else { "queue.resumed" };
+            vec![(event, object_fields(&name, &vhost, []))]
+        }
+        Command::Bind { vhost, source, destination, routing_key, arguments, .. } if is_new => {
+            let entry = BindingEntry { source: source.into(), destination, routing_key, arguments };
+            vec![("binding.created", binding_fields(&vhost, &entry))]
+        }
+        _ => Vec::new(),
     }
+}
+
+/// Returns events for the queues whose effective policy has changed.
+fn queue_policy_events(command: &Command, outcome: &Outcome) -> Vec<NamedEvent> {
+    let (event, fields) = match command {
+        Command::SetPolicy { spec, .. } => ("queue.policy.updated", policy_fields(spec)),
+        Command::ClearPolicy { .. } => ("queue.policy.cleared", Vec::new()),
+        _ => return Vec::new(),
+    };
+    let changed = outcome.changed_queues.iter().map(|queue| {
+        let own = [("type", text(queue.settings.queue_type.name()))];
+        (event, object_fields(&queue.name, &queue.vhost, own.into_iter().chain(fields.clone())))
+    });
+    changed.collect()
+}
+
+/// Returns the name and the vhost of an object, followed by `more`.
+fn object_fields(
+    name: &str,
+    vhost: &str,
+    more: impl IntoIterator<Item = (&'static str, AMQPValue)>,
+) -> EventFields {
+    [("name", text(name)), ("vhost", text(vhost))].into_iter().chain(more).collect()
 }
 
 fn user_events(name: &str, password_hash: &str, tags: &str, is_new: bool) -> Vec<NamedEvent> {
@@ -167,8 +162,7 @@ fn vhost_limit_events(vhost: &str, limits: VhostLimits) -> Vec<NamedEvent> {
     let limits = configured_limits(limits.named());
     let is_set = !limits.is_empty();
     let value = is_set.then(|| AMQPValue::FieldTable(to_field_table(&limits)));
-    let mut fields = vec![("name", text("limits")), ("vhost", text(vhost))];
-    fields.extend(limits);
+    let fields = object_fields("limits", vhost, limits);
     let event = if is_set { "vhost.limits.set" } else { "vhost.limits.cleared" };
     vec![parameter_event(Some(vhost), "vhost-limits", "limits", value), (event, fields)]
 }
@@ -190,12 +184,11 @@ fn policy_set_events(vhost: &str, scope: PolicyScope, name: &str, spec: &PolicyS
         let value = AMQPValue::FieldTable(to_field_table(&definition));
         parameter_event(Some(vhost), "operator_policy", name, Some(value))
     });
-    let fields = [("name", text(name)), ("vhost", text(vhost))].into_iter().chain(definition).collect();
-    parameter.into_iter().chain([("policy.set", fields)]).collect()
+    parameter.into_iter().chain([("policy.set", object_fields(name, vhost, definition))]).collect()
 }
 
 fn policy_cleared_events(vhost: &str, scope: PolicyScope, name: &str) -> Vec<NamedEvent> {
-    let fields = vec![("name", text(name)), ("vhost", text(vhost))];
+    let fields = object_fields(name, vhost, []);
     match scope {
         PolicyScope::User => vec![("policy.cleared", fields)],
         PolicyScope::Operator => {
@@ -263,18 +256,13 @@ pub(crate) fn publish_deletions(shared: &Shared, user: &str, outcome: &Outcome) 
         publish_event_by(shared, user, "binding.deleted", binding_fields(vhost, entry));
     }
     for (vhost, name) in &outcome.deleted_exchanges {
-        publish_event_by(
-            shared,
-            user,
-            "exchange.deleted",
-            vec![("name", text(name)), ("vhost", text(vhost))],
-        );
+        publish_event_by(shared, user, "exchange.deleted", object_fields(name, vhost, []));
     }
     let is_named = |queue: &QueueEntry| {
         queue.delay_queue_of.is_none() && queue.successor.is_none() && !queue.name.is_empty()
     };
     for queue in outcome.deleted_queues.iter().filter(|queue| is_named(queue)) {
-        let fields = vec![("name", text(&queue.name)), ("vhost", text(&queue.vhost))];
+        let fields = object_fields(&queue.name, &queue.vhost, []);
         publish_event_by(shared, user, "queue.deleted", fields);
     }
 }
