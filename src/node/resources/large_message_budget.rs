@@ -69,7 +69,7 @@ pub(crate) struct LargeMessageBudget {
     state: Mutex<BudgetState>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct BudgetState {
     bytes: usize,
     bytes_max: usize,
@@ -115,15 +115,7 @@ pub(crate) struct ExcessUsage {
 
 impl LargeMessageBudget {
     pub(crate) fn new(shared_bytes: usize) -> Self {
-        let state = BudgetState {
-            bytes: 0,
-            bytes_max: usize::MAX,
-            excess_since_ms: None,
-            connections: Map::default(),
-            users: Map::default(),
-            turn: None,
-            waiting: VecDeque::new(),
-        };
+        let state = BudgetState { bytes_max: usize::MAX, ..BudgetState::default() };
         Self { shared_bytes, is_exceeded: AtomicBool::new(false), state: Mutex::new(state) }
     }
 
@@ -285,9 +277,8 @@ impl BudgetState {
         let bytes_of_user = |link: &ClientLink| {
             self.connections.get(&link.id).map_or(0, |connection| self.bytes_of(&connection.user))
         };
-        let next =
-            (0..self.waiting.len()).min_by_key(|at| self.waiting.get(*at).map(|link| bytes_of_user(link)));
-        next.and_then(|at| self.waiting.remove(at))
+        let (next, _) = self.waiting.iter().enumerate().min_by_key(|(_, link)| bytes_of_user(link))?;
+        self.waiting.remove(next)
     }
 
     /// Removes a connection from the turns.

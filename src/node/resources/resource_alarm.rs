@@ -28,12 +28,7 @@ pub(crate) enum Resource {
 
 impl Resource {
     const fn bit(self) -> u8 {
-        match self {
-            Self::Memory => 1,
-            Self::Disk => 2,
-            Self::Majority => 4,
-            Self::OtherDisks => 8,
-        }
+        1 << self as u8
     }
 }
 
