@@ -12,7 +12,7 @@ use warren::broker::policy::{EffectivePolicy, PolicyScope, PolicySpec};
 use warren::broker::rights::PermissionSpec;
 use warren::broker::topology::Command;
 use warren::config::Config;
-use warren::node::{Control, Node};
+use warren::node::{Control, FileLimits, Node};
 
 /// Time limit for everything that a test waits for.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,7 +29,9 @@ pub(crate) async fn start(dir: &Path) -> Node {
     let mut config = Config::load(None).unwrap();
     config.node.data_dir = dir.to_owned();
     config.listener.bind = "127.0.0.1:0".parse().unwrap();
-    Node::start(config, false).await.unwrap()
+    let mut node = Node::start_with(config, false, None, FileLimits::acquire(), false).await.unwrap();
+    node.accept_clients().unwrap();
+    node
 }
 
 impl TestBroker {

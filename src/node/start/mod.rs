@@ -59,27 +59,20 @@ struct ClientSocket {
     is_tls: bool,
 }
 
-/// Binds the sockets of all AMQP listeners. Comes first, so that a start with wrong addresses fails early.
-fn bind(config: &Config) -> Result<Vec<ClientSocket>, StartError> {
-    let first = (config.listener.bind, "listener.bind or --bind");
-    let additional = config.listener.additional_binds.iter().map(|bind| (*bind, "listener.additional_binds"));
+/// Binds the sockets of all AMQP listeners. Comes first, so that a start with wrong addresses fails early. Replaces
+/// the configured addresses by the bound ones, which differ if the system has chosen the port.
+fn bind(config: &mut Config) -> Result<Vec<ClientSocket>, StartError> {
+    let first = (&mut config.listener.bind, "listener.bind or --bind");
+    let additional =
+        config.listener.additional_binds.iter_mut().map(|bind| (bind, "listener.additional_binds"));
+    let tls = config.tls.as_mut().and_then(|tls| Some((tls.bind.as_mut()?, "tls.bind")));
     let mut sockets = Vec::new();
-    let tls = config.tls.as_ref().and_then(|tls| Some((tls.bind?, "tls.bind")));
     for (bind, setting) in std::iter::once(first).chain(additional).chain(tls) {
-        let socket = BoundSocket::bind(bind).map_err(|error| StartError::Listen(bind, setting, error))?;
+        let socket = BoundSocket::bind(*bind).map_err(|error| StartError::Listen(*bind, setting, error))?;
+        *bind = socket.address();
         sockets.push(ClientSocket { socket, setting, is_tls: setting == "tls.bind" });
     }
     Ok(sockets)
-}
-
-/// Replaces the configured addresses by the bound ones, which differ if the system has chosen the port.
-fn set_bound_addresses(config: &mut Config, addresses: &[(SocketAddr, bool)]) {
-    let mut plain = addresses.iter().filter(|(_, is_tls)| !is_tls).map(|(address, _)| *address);
-    config.listener.bind = plain.next().unwrap_or(config.listener.bind);
-    config.listener.additional_binds = plain.collect();
-    if let Some(tls) = &mut config.tls {
-        tls.bind = addresses.iter().find(|(_, is_tls)| *is_tls).map(|(address, _)| *address);
-    }
 }
 
 /// Lowers the connection limit if necessary, so that file descriptors remain for log and cold store.
@@ -114,23 +107,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// Recovers the state from disk, starts all tasks and accepts clients. With `salvage`, damaged log
-    /// records are skipped.
+    /// Recovers the state from disk and starts all tasks, but does not accept clients yet. With `salvage`, damaged
+    /// log records are skipped. Set `skip_default_user` if the caller will create the users of a new node.
     ///
     /// # Errors
     /// Fails if an address is in use, or the data directory is locked, unreadable, damaged or in a newer
     /// format.
-    pub async fn start(config: Config, salvage: bool) -> Result<Self, StartError> {
-        let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(StartError::System)?;
-        let mut node = Self::start_with(config, salvage, tls, FileLimits::acquire(), false).await?;
-        node.accept_clients().map(|()| node)
-    }
-
-    /// Like [`Self::start`], with loaded certificates and file limits, but without accepting clients. Set
-    /// `skip_default_user` if the caller will create the users of a new node.
-    ///
-    /// # Errors
-    /// See [`Self::start`].
     pub async fn start_with(
         mut config: Config,
         salvage: bool,
@@ -138,10 +120,8 @@ impl Node {
         file_limits: FileLimits,
         skip_default_user: bool,
     ) -> Result<Self, StartError> {
-        let sockets = bind(&config)?;
-        let addresses: Vec<_> =
-            sockets.iter().map(|socket| (socket.socket.address(), socket.is_tls)).collect();
-        set_bound_addresses(&mut config, &addresses);
+        let sockets = bind(&mut config)?;
+        let addresses = sockets.iter().map(|socket| (socket.socket.address(), socket.is_tls)).collect();
         limit_connections(&mut config, file_limits.client_connections);
         let directory = lock_directory(config.node.data_dir.clone()).await?;
         let peer_setup =
@@ -335,12 +315,7 @@ impl Node {
         }
     }
 
-    /// Requests a stop, as a signal does.
-    pub fn begin_stop(&self) {
-        self.shared.begin_stop();
-    }
-
-    /// Waits until the node must stop, because of [`Self::begin_stop`] or a failure.
+    /// Waits until the node must stop by itself, for instance because of a failure.
     pub async fn stopped(&self) {
         self.shared.stopped().await;
     }
