@@ -119,8 +119,7 @@ impl ClusterMember {
         let links = Arc::new(links);
         let peers = Arc::clone(&links);
         let nodes = (1..NODES_MAX).filter(|node| *node != layout.node);
-        let cluster = Cluster::new(layout, peers, nodes, config.limits.mailbox_bytes);
-        let cluster = Arc::new(cluster);
+        let cluster = Arc::new(Cluster::new(layout, peers, nodes, config.limits.mailbox_bytes));
         Ok(Self { cluster, membership, dispatch, links, options, identity, addresses })
     }
 }
@@ -135,16 +134,12 @@ impl Node {
         groups: RecoveredGroups,
         metadata_index: u64,
     ) -> Result<(), StartError> {
-        let Some(cluster_member) = &self.cluster_member else { return Ok(()) };
-        self.shared.use_ids_of_run(cluster_member.membership.node, cluster_member.membership.run);
-        self.record_log_exists(cluster_member)?;
-        self.start_groups(cluster_member, groups, metadata_index)?;
-        for queue_client in cluster_member
-            .cluster
-            .queue_clients
-            .keys()
-            .filter_map(|owner| QueueClient::new(&self.shared, *owner))
-        {
+        let Some(member) = &self.cluster_member else { return Ok(()) };
+        self.shared.use_ids_of_run(member.membership.node, member.membership.run);
+        self.record_log_exists(member)?;
+        self.start_groups(member, groups, metadata_index)?;
+        let homes = member.cluster.queue_clients.keys();
+        for queue_client in homes.filter_map(|home| QueueClient::new(&self.shared, *home)) {
             self.supervise("queue client", queue_client.run());
         }
         if let Some(queue_server) = QueueServer::new(&self.shared) {
@@ -152,25 +147,25 @@ impl Node {
         }
         // Must come before the first link, which the manager establishes at once: events of a link are
         // reported only once.
-        cluster_member.dispatch.set_tasks(&self.shared);
+        member.dispatch.set_tasks(&self.shared);
         self.supervise(
             "queue migration",
-            queue_migration::run(Arc::clone(&self.shared), Arc::clone(&cluster_member.cluster)),
+            queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)),
         );
-        self.start_manager(cluster_member);
-        if let Some(tls) = cluster_member.options.security.tls.clone() {
+        self.start_manager(member);
+        if let Some(tls) = member.options.security.tls.clone() {
             let reload_task = certificates::run(Arc::clone(&self.shared), move || tls.reload_if_changed());
             self.supervise("peer certificates", reload_task);
         }
-        for member in &cluster_member.membership.members {
-            cluster_member.links.set_node(member.node, &member.address);
+        for known in &member.membership.members {
+            member.links.set_node(known.node, &known.address);
         }
         Ok(())
     }
 
     /// Reloads the certificates for links to other nodes, if there are any.
     pub(super) fn reload_peer_certificates(&self) {
-        let security = self.cluster_member.as_ref().map(|cluster_member| &cluster_member.options.security);
+        let security = self.cluster_member.as_ref().map(|member| &member.options.security);
         if let Some(tls) = security.and_then(|security| security.tls.as_ref()) {
             tls.reload().log();
         }
@@ -178,8 +173,8 @@ impl Node {
 
     /// Records that this node has a log. A later start without it would have lost votes and acknowledged
     /// entries, and must fail.
-    fn record_log_exists(&self, cluster_member: &ClusterMember) -> Result<(), StartError> {
-        let mut membership = cluster_member.membership.clone();
+    fn record_log_exists(&self, member: &ClusterMember) -> Result<(), StartError> {
+        let mut membership = member.membership.clone();
         if std::mem::replace(&mut membership.has_log, true) {
             return Ok(());
         }
@@ -189,7 +184,7 @@ impl Node {
 
     fn start_groups(
         &self,
-        cluster_member: &ClusterMember,
+        member: &ClusterMember,
         mut groups: RecoveredGroups,
         metadata_index: u64,
     ) -> Result<(), StartError> {
@@ -197,14 +192,14 @@ impl Node {
         let mut metadata_group = MetadataGroup::new(
             metadata::group::MetadataGroupParams {
                 shared: Arc::clone(&self.shared),
-                cluster: Arc::clone(&cluster_member.cluster),
-                options: self.group_options(cluster_member, METADATA_GROUP),
+                cluster: Arc::clone(&member.cluster),
+                options: self.group_options(member, METADATA_GROUP),
                 stored: groups.take(METADATA_GROUP).stored,
                 log: Arc::new(self.log.clone()),
                 cold: self.cold.link(Arc::clone(&self.shared.shards[0])),
                 state: std::mem::take(&mut groups.state),
                 is_new_cluster: groups.is_new_cluster,
-                run: cluster_member.membership.run,
+                run: member.membership.run,
                 index: metadata_index,
                 on_failure: self.on_failure(),
             },
@@ -213,12 +208,12 @@ impl Node {
         // The metadata group must be the first one in the log, because its presence alone shows that the
         // cluster was created.
         metadata_group.round(now_ms);
-        for group in 1..=cluster_member.membership.groups {
+        for group in 1..=member.membership.groups {
             let recovered = groups.take(group);
             let params = groups::GroupTaskParams {
                 shared: Arc::clone(&self.shared),
-                cluster: Arc::clone(&cluster_member.cluster),
-                options: self.group_options(cluster_member, group),
+                cluster: Arc::clone(&member.cluster),
+                options: self.group_options(member, group),
                 stored: recovered.stored,
                 log: Arc::new(self.log.clone()),
                 cold: self.cold.link(Arc::clone(&self.shared.shards[0])),
@@ -237,9 +232,9 @@ impl Node {
         self.shared.topology().all_queues().into_iter().filter(is_of_group).collect()
     }
 
-    fn group_options(&self, cluster_member: &ClusterMember, group: GroupId) -> GroupOptions {
-        let Membership { node, run, .. } = cluster_member.membership;
-        let seed = cluster_member.membership.cluster_id().unwrap_or(0)
+    fn group_options(&self, member: &ClusterMember, group: GroupId) -> GroupOptions {
+        let Membership { node, run, .. } = member.membership;
+        let seed = member.membership.cluster_id().unwrap_or(0)
             ^ (u64::from(node) << 48)
             ^ (u64::from(group) << 32)
             ^ run;
@@ -260,15 +255,15 @@ impl Node {
         FailNode(Box::new(move |reason| failure.set(&shared, &reason)))
     }
 
-    fn start_manager(&self, cluster_member: &ClusterMember) {
+    fn start_manager(&self, member: &ClusterMember) {
         let Some(config) = &self.shared.config.cluster else { return };
         let environment = NodeEnvironment::new(NodeEnvironmentParams {
             shared: Arc::clone(&self.shared),
-            cluster: Arc::clone(&cluster_member.cluster),
-            links: Arc::clone(&cluster_member.links),
-            options: cluster_member.options.clone(),
-            identity: cluster_member.identity.clone(),
-            membership: Membership { has_log: true, ..cluster_member.membership.clone() },
+            cluster: Arc::clone(&member.cluster),
+            links: Arc::clone(&member.links),
+            options: member.options.clone(),
+            identity: member.identity.clone(),
+            membership: Membership { has_log: true, ..member.membership.clone() },
             data_dir: self.shared.config.node.data_dir.clone(),
             fail: self.fail_node(),
         });
@@ -278,27 +273,23 @@ impl Node {
                 transfers_per_second: config.leader_moves_per_second,
                 changes_max: usize::from(config.member_changes_max),
             },
-            peer_address: cluster_member.addresses.peers.clone(),
-            client_address: cluster_member.addresses.clients.clone(),
+            peer_address: member.addresses.peers.clone(),
+            client_address: member.addresses.clients.clone(),
             seeds: config.seeds.clone(),
             drain: Duration::from_millis(config.drain_timeout_ms),
         };
-        self.supervise("manager", manager::run(environment, cluster_member.membership.clone(), options));
+        self.supervise("manager", manager::run(environment, member.membership.clone(), options));
     }
 
     /// Stops all groups, so that a restart finds their latest state.
     pub(super) async fn stop_groups(&self) {
-        let Some(cluster_member) = &self.cluster_member else { return };
-        let stopped: Vec<_> = cluster_member
-            .cluster
-            .groups
-            .iter()
-            .map(|group| {
-                let (reply, stopped) = oneshot::channel();
-                group.push(GroupInput::Stop(reply));
-                stopped
-            })
-            .collect();
+        let Some(member) = &self.cluster_member else { return };
+        let mut stopped = Vec::new();
+        for group in &member.cluster.groups {
+            let (reply, done) = oneshot::channel();
+            group.push(GroupInput::Stop(reply));
+            stopped.push(done);
+        }
         let all = async {
             for stopped in stopped {
                 // Fails if the task has already ended.
@@ -312,12 +303,12 @@ impl Node {
 
     /// Transfers leadership of all groups, so that other nodes continue to serve clients without a gap.
     pub(super) async fn drain(&self) {
-        let Some(cluster_member) = &self.cluster_member else { return };
+        let Some(member) = &self.cluster_member else { return };
         if self.shared.is_stopping() {
             return;
         }
         let (reply, remaining) = oneshot::channel();
-        cluster_member.cluster.manager.push(ManagerInput::Drain(reply));
+        member.cluster.manager.push(ManagerInput::Drain(reply));
         match remaining.await {
             Ok(0) => tracing::info!("leadership of all groups transferred"),
             Ok(remaining) => tracing::warn!(remaining, "some groups have no other member that can take over"),

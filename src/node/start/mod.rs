@@ -124,18 +124,13 @@ impl Node {
         let addresses = sockets.iter().map(|socket| (socket.socket.address(), socket.is_tls)).collect();
         limit_connections(&mut config, file_limits.client_connections);
         let directory = lock_directory(config.node.data_dir.clone()).await?;
-        let peer_setup =
-            PeerSetup::prepare(&config, &config.node.data_dir, config.listener.bind, salvage).await?;
+        let peers = PeerSetup::prepare(&config, salvage).await?;
         let shards = shard_count(&config);
-        let layout = peer_setup.as_ref().map_or_else(
-            || MailboxLayout::single_node(shards),
-            |peer_setup| peer_setup.mailbox_layout(shards),
-        );
-        let cluster_now_ms = peer_setup.as_ref().and_then(|peer_setup| peer_setup.cluster_now_ms);
-        let clock = Clock::resume(directory.path(), cluster_now_ms)?;
-        let member = peer_setup
+        let layout = peers
             .as_ref()
-            .map(|peer_setup| (peer_setup.membership.clone(), peer_setup.addresses.clone()));
+            .map_or_else(|| MailboxLayout::single_node(shards), |peers| peers.mailbox_layout(shards));
+        let clock = Clock::resume(directory.path(), peers.as_ref().and_then(|peers| peers.cluster_now_ms))?;
+        let member = peers.as_ref().map(|peers| (peers.membership.clone(), peers.addresses.clone()));
         let recovery_clock = clock.clone();
         let load = move || {
             let now_ms = recovery_clock.now_ms();
@@ -147,13 +142,12 @@ impl Node {
         let (config, directory, cold, recovered, groups) = tokio::task::spawn_blocking(load)
             .await
             .map_err(|error| StartError::System(format!("recovery failed: {error}")))??;
-        if let Some(peer_setup) = &peer_setup {
-            peer_setup.check_log(&config, groups.log_ends()).await?;
+        if let Some(peers) = &peers {
+            peers.check_log(&config, groups.log_ends()).await?;
         }
         let RecoveredState { topology, queues, log, indexes, .. } = recovered;
-        let cluster_member =
-            peer_setup.map(|peer_setup| ClusterMember::start(peer_setup, layout, &config)).transpose()?;
-        let cluster = cluster_member.as_ref().map(|cluster_member| Arc::clone(&cluster_member.cluster));
+        let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
+        let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
         let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster));
         shared.format_file.get_or_init(|| Arc::clone(directory.format()));
         let failure = Failure::default();
@@ -185,23 +179,20 @@ impl Node {
             if is_initial && node.is_new {
                 upgrade::raise(&node.shared, versions::NEWEST).await.map_err(StartError::System)?;
             }
-            node.create_defaults(skip_default_user).await?;
+            if node.is_new {
+                node.create_defaults(skip_default_user).await?;
+            }
         }
         node.supervise("upgrade", upgrade::finalize_when_due(Arc::clone(&node.shared)));
         if let Some(tls) = node.tls.clone() {
-            node.supervise(
-                "certificates",
-                certificates::run(Arc::clone(&node.shared), move || tls.reload_if_changed()),
-            );
+            let reload = certificates::run(Arc::clone(&node.shared), move || tls.reload_if_changed());
+            node.supervise("certificates", reload);
         }
         Ok(node)
     }
 
     /// Creates the vhost `/` on a new node, and the default user unless the caller will create users.
     async fn create_defaults(&self, skip_default_user: bool) -> Result<(), StartError> {
-        if !self.is_new {
-            return Ok(());
-        }
         let control = self.control();
         let result = if skip_default_user {
             control.apply(Command::CreateVhost { name: "/".to_owned() }).await.map(drop)
@@ -223,9 +214,8 @@ impl Node {
     /// defaults, because an interrupted first start may have left none.
     fn is_up_to_date_creator(&self) -> bool {
         let now_ms = self.shared.clock.now_ms();
-        let creator =
-            self.cluster_member.as_ref().filter(|cluster_member| cluster_member.membership.is_founder);
-        creator.is_some_and(|cluster_member| cluster_member.cluster.is_up_to_date(now_ms))
+        let creator = self.cluster_member.as_ref().filter(|member| member.membership.is_founder);
+        creator.is_some_and(|member| member.cluster.is_up_to_date(now_ms))
     }
 
     /// Waits until the node has received the cluster's metadata. Before that, no user could log in.
@@ -358,12 +348,7 @@ impl Node {
     /// queues, so it comes first.
     async fn cancel_jobs(&self) {
         self.shared.admin.message_jobs.list().iter().for_each(|job| job.cancel());
-        let all_ended = async {
-            while self.shared.admin.message_jobs.are_running() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, all_ended).await.is_err() {
+        if !ends_in_time(|| self.shared.admin.message_jobs.are_running()).await {
             tracing::warn!(
                 "some message jobs did not stop in time: messages in transfer may be in two queues"
             );
@@ -372,16 +357,19 @@ impl Node {
 
     /// Waits until all clients have disconnected. Their tasks send `connection.close`.
     async fn wait_for_clients(&self) {
-        let all_closed = async {
-            while !self.shared.clients.links.is_empty() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, all_closed).await.is_err() {
-            tracing::warn!(
-                connections = self.shared.clients.links.len(),
-                "some clients did not close their connections in time"
-            );
+        let links = &self.shared.clients.links;
+        if !ends_in_time(|| !links.is_empty()).await {
+            tracing::warn!(connections = links.len(), "some clients did not close their connections in time");
         }
     }
+}
+
+/// Waits while `is_busy`. Returns false after [`SHUTDOWN_TIMEOUT`].
+async fn ends_in_time(is_busy: impl Fn() -> bool) -> bool {
+    let ended = async {
+        while is_busy() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok()
 }

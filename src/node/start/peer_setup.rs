@@ -1,7 +1,5 @@
 //! Determines the node's role in its cluster before the data directory is opened.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use tokio::net::TcpListener;
 
@@ -30,18 +28,13 @@ pub(super) struct PeerSetup {
 }
 
 impl PeerSetup {
-    /// Joins or creates the configured cluster. Returns `None` if the node is not clustered. `clients` is the
-    /// address of the AMQP listener.
+    /// Joins or creates the configured cluster. Returns `None` if the node is not clustered.
     ///
     /// # Errors
     /// Fails if the address for other nodes is in use, or configuration, data directory and cluster do not
     /// match.
-    pub(super) async fn prepare(
-        config: &Config,
-        data_dir: &Path,
-        clients: std::net::SocketAddr,
-        salvage: bool,
-    ) -> Result<Option<Self>, StartError> {
+    pub(super) async fn prepare(config: &Config, salvage: bool) -> Result<Option<Self>, StartError> {
+        let data_dir = &config.node.data_dir;
         let Some(cluster) = &config.cluster else {
             let no_addresses = NodeAddresses { peers: String::new(), clients: String::new() };
             form(config, data_dir, &no_addresses, &NoSeeds, salvage)
@@ -49,14 +42,13 @@ impl PeerSetup {
                 .map_err(|error| StartError::Cluster(error.0))?;
             return Ok(None);
         };
-        let bind = cluster.bind;
-        let listener =
-            TcpListener::bind(bind).await.map_err(|error| StartError::Listen(bind, "cluster.bind", error))?;
-        let bound = listener.local_addr().map_err(|error| StartError::Listen(bind, "cluster.bind", error))?;
+        let listen_error = |error| StartError::Listen(cluster.bind, "cluster.bind", error);
+        let listener = TcpListener::bind(cluster.bind).await.map_err(listen_error)?;
+        let bound = listener.local_addr().map_err(listen_error)?;
         let options = link_options(config, cluster)?;
         let addresses = NodeAddresses {
             peers: cluster.advertise(bound),
-            clients: cluster.client_address(clients, bound),
+            clients: cluster.client_address(config.listener.bind, bound),
         };
         let seeds = SeedClient { options: &options, own: non_member_identity(&config.node.name) };
         // While it looks for a cluster, this node answers other seeds that it has none. A seed creates a

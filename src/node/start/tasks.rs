@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Node;
-use crate::broker::ids::{FIRST_NODE, Home};
+use crate::broker::ids::Home;
 use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::statistics::sampler;
@@ -29,9 +29,8 @@ impl Node {
         let index_of = |shard: u16| indexes.get(&shard).copied().unwrap_or(0);
         let mut by_shard: Vec<Vec<RecoveredQueue>> =
             self.shared.local_shards().iter().map(|_| Vec::new()).collect();
-        let node =
-            self.cluster_member.as_ref().map_or(FIRST_NODE, |cluster_member| cluster_member.membership.node);
-        for (entry, queue) in queues.into_iter().filter(|(entry, _)| entry.home == Home::Node(node)) {
+        let home = Home::Node(self.shared.own_node());
+        for (entry, queue) in queues.into_iter().filter(|(entry, _)| entry.home == home) {
             by_shard[usize::from(entry.shard)].push((entry, queue));
         }
         for (number, queues) in (0u16..).zip(by_shard) {
