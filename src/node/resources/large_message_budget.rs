@@ -124,7 +124,6 @@ impl LargeMessageBudget {
         self.is_exceeded.load(Ordering::Relaxed)
     }
 
-    /// Returns the total memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
         lock(&self.state).bytes
     }

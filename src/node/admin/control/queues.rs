@@ -26,7 +26,6 @@ pub struct QueueSpec {
     pub durable: bool,
     /// Whether the queue is deleted when its last consumer ends.
     pub auto_delete: bool,
-    /// Declaration arguments.
     pub arguments: FieldTable,
 }
 

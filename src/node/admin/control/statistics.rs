@@ -34,7 +34,6 @@ pub struct ClusterResult<T> {
 /// Availability of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueState {
-    /// The queue is available.
     Running,
     /// An operator has paused deliveries; the queue accepts messages.
     Paused,
@@ -64,7 +63,6 @@ pub struct QueueInfo {
     pub entry: Arc<QueueEntry>,
     /// Statistics, if the queue's leader responded.
     pub stats: Option<QueueStats>,
-    /// Availability.
     pub state: QueueState,
     /// Node that leads the queue; empty if there is none.
     pub node: String,
@@ -77,7 +75,6 @@ pub struct QueueInfo {
 /// A queue with its consumers.
 #[derive(Clone, Debug)]
 pub struct QueueDetail {
-    /// Queue.
     pub queue: QueueInfo,
     /// Consumers, oldest first.
     pub consumers: Vec<ConsumerInfo>,
@@ -88,7 +85,6 @@ pub struct QueueDetail {
 /// A consumer and its state.
 #[derive(Clone, Debug)]
 pub struct ConsumerInfo {
-    /// Properties.
     pub details: ConsumerDetails,
     /// Whether it receives messages. False for consumers that wait behind a single active consumer.
     pub active: bool,
@@ -99,7 +95,6 @@ pub struct ConsumerInfo {
 /// A connection with its statistics.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
-    /// Properties.
     pub details: ConnectionDetails,
     /// Statistics, including those of its channels.
     pub stats: ConnectionStats,
@@ -168,7 +163,6 @@ impl ClusterStatistics {
         ClusterResult { value: nodes.collect(), missing_nodes }
     }
 
-    /// Returns the statistics of this node.
     pub async fn own_node(&self) -> NodeStats {
         collector::node_stats(&self.shared).await
     }

@@ -14,7 +14,6 @@ use crate::node::clients::client_endpoint::LoginSource;
 /// New password of a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewPassword<'a> {
-    /// Clear text.
     Clear(&'a str),
     /// Hash of an unknown password.
     Hashed {

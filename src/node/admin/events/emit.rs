@@ -112,12 +112,10 @@ impl Shared {
     }
 }
 
-/// Converts a text to a field value.
 pub(crate) fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.as_bytes().to_vec().into())
 }
 
-/// Converts a number to a field value.
 pub(crate) fn number(number: u64) -> AMQPValue {
     AMQPValue::LongLongInt(i64::try_from(number).unwrap_or(i64::MAX))
 }

@@ -8,7 +8,6 @@ use std::sync::{PoisonError, RwLock};
 /// Name of the trace exchange in each vhost.
 pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
-/// Traced vhosts.
 #[derive(Debug, Default)]
 pub(crate) struct TracedVhosts {
     vhosts: RwLock<BTreeSet<String>>,

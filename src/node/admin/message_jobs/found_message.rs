@@ -46,7 +46,6 @@ impl FoundMessage {
         self.header.len() + self.body.len()
     }
 
-    /// Returns the decoded properties.
     #[must_use]
     pub fn properties(&self) -> MessageProperties {
         MessageProperties::from_header(&self.header)

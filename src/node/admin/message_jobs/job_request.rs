@@ -83,7 +83,6 @@ impl MessageSearch {
     }
 }
 
-/// Result of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct SearchResult {
     /// The messages in delivery order; requeued ones may differ.
@@ -128,7 +127,6 @@ pub enum JobAction {
 }
 
 impl JobAction {
-    /// Returns the name of the action.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -177,7 +175,6 @@ pub enum JobState {
     Failed,
 }
 
-/// Status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct JobStatus {
     /// ID of the job, which includes the node's ID.

@@ -59,12 +59,7 @@ pub enum HistoryOf {
     /// A queue by its ID. Only its leader has a history.
     Queue(u64),
     /// Messages that the node's clients published to an exchange.
-    Exchange {
-        /// Vhost.
-        vhost: String,
-        /// Name.
-        name: String,
-    },
+    Exchange { vhost: String, name: String },
     /// Clients of a vhost on the node, and queues that the node leads.
     Vhost(String),
     /// A connection. Only its node has a history.
@@ -291,7 +286,6 @@ fn vhost_stats(shared: &Shared, only: Option<&str>) -> Vec<VhostStats> {
     all.filter(|name| only.is_none_or(|only| *only == **name)).map(stats).collect()
 }
 
-/// Returns the statistics of this node.
 pub(crate) async fn node_stats(shared: &Shared) -> NodeStats {
     node_stats_with(shared, own_queue_totals(shared, |_| {}).await).await
 }

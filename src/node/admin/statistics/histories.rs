@@ -64,7 +64,6 @@ fn concatenate<const N: usize>(
 }
 
 impl Histories {
-    /// Records a sample of the node.
     pub(crate) fn record_node(&mut self, node: &NodeStats, now_ms: u64) {
         let (queues, churn) = (node.queues(), &node.churn);
         let own = [
@@ -94,7 +93,6 @@ impl Histories {
         rates.unwrap_or_else(|| vec![0.0; MessageCounts::COUNT])
     }
 
-    /// Returns the histories of the node.
     pub(crate) fn node(&self, spans: Spans, now_ms: u64) -> Series {
         self.node.series(NODE_METRIC_NAMES.iter().chain(&MessageCounts::NAMES), spans, now_ms)
     }

@@ -24,7 +24,6 @@ pub(crate) fn rate(count: u64, passed_ms: u64) -> f32 {
 pub struct Sample {
     /// Time in Unix milliseconds.
     pub timestamp: u64,
-    /// Value.
     pub sample: u64,
 }
 

@@ -22,7 +22,6 @@ pub struct ConnectionDetails {
     pub local: SocketAddr,
     /// User who logged in.
     pub user: String,
-    /// Vhost.
     pub vhost: String,
     /// Authentication mechanism, such as `PLAIN`.
     pub auth_mechanism: String,
@@ -30,7 +29,6 @@ pub struct ConnectionDetails {
     pub tls: Option<TlsDetails>,
     /// `AMQP 0-9-1`, preceded by `Web` for WebSockets.
     pub protocol: String,
-    /// Properties sent by the client.
     pub client_properties: FieldTable,
     /// Heartbeat interval in seconds; 0 means off.
     pub timeout_s: u16,
@@ -47,11 +45,9 @@ pub struct ConnectionDetails {
 pub struct TlsDetails {
     /// Protocol version, such as `tlsv1.3`.
     pub protocol: String,
-    /// Cipher suite.
     pub cipher: String,
     /// Subject of the client certificate, if there is one.
     pub peer_subject: Option<String>,
-    /// Issuer of the client certificate.
     pub peer_issuer: Option<String>,
     /// Validity period of the client certificate, as text.
     pub peer_validity: Option<String>,
@@ -72,7 +68,6 @@ impl ConnectionDetails {
     }
 }
 
-/// State of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionState {
     /// Normal operation.
@@ -84,7 +79,6 @@ pub enum ConnectionState {
     Blocked,
     /// The node does not read from the connection, because queues are still processing earlier messages.
     Flow,
-    /// The connection is closing.
     Closing,
 }
 
@@ -124,16 +118,12 @@ pub struct TrafficRates {
     pub send_oct: f32,
 }
 
-/// Statistics of a channel.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChannelStats {
-    /// Channel number.
     pub number: u16,
     /// Whether publisher confirms are enabled.
     pub confirm: bool,
-    /// Whether the channel is transactional.
     pub transactional: bool,
-    /// Number of consumers.
     pub consumer_count: u64,
     /// Unacknowledged deliveries.
     pub unacked: u64,
@@ -147,7 +137,6 @@ pub struct ChannelStats {
     pub prefetch: u16,
     /// Prefetch limit of the channel; 0 means no limit.
     pub global_prefetch: u16,
-    /// Message counts.
     pub counts: MessageCounts,
     /// Time of the last activity in Unix milliseconds.
     pub active_ms: u64,
@@ -156,12 +145,9 @@ pub struct ChannelStats {
     pub rates: Option<Box<[f32; MessageCounts::COUNT]>>,
 }
 
-/// Statistics of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ConnectionStats {
-    /// State.
     pub state: ConnectionState,
-    /// Network traffic.
     pub traffic: Traffic,
     /// Open channels, sorted by number.
     pub channels: Vec<ChannelStats>,
@@ -181,29 +167,19 @@ pub struct ConsumerDetails {
     pub id: ConsumerId,
     /// Node that serves the connection.
     pub node: String,
-    /// Connection ID.
     pub connection: ConnectionId,
-    /// Connection name.
     pub connection_name: String,
     /// Client's address.
     pub peer: SocketAddr,
-    /// User.
     pub user: String,
-    /// Channel number.
     pub channel: u16,
-    /// Consumer tag.
     pub tag: String,
-    /// Vhost of the queue.
     pub vhost: String,
-    /// Queue.
     pub queue: String,
-    /// Whether deliveries must be acknowledged.
     pub ack_required: bool,
-    /// Whether the consumer is exclusive.
     pub exclusive: bool,
     /// Prefetch limit; 0 means no limit.
     pub prefetch: u16,
-    /// Priority.
     pub priority: i32,
     /// Arguments of `basic.consume`.
     pub arguments: FieldTable,
@@ -211,11 +187,9 @@ pub struct ConsumerDetails {
     pub timeout_ms: Option<u64>,
 }
 
-/// The consumers of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueueConsumers {
-    /// Number of consumers.
     #[serde(rename = "consumers", skip_serializing_if = "is_default")]
     pub count: u32,
     /// Consumer IDs; only set if a single queue was requested.
@@ -233,7 +207,6 @@ pub struct QueueConsumers {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueueStats {
-    /// Queue ID.
     pub id: u64,
     /// Messages ready for delivery.
     #[serde(skip_serializing_if = "is_default")]
@@ -250,13 +223,11 @@ pub struct QueueStats {
     /// Body bytes of all messages.
     #[serde(skip_serializing_if = "is_default")]
     pub bytes: u64,
-    /// Messages in memory.
     #[serde(skip_serializing_if = "is_default")]
     pub in_memory: u64,
     /// Body bytes of messages in memory.
     #[serde(skip_serializing_if = "is_default")]
     pub in_memory_bytes: u64,
-    /// Persistent messages.
     #[serde(skip_serializing_if = "is_default")]
     pub persistent: u64,
     /// Body bytes of persistent messages.
@@ -304,46 +275,35 @@ pub struct Churn {
     pub connection_created: u64,
     /// Closed connections, of those that opened a vhost.
     pub connection_closed: u64,
-    /// Opened channels.
     pub channel_created: u64,
-    /// Closed channels.
     pub channel_closed: u64,
     /// Queue declarations, including those of existing queues.
     pub queue_declared: u64,
-    /// Created queues.
     pub queue_created: u64,
-    /// Deleted queues.
     pub queue_deleted: u64,
 }
 
 /// Sums over several queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueTotals {
-    /// Number of queues.
     pub queues: u64,
-    /// Ready messages.
     pub ready: u64,
     /// Requeued messages in a retry delay.
     pub delayed: u64,
-    /// Unacknowledged messages.
     pub unacked: u64,
     /// Body bytes of all messages.
     pub bytes: u64,
-    /// Messages in memory.
     pub in_memory: u64,
     /// Body bytes of messages in memory.
     pub in_memory_bytes: u64,
-    /// Persistent messages.
     pub persistent: u64,
     /// Body bytes of persistent messages.
     pub persistent_bytes: u64,
     /// Body bytes of ready messages.
     pub ready_bytes: u64,
-    /// Number of consumers.
     pub consumers: u64,
     /// Arrival time of the oldest ready message in Unix milliseconds.
     pub oldest_ms: Option<u64>,
-    /// Message counts.
     pub counts: MessageCounts,
 }
 
@@ -354,7 +314,6 @@ impl QueueTotals {
         self.ready + self.delayed + self.unacked
     }
 
-    /// Adds a queue.
     pub fn add(&mut self, queue: &QueueStats) {
         self.queues += 1;
         self.ready += queue.ready;
@@ -371,7 +330,6 @@ impl QueueTotals {
         self.counts.add(&queue.counts);
     }
 
-    /// Adds other totals.
     pub fn merge(&mut self, other: &Self) {
         self.queues += other.queues;
         self.ready += other.ready;
@@ -407,11 +365,8 @@ pub struct ResourceStats {
     pub disk_free_limit_bytes: u64,
     /// Open file descriptors.
     pub fds: u64,
-    /// Maximum number of file descriptors.
     pub fds_max: u64,
-    /// Whether the memory alarm is active.
     pub memory_alarm: bool,
-    /// Whether the disk alarm is active.
     pub disk_alarm: bool,
     /// Whether publishers are blocked because queues have lost their majority.
     pub majority_alarm: bool,
@@ -423,7 +378,6 @@ pub struct ResourceStats {
 pub struct ClientStats {
     /// Open connections.
     pub connections: u64,
-    /// Maximum number of connections.
     pub connections_max: u64,
     /// Open channels.
     pub channels: u64,
@@ -448,13 +402,10 @@ pub struct ClientStats {
     pub size_sum: u64,
 }
 
-/// Statistics of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStats {
-    /// Node ID.
     pub node: NodeId,
-    /// Name.
     pub name: String,
     /// Version of the node's software.
     pub version: String,
@@ -462,7 +413,6 @@ pub struct NodeStats {
     pub started_ms: u64,
     /// Current time in Unix milliseconds.
     pub now_ms: u64,
-    /// Process ID.
     pub process_id: u32,
     /// Available processor cores.
     pub processors: u64,
@@ -503,11 +453,8 @@ impl NodeStats {
 pub struct StorageStats {
     /// Bytes of the log that are still needed.
     pub log_bytes: u64,
-    /// Bytes of the cold store.
     pub cold_bytes: u64,
-    /// Number of log syncs.
     pub log_syncs: u64,
-    /// Bytes written to the log.
     pub log_written_bytes: u64,
     /// Total duration of log syncs in microseconds.
     pub log_sync_us: u64,
@@ -526,11 +473,9 @@ pub struct GroupStats {
     pub leader: NodeId,
     /// Raft term.
     pub term: u64,
-    /// Commit index.
     pub commit: u64,
     /// Index of the last entry that this node has applied.
     pub applied: u64,
-    /// Number of queues.
     pub queues: u64,
     /// All members if this node is the leader, otherwise only this node.
     pub members: Vec<MemberStats>,
@@ -539,7 +484,6 @@ pub struct GroupStats {
 /// Replication state of a group member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStats {
-    /// Node ID.
     pub node: NodeId,
     /// Whether the member has all entries, apart from those in flight.
     pub is_in_sync: bool,
@@ -552,11 +496,9 @@ pub struct MemberStats {
 /// Message counts and rates of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ExchangeStats {
-    /// Vhost.
     pub vhost: String,
     /// Name; empty for the default exchange.
     pub name: String,
-    /// Message counts.
     pub counts: ExchangeCounts,
     /// Current rates per second: incoming and outgoing messages.
     pub rates: [f32; ExchangeCounts::COUNT],
@@ -565,7 +507,6 @@ pub struct ExchangeStats {
 /// Network traffic, message counts and rates of the clients of a vhost.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct VhostStats {
-    /// Name.
     pub name: String,
     /// Bytes received.
     pub recv_oct: u64,

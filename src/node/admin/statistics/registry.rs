@@ -166,7 +166,6 @@ fn tls_details(tls: &TlsSession) -> TlsDetails {
     }
 }
 
-/// A consumer.
 #[derive(Clone, Debug)]
 pub(crate) struct ConsumerRecord {
     pub(crate) id: ConsumerId,
@@ -302,7 +301,6 @@ pub(crate) struct Statistics {
 }
 
 impl Statistics {
-    /// Adds the counts of a client.
     pub(crate) fn add_client_counts(&self, counts: &ClientCounts) {
         self.messages.add(counts.messages.to_array());
         let Traffic { recv_oct, recv_cnt, send_oct, send_cnt } = counts.traffic;
@@ -326,7 +324,6 @@ impl Statistics {
         }
     }
 
-    /// Sets the source of log metrics.
     pub(crate) fn set_log_metrics(&self, log: LogMetrics) {
         let _ = self.log.set(log);
     }
@@ -366,7 +363,6 @@ impl Statistics {
         sum.messages.add(&counts.messages);
     }
 
-    /// Returns the counts of a vhost.
     pub(crate) fn vhost_counts(&self, vhost: &str) -> VhostCounts {
         self.vhosts.get(vhost).map(|counts| *counts).unwrap_or_default()
     }

@@ -26,7 +26,6 @@ pub const GET_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub struct FetchedMessage {
     /// Exchange it was published to.
     pub exchange: String,
-    /// Routing key.
     pub routing_key: String,
     /// Whether it may have been delivered before.
     pub redelivered: bool,
@@ -41,7 +40,6 @@ pub struct FetchedMessage {
 }
 
 impl FetchedMessage {
-    /// Returns the decoded properties.
     #[must_use]
     pub fn properties(&self) -> MessageProperties {
         MessageProperties::from_header(&self.header)

@@ -31,15 +31,11 @@ use crate::protocol::reply_code::ReplyCode;
 /// A message to publish.
 #[derive(Clone, Debug, Default)]
 pub struct Publication {
-    /// Vhost.
     pub vhost: String,
     /// Exchange; empty for the default exchange.
     pub exchange: String,
-    /// Routing key.
     pub routing_key: String,
-    /// Properties.
     pub properties: MessageProperties,
-    /// Body.
     pub body: Vec<u8>,
 }
 

@@ -17,7 +17,6 @@ pub struct MessageProperties {
     pub headers: Option<FieldTable>,
     /// 1: transient, 2: persistent.
     pub delivery_mode: Option<u8>,
-    /// Priority.
     pub priority: Option<u8>,
     /// Correlates a reply with its request.
     pub correlation_id: Option<String>,
