@@ -42,9 +42,7 @@ pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
     QueueState,
 };
-pub use admin::control::{
-    FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
-};
+pub use admin::control::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
 pub use admin::events::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,

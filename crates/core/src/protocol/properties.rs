@@ -101,6 +101,23 @@ pub struct Properties<'a> {
 }
 
 impl<'a> Properties<'a> {
+    /// Returns the properties that are short strings, with their names in AMQP.
+    #[must_use]
+    pub fn short_strings(&self) -> [(&'static str, Option<&'a [u8]>); 10] {
+        [
+            ("content_type", self.content_type),
+            ("content_encoding", self.content_encoding),
+            ("correlation_id", self.correlation_id),
+            ("reply_to", self.reply_to),
+            ("expiration", self.expiration),
+            ("message_id", self.message_id),
+            ("type", self.kind),
+            ("user_id", self.user_id),
+            ("app_id", self.app_id),
+            ("cluster_id", self.cluster_id),
+        ]
+    }
+
     /// Parses the payload of a content header and validates the headers table.
     ///
     /// # Errors

@@ -16,7 +16,8 @@ use crate::broker::arguments::describe_object;
 use crate::broker::channel::unacked::Settlement;
 use crate::management::http::{Api, ApiError, ApiResult, Manager, Monitoring, NamePattern, reply};
 use crate::node::statistics::NodeStats;
-use crate::node::{GroupOverview, MessageProperties, Publication, QueueOverview, QueueSpec};
+use crate::node::{GroupOverview, Publication, QueueOverview, QueueSpec};
+use crate::protocol::properties::Properties;
 
 pub(super) fn routes() -> Router<Api> {
     let check = |path: &str| format!("/api/health/checks/{path}");
@@ -298,7 +299,7 @@ async fn aliveness(Manager(caller): Manager, State(api): State<Api>, Path(vhost)
         vhost: vhost.clone(),
         exchange: String::new(),
         routing_key: queue.to_owned(),
-        properties: MessageProperties::default(),
+        properties: Properties::default(),
         body: b"test_message".to_vec(),
     };
     caller.control(&api).messages().publish(&publication).await?;

@@ -7,7 +7,8 @@ use serde_json::{Map, Value};
 
 use super::super::super::http::{ApiError, Body};
 use super::super::super::json::{table_from_json, table_to_json};
-use crate::node::MessageProperties;
+use crate::protocol::properties::Properties;
+use crate::protocol::table;
 
 /// Messages that are converted to JSON one by one. The JSON values of all messages would need many times more memory
 /// than the messages.
@@ -69,56 +70,48 @@ pub(super) fn body_of(body: &Body) -> Result<Vec<u8>, ApiError> {
 }
 
 /// Converts the properties that are set to JSON. No properties become an empty array, as in RabbitMQ.
-pub(super) fn properties_to_json(properties: &MessageProperties) -> Value {
+pub(super) fn properties_to_json(properties: &Properties<'_>) -> Value {
     let mut out = Map::new();
-    let texts = [
-        ("content_type", &properties.content_type),
-        ("content_encoding", &properties.content_encoding),
-        ("correlation_id", &properties.correlation_id),
-        ("reply_to", &properties.reply_to),
-        ("expiration", &properties.expiration),
-        ("message_id", &properties.message_id),
-        ("type", &properties.kind),
-        ("user_id", &properties.user_id),
-        ("app_id", &properties.app_id),
-        ("cluster_id", &properties.cluster_id),
-    ];
-    for (name, text) in texts {
-        if let Some(text) = text {
-            out.insert(name.to_owned(), Value::from(text.as_str()));
-        }
-    }
     let mut put = |name: &str, value: Option<Value>| {
         if let Some(value) = value {
             out.insert(name.to_owned(), value);
         }
     };
+    for (name, text) in properties.short_strings() {
+        put(name, text.map(|text| String::from_utf8_lossy(text).into()));
+    }
     put("delivery_mode", properties.delivery_mode.map(Value::from));
     put("priority", properties.priority.map(Value::from));
     put("timestamp", properties.timestamp.map(Value::from));
-    put("headers", properties.headers.as_ref().map(table_to_json));
+    let headers = properties.headers.and_then(|raw| table::to_field_table(raw).ok());
+    put("headers", headers.as_ref().map(table_to_json));
     if out.is_empty() { Value::Array(Vec::new()) } else { Value::Object(out) }
 }
 
+/// Returns the encoded headers among message properties.
+pub(super) fn headers_of(properties: &Body) -> Result<Option<Vec<u8>>, ApiError> {
+    let headers =
+        properties.get("headers").map(table_from_json).transpose().map_err(ApiError::bad_request)?;
+    Ok(headers.as_ref().map(table::from_field_table))
+}
+
 /// Parses message properties. Unknown names are ignored.
-pub(super) fn properties_of(body: &Body) -> Result<MessageProperties, ApiError> {
-    let properties = Body(body.object("properties")?);
-    let text = |name: &str| properties.text(name).map(|text| text.map(str::to_owned));
-    let headers = match properties.get("headers") {
-        None => None,
-        Some(headers) => Some(table_from_json(headers).map_err(ApiError::bad_request)?),
-    };
-    Ok(MessageProperties {
+pub(super) fn properties_of<'a>(
+    properties: &'a Body,
+    headers: Option<&'a [u8]>,
+) -> Result<Properties<'a>, ApiError> {
+    let text = |name: &str| properties.text(name).map(|text| text.map(str::as_bytes));
+    Ok(Properties {
         content_type: text("content_type")?,
         content_encoding: text("content_encoding")?,
         headers,
-        delivery_mode: small(&properties, "delivery_mode")?,
-        priority: small(&properties, "priority")?,
+        delivery_mode: small(properties, "delivery_mode")?,
+        priority: small(properties, "priority")?,
         correlation_id: text("correlation_id")?,
         reply_to: text("reply_to")?,
         expiration: text("expiration")?,
         message_id: text("message_id")?,
-        timestamp: number(&properties, "timestamp")?,
+        timestamp: number(properties, "timestamp")?,
         kind: text("type")?,
         user_id: text("user_id")?,
         app_id: text("app_id")?,

@@ -5,7 +5,9 @@ use axum::extract::{Path, State};
 use serde_json::{Value, json};
 
 use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
-use super::payload::{Encoding, JsonMessages, body_of, number, properties_of, properties_to_json};
+use super::payload::{
+    Encoding, JsonMessages, body_of, headers_of, number, properties_of, properties_to_json,
+};
 
 use crate::broker::channel::unacked::Settlement;
 use crate::management::api::common::exchange_name;
@@ -24,13 +26,11 @@ pub(super) async fn publish(
         return Err(ApiError::object_not_found());
     }
     body.require(&["routing_key", "properties", "payload", "payload_encoding"])?;
-    let publication = Publication {
-        vhost,
-        exchange,
-        routing_key: body.text("routing_key")?.unwrap_or_default().to_owned(),
-        properties: properties_of(&body)?,
-        body: body_of(&body)?,
-    };
+    let routing_key = body.text("routing_key")?.unwrap_or_default().to_owned();
+    let fields = Body(body.object("properties")?);
+    let headers = headers_of(&fields)?;
+    let properties = properties_of(&fields, headers.as_deref())?;
+    let publication = Publication { vhost, exchange, routing_key, properties, body: body_of(&body)? };
     let routed = caller.control(&api).messages().publish(&publication).await?;
     Ok(reply::json(&json!({ "routed": routed })))
 }

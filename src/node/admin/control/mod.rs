@@ -26,9 +26,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use cluster::ClusterAdmin;
-pub use messages::{
-    FetchedMessage, GET_BYTES_MAX, MessageProperties, Messages, Publication, VhostSearchResult,
-};
+pub use messages::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
 pub use permissions::Permissions;
 pub use queues::{NO_CONNECTION, QueueSpec};
 pub use statistics::{

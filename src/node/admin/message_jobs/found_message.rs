@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::node::admin::control::MessageProperties;
+use crate::protocol::properties::Properties;
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -47,8 +47,8 @@ impl FoundMessage {
     }
 
     #[must_use]
-    pub fn properties(&self) -> MessageProperties {
-        MessageProperties::from_header(&self.header)
+    pub fn properties(&self) -> Properties<'_> {
+        Properties::parse(&self.header).unwrap_or_default()
     }
 }
 

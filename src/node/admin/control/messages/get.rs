@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{ControlError, MessageProperties, Messages, control_error};
+use super::{ControlError, Messages, control_error};
 use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::delivery_count;
@@ -16,6 +16,7 @@ use crate::node::admin::control::queues::no_queue;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
+use crate::protocol::properties::Properties;
 
 /// Limits of one request, because all fetched messages are held in memory.
 const GET_MESSAGES_MAX: usize = 10_000;
@@ -41,8 +42,8 @@ pub struct FetchedMessage {
 
 impl FetchedMessage {
     #[must_use]
-    pub fn properties(&self) -> MessageProperties {
-        MessageProperties::from_header(&self.header)
+    pub fn properties(&self) -> Properties<'_> {
+        Properties::parse(&self.header).unwrap_or_default()
     }
 }
 

@@ -2,19 +2,16 @@
 //!
 //! - `get`: fetches messages as `basic.get` does
 //! - `jobs`: deletes, moves and copies messages
-//! - `properties`: message properties as typed values
 //! - `search`: browses and searches queues
 
 mod get;
 mod jobs;
-mod properties;
 mod search;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 pub use get::{FetchedMessage, GET_BYTES_MAX};
-pub use properties::MessageProperties;
 pub use search::VhostSearchResult;
 
 use super::queues::no_queue;
@@ -26,16 +23,17 @@ use crate::node::clients::connection::internal_publisher::PublishOutcome;
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Publish;
+use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::reply_code::ReplyCode;
 
 /// A message to publish.
 #[derive(Clone, Debug, Default)]
-pub struct Publication {
+pub struct Publication<'a> {
     pub vhost: String,
     /// Exchange; empty for the default exchange.
     pub exchange: String,
     pub routing_key: String,
-    pub properties: MessageProperties,
+    pub properties: Properties<'a>,
     pub body: Vec<u8>,
 }
 
@@ -56,7 +54,7 @@ impl Messages {
     ///
     /// # Errors
     /// Fails with the error that a client would get, or if a queue rejects the message.
-    pub async fn publish(&self, publication: &Publication) -> Result<bool, ControlError> {
+    pub async fn publish(&self, publication: &Publication<'_>) -> Result<bool, ControlError> {
         let Publication { vhost, exchange, routing_key, properties, body } = publication;
         if exchange.len() > 255 || routing_key.len() > 255 {
             return Err(ControlError::Invalid("a name or routing key is longer than 255 bytes".to_owned()));
@@ -66,7 +64,7 @@ impl Messages {
             let text = format!("message size {} is larger than configured max size {bytes_max}", body.len());
             return Err(control_error(&AmqpError::channel(ReplyCode::PreconditionFailed, text)));
         }
-        let header = properties.to_header(body.len() as u64)?;
+        let header = checked_header(properties, body.len() as u64)?;
         let message = Publish {
             channel: 0,
             exchange: exchange.as_bytes(),
@@ -105,6 +103,16 @@ impl Messages {
             }
         }
     }
+}
+
+/// Encodes a content header, and checks it like that of a client.
+fn checked_header(properties: &Properties<'_>, body_size: u64) -> Result<Vec<u8>, ControlError> {
+    if properties.short_strings().iter().any(|(_, text)| text.is_some_and(|text| text.len() > 255)) {
+        return Err(ControlError::Invalid("a property exceeds the 255 bytes of a short string".to_owned()));
+    }
+    let header = encode_header(body_size, properties);
+    Properties::parse(&header).map_err(|error| ControlError::Invalid(error.to_amqp_error().to_string()))?;
+    Ok(header)
 }
 
 /// Converts an error and keeps its reply code and name, as RabbitMQ's HTTP API does.

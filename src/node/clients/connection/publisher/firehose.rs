@@ -11,7 +11,6 @@ use crate::broker::batch::{self, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::Delivery;
 use crate::broker::topology::RouteQuery;
-use crate::node::admin::control::MessageProperties;
 use crate::node::admin::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
 use crate::protocol::properties::{self, Properties, encode_header};
@@ -149,34 +148,29 @@ fn long_string(bytes: &[u8]) -> AMQPValue {
 
 /// Encodes the properties like RabbitMQ's tracer: numbers with 32 bits, everything else as strings.
 fn properties_table(header: &[u8]) -> FieldTable {
-    let properties = MessageProperties::from_header(header);
+    let properties = Properties::parse(header).unwrap_or_default();
     let mut out = FieldTable::default();
     let mut put = |name: &str, value: Option<AMQPValue>| {
         value.into_iter().for_each(|value| {
             out.insert(name.into(), value);
         });
     };
-    let text = |text: &Option<String>| text.as_ref().map(|text| long_string(text.as_bytes()));
     let number = |number: Option<u64>| {
         number.map(|number| match i32::try_from(number) {
             Ok(number) => AMQPValue::LongInt(number),
             Err(_) => AMQPValue::LongLongInt(i64::try_from(number).unwrap_or(i64::MAX)),
         })
     };
-    put("content_type", text(&properties.content_type));
-    put("content_encoding", text(&properties.content_encoding));
-    put("headers", properties.headers.clone().map(AMQPValue::FieldTable));
+    for (name, text) in properties.short_strings() {
+        put(name, text.map(|text| long_string(String::from_utf8_lossy(text).as_bytes())));
+    }
+    put(
+        "headers",
+        properties.headers.and_then(|raw| table::to_field_table(raw).ok()).map(AMQPValue::FieldTable),
+    );
     put("delivery_mode", number(properties.delivery_mode.map(u64::from)));
     put("priority", number(properties.priority.map(u64::from)));
-    put("correlation_id", text(&properties.correlation_id));
-    put("reply_to", text(&properties.reply_to));
-    put("expiration", text(&properties.expiration));
-    put("message_id", text(&properties.message_id));
     put("timestamp", number(properties.timestamp));
-    put("type", text(&properties.kind));
-    put("user_id", text(&properties.user_id));
-    put("app_id", text(&properties.app_id));
-    put("cluster_id", text(&properties.cluster_id));
     out
 }
 
