@@ -35,9 +35,7 @@ mod upgrade;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use admin::control::{
-    ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, Permissions, QueueSpec,
-};
+pub use admin::control::{ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, QueueSpec};
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
     QueueState,

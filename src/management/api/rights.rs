@@ -6,7 +6,7 @@ use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::rights::Right;
 use crate::broker::topology::Destination;
 use crate::management::http::{Api, ApiError, Caller};
-use crate::node::{ObjectKind, Permissions};
+use crate::node::{Control, ObjectKind};
 
 /// Queue argument with the dead-letter exchange.
 const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
@@ -15,17 +15,17 @@ const ALTERNATE_EXCHANGE: &str = "alternate-exchange";
 
 /// The permissions of one user in one virtual host.
 pub(super) struct Rights<'a> {
-    permissions: Permissions,
+    control: Control,
     vhost: &'a str,
 }
 
 impl<'a> Rights<'a> {
     pub(super) fn new(api: &Api, caller: &Caller, vhost: &'a str) -> Self {
-        Self { permissions: caller.control(api).permissions(), vhost }
+        Self { control: caller.control(api), vhost }
     }
 
     fn check(&self, right: Right, kind: ObjectKind, name: &str) -> Result<(), ApiError> {
-        Ok(self.permissions.authorize(right, kind, self.vhost, name)?)
+        Ok(self.control.authorize(right, kind, self.vhost, name)?)
     }
 
     /// Checks the permission to delete an exchange.
@@ -73,7 +73,7 @@ impl<'a> Rights<'a> {
         };
         self.check(Right::Write, kind, destination.name())?;
         self.check(Right::Read, ObjectKind::Exchange, source)?;
-        Ok(self.permissions.authorize_key(Right::Read, self.vhost, source, key)?)
+        Ok(self.control.authorize_key(Right::Read, self.vhost, source, key)?)
     }
 }
 

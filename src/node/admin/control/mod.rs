@@ -4,8 +4,9 @@
 //! returns.
 //!
 //! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
+//! - `permissions`: checks of the user's permissions
 //! - `policies`: checks and side effects of changes of policies
-//! - `cluster`, `messages`, `permissions`, `statistics`: one handle each, which [`Control`] provides
+//! - `cluster`, `messages`, `statistics`: one handle each, which [`Control`] provides
 
 mod cluster;
 mod messages;
@@ -27,7 +28,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use cluster::ClusterAdmin;
 pub use messages::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
-pub use permissions::Permissions;
 pub use queues::{NO_CONNECTION, QueueSpec};
 pub use statistics::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
@@ -123,13 +123,7 @@ impl Control {
     /// Returns the handle for this user's operations on messages.
     #[must_use]
     pub fn messages(&self) -> Messages {
-        Messages::new(&self.shared, self.permissions())
-    }
-
-    /// Returns the handle for checks of this user's permissions.
-    #[must_use]
-    pub fn permissions(&self) -> Permissions {
-        Permissions::new(&self.shared, &self.identity)
+        Messages::new(self)
     }
 
     /// Locks the declared objects for reading. Declarations wait until the result is dropped, so drop it soon,

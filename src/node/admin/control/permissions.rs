@@ -1,35 +1,17 @@
 //! Permission checks for operators. The rules are those of AMQP clients.
 
-use std::sync::Arc;
-
-use super::ControlError;
+use super::{Control, ControlError};
 use crate::broker::rights::Right;
 use crate::broker::topology::without_line_breaks;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobSpec, MessageSource, QueueName, TransferDestination,
 };
-use crate::node::clients::auth::{self, Identity, ObjectKind, VhostAccess};
-use crate::node::shared::Shared;
+use crate::node::clients::auth::{self, ObjectKind, VhostAccess};
 
 /// Users with this tag can grant themselves all permissions, so they pass the stricter checks.
 const ADMINISTRATOR_TAG: &str = "administrator";
 
-/// Checks the permissions of one user.
-#[derive(Clone)]
-pub struct Permissions {
-    shared: Arc<Shared>,
-    identity: Arc<Identity>,
-}
-
-impl Permissions {
-    pub(super) fn new(shared: &Arc<Shared>, identity: &Arc<Identity>) -> Self {
-        Self { shared: Arc::clone(shared), identity: Arc::clone(identity) }
-    }
-
-    pub(super) fn identity(&self) -> &Identity {
-        &self.identity
-    }
-
+impl Control {
     /// Checks this user's permission for a queue or an exchange, which need not exist.
     ///
     /// # Errors

@@ -63,7 +63,7 @@ impl Messages {
         truncate: Option<usize>,
     ) -> Result<Vec<FetchedMessage>, ControlError> {
         let entry = self.queue_for_messages(vhost, queue)?;
-        self.permissions.authorize(Right::Read, ObjectKind::Queue, vhost, queue)?;
+        self.control.authorize(Right::Read, ObjectKind::Queue, vhost, queue)?;
         entry.check_not_stream("basic.get")?;
         self.get_detached(entry, count, mode, truncate).await
     }

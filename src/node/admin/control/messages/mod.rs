@@ -15,7 +15,7 @@ pub use get::{FetchedMessage, GET_BYTES_MAX};
 pub use search::VhostSearchResult;
 
 use super::queues::no_queue;
-use super::{ControlError, NO_CONNECTION, Permissions};
+use super::{Control, ControlError, NO_CONNECTION};
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
 use crate::node::clients::connection::internal_publisher;
@@ -41,12 +41,12 @@ pub struct Publication<'a> {
 #[derive(Clone)]
 pub struct Messages {
     shared: Arc<Shared>,
-    permissions: Permissions,
+    control: Control,
 }
 
 impl Messages {
-    pub(super) fn new(shared: &Arc<Shared>, permissions: Permissions) -> Self {
-        Self { shared: Arc::clone(shared), permissions }
+    pub(super) fn new(control: &Control) -> Self {
+        Self { shared: Arc::clone(&control.shared), control: control.clone() }
     }
 
     /// Publishes a message on behalf of this user and waits for its confirm, like a mandatory publish.
@@ -76,8 +76,7 @@ impl Messages {
         };
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let outcome =
-            internal_publisher::publish(&self.shared, peer, (vhost, self.permissions.identity()), &message)
-                .await;
+            internal_publisher::publish(&self.shared, peer, (vhost, &self.control.identity), &message).await;
         match outcome.map_err(|error| control_error(&error))? {
             PublishOutcome::Routed => Ok(true),
             PublishOutcome::Unroutable => Ok(false),

@@ -39,7 +39,7 @@ impl Messages {
         name: &QueueName,
         search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        self.permissions.check_source(name, Right::Read)?;
+        self.control.check_source(name, Right::Read)?;
         let entry = self.source_of_messages(name)?;
         self.search_queue(&entry, search).await
     }
@@ -90,8 +90,7 @@ impl Messages {
         queues.sort_by_key(|queue| queue.settings.is_stream());
         queues.retain(|queue| {
             let kind = if queue.delay_queue_of.is_some() { ObjectKind::Exchange } else { ObjectKind::Queue };
-            queue.exclusive.is_none()
-                && self.permissions.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
+            queue.exclusive.is_none() && self.control.authorize(Right::Read, kind, vhost, &queue.name).is_ok()
         });
         queues
     }
