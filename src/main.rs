@@ -148,7 +148,7 @@ async fn serve(
     let (management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));
     let has_users = load_definitions::has_users(definitions.as_ref());
     let starting = async {
-        let starting = Node::start_with(config.clone(), server.salvage, tls.clone(), file_limits, has_users);
+        let starting = Node::start(config.clone(), server.salvage, tls.clone(), file_limits, has_users);
         let mut node = Box::pin(starting).await.map_err(start_error)?;
         node.set_logging(Arc::clone(&logging));
         load_definitions::load(&node, &config, definitions).await?;

@@ -29,7 +29,7 @@ pub(crate) async fn start(dir: &Path) -> Node {
     let mut config = Config::load(None).unwrap();
     config.node.data_dir = dir.to_owned();
     config.listener.bind = "127.0.0.1:0".parse().unwrap();
-    let mut node = Node::start_with(config, false, None, FileLimits::acquire(), false).await.unwrap();
+    let mut node = Node::start(config, false, None, FileLimits::acquire(), false).await.unwrap();
     node.accept_clients().unwrap();
     node
 }

@@ -113,7 +113,7 @@ impl Node {
     /// # Errors
     /// Fails if an address is in use, or the data directory is locked, unreadable, damaged or in a newer
     /// format.
-    pub async fn start_with(
+    pub async fn start(
         mut config: Config,
         salvage: bool,
         tls: Option<Arc<Tls>>,
@@ -174,14 +174,12 @@ impl Node {
         if !is_initial {
             node.wait_for_metadata().await;
         }
-        if is_initial || node.is_up_to_date_creator() {
-            node.is_new = node.is_unconfigured();
-            if is_initial && node.is_new {
+        node.is_new = (is_initial || node.is_up_to_date_creator()) && node.is_unconfigured();
+        if node.is_new {
+            if is_initial {
                 upgrade::raise(&node.shared, versions::NEWEST).await.map_err(StartError::System)?;
             }
-            if node.is_new {
-                node.create_defaults(skip_default_user).await?;
-            }
+            node.create_defaults(skip_default_user).await?;
         }
         node.supervise("upgrade", upgrade::finalize_when_due(Arc::clone(&node.shared)));
         if let Some(tls) = node.tls.clone() {
