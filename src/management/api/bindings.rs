@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::get;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,11 +14,9 @@ use serde_json::Value;
 use super::common::{Table, exchange_name, percent_encode};
 use super::rights::Rights;
 use crate::broker::topology::{BindingEntry, Command, Destination};
-use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, VisibleVhost, reply,
-};
+use crate::management::http::{Api, ApiError, ApiResult, Body, Caller, ListQuery, VisibleVhost, reply};
 use crate::management::json::{table_from_json, table_to_json};
-use crate::node::NO_CONNECTION;
+use crate::node::{Control, NO_CONNECTION};
 
 pub(super) fn routes() -> Router<Api> {
     let all = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}";
@@ -77,9 +75,9 @@ pub(in crate::management) fn properties_key(routing_key: &str, arguments: &Field
 }
 
 /// Returns the selected bindings of a virtual host, starting with those of the default exchange.
-fn bindings(api: &Api, vhost: &Arc<str>, is_selected: impl Fn(&BindingEntry) -> bool) -> Vec<Row> {
-    let queues = api.control.topology().queues(vhost);
-    let declared = api.control.topology().bindings(vhost);
+fn bindings(control: &Control, vhost: &Arc<str>, is_selected: impl Fn(&BindingEntry) -> bool) -> Vec<Row> {
+    let queues = control.topology().queues(vhost);
+    let declared = control.topology().bindings(vhost);
     let default = queues.into_iter().map(|queue| BindingEntry {
         source: "".into(),
         routing_key: queue.name.to_string(),
@@ -90,48 +88,45 @@ fn bindings(api: &Api, vhost: &Arc<str>, is_selected: impl Fn(&BindingEntry) -> 
     all.map(|binding| Row { vhost: Arc::clone(vhost), binding }).collect()
 }
 
-async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts(&api);
-    query.reply(vhosts.iter().flat_map(|vhost| bindings(&api, vhost, |_| true)).collect())
+async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
+    let vhosts = caller.vhosts();
+    query.reply(vhosts.iter().flat_map(|vhost| bindings(&caller.control, vhost, |_| true)).collect())
 }
 
-async fn list(State(api): State<Api>, VisibleVhost(_, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    query.reply(bindings(&api, &vhost.into(), |_| true))
+async fn list(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    query.reply(bindings(&caller.control, &vhost.into(), |_| true))
 }
 
 /// A missing exchange has no bindings. This is not an error, because clients use it to check whether a
 /// binding still exists.
 async fn from_exchange(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, exchange)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_visible(&api, &vhost)?;
+    caller.require_visible(&vhost)?;
     let source = exchange_name(exchange);
-    query.reply(bindings(&api, &vhost.into(), |binding| *binding.source == source))
+    query.reply(bindings(&caller.control, &vhost.into(), |binding| *binding.source == source))
 }
 
 async fn to_exchange(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, exchange)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_visible(&api, &vhost)?;
+    caller.require_visible(&vhost)?;
     let destination = Destination::Exchange(exchange_name(exchange));
-    query.reply(bindings(&api, &vhost.into(), |binding| binding.destination == destination))
+    query.reply(bindings(&caller.control, &vhost.into(), |binding| binding.destination == destination))
 }
 
 async fn to_queue(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, queue)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_visible(&api, &vhost)?;
+    caller.require_visible(&vhost)?;
     let destination = Destination::Queue(queue);
-    query.reply(bindings(&api, &vhost.into(), |binding| binding.destination == destination))
+    query.reply(bindings(&caller.control, &vhost.into(), |binding| binding.destination == destination))
 }
 
 /// Source and destination of bindings, as in a path: virtual host, source, `q` or `e`, destination.
@@ -143,11 +138,10 @@ struct BindingEnds {
 
 impl BindingEnds {
     fn new(
-        api: &Api,
         caller: &Caller,
         (vhost, source, kind, destination): (String, String, String, String),
     ) -> Result<Self, ApiError> {
-        caller.require_access(api, &vhost)?;
+        caller.require_access(&vhost)?;
         let destination = match kind.as_str() {
             "q" => Destination::Queue(destination),
             "e" => Destination::Exchange(exchange_name(destination)),
@@ -160,12 +154,12 @@ impl BindingEnds {
         *binding.source == self.source && binding.destination == self.destination
     }
 
-    fn rows(&self, api: &Api) -> Vec<Row> {
-        bindings(api, &self.vhost.as_str().into(), |binding| self.matches(binding))
+    fn rows(&self, control: &Control) -> Vec<Row> {
+        bindings(control, &self.vhost.as_str().into(), |binding| self.matches(binding))
     }
 
     /// Returns the binding with this key. The key may be percent-encoded once or twice.
-    fn find(&self, api: &Api, key: &str) -> Result<Row, ApiError> {
+    fn find(&self, control: &Control, key: &str) -> Result<Row, ApiError> {
         let has_key = |row: &Row| {
             let BindingEntry { routing_key, arguments, .. } = &row.binding;
             let encoded = properties_key(routing_key, arguments);
@@ -177,27 +171,21 @@ impl BindingEnds {
             };
             encoded == key || unencoded == key
         };
-        self.rows(api).into_iter().find(has_key).ok_or_else(ApiError::object_not_found)
+        self.rows(control).into_iter().find(has_key).ok_or_else(ApiError::object_not_found)
     }
 }
 
 async fn between(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path(ends): Path<(String, String, String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let ends = BindingEnds::new(&api, &caller, ends)?;
-    query.reply(ends.rows(&api))
+    let ends = BindingEnds::new(&caller, ends)?;
+    query.reply(ends.rows(&caller.control))
 }
 
-async fn create(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path(ends): Path<(String, String, String, String)>,
-    body: Body,
-) -> ApiResult {
-    let BindingEnds { vhost, source, destination } = BindingEnds::new(&api, &caller, ends)?;
+async fn create(caller: Caller, Path(ends): Path<(String, String, String, String)>, body: Body) -> ApiResult {
+    let BindingEnds { vhost, source, destination } = BindingEnds::new(&caller, ends)?;
     let routing_key = match body.get("routing_key") {
         None => String::new(),
         Some(Value::String(text)) => text.clone(),
@@ -206,39 +194,38 @@ async fn create(
     };
     let arguments = body.object("arguments")?;
     let arguments = table_from_json(&Value::Object(arguments)).map_err(ApiError::bad_request)?;
-    Rights::new(&api, &caller, &vhost).bind(&source, &destination, &routing_key)?;
+    Rights::new(&caller, &vhost).bind(&source, &destination, &routing_key)?;
     // The key contains escape sequences, so it must be encoded again.
     let key = properties_key(&routing_key, &arguments).replace('%', "%25").replace('+', "%2B");
     let location = format!("{}/{key}", percent_encode(destination.name()));
     let command = Command::Bind { vhost, source, destination, routing_key, arguments, owner: NO_CONNECTION };
-    caller.control(&api).apply(command).await?;
+    caller.control.apply(command).await?;
     Ok(reply::created_at(&location))
 }
 
 async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, source, kind, destination, key)): Path<(String, String, String, String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let ends = BindingEnds::new(&api, &caller, (vhost, source, kind, destination))?;
-    Ok(query.reply_one(&ends.find(&api, &key)?))
+    let ends = BindingEnds::new(&caller, (vhost, source, kind, destination))?;
+    Ok(query.reply_one(&ends.find(&caller.control, &key)?))
 }
 
 async fn delete(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, source, kind, destination, key)): Path<(String, String, String, String, String)>,
 ) -> ApiResult {
-    let ends = BindingEnds::new(&api, &caller, (vhost, source, kind, destination))?;
-    let BindingEntry { source, destination, routing_key, arguments } = ends.find(&api, &key)?.binding;
-    Rights::new(&api, &caller, &ends.vhost).bind(&source, &destination, &routing_key)?;
+    let ends = BindingEnds::new(&caller, (vhost, source, kind, destination))?;
+    let BindingEntry { source, destination, routing_key, arguments } =
+        ends.find(&caller.control, &key)?.binding;
+    Rights::new(&caller, &ends.vhost).bind(&source, &destination, &routing_key)?;
     if source.is_empty() {
         return Err(ApiError::not_authorised("Access refused."));
     }
     let (vhost, source) = (ends.vhost, source.to_string());
     let command =
         Command::Unbind { vhost, source, destination, routing_key, arguments, owner: NO_CONNECTION };
-    caller.control(&api).apply(command).await?;
+    caller.control.apply(command).await?;
     Ok(reply::no_content())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 
@@ -12,9 +12,7 @@ use super::connections;
 use super::consumers::ConsumerRow;
 use super::numbers::Rate;
 use super::numbers::{Histories, MessageStats, time_text};
-use crate::management::http::{
-    Api, ApiError, ApiResult, Caller, ListQuery, Manager, Parameters, VisibleVhost,
-};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, Parameters, VisibleVhost};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ChannelStats, ConnectionDetails, HistoryOf};
 
@@ -95,41 +93,36 @@ pub(super) fn channel_rows(connection: ConnectionInfo, now_ms: u64) -> impl Iter
     })
 }
 
-async fn rows(api: &Api, caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> Vec<Row> {
-    let now_ms = api.control.now_ms();
-    let visible = connections::visible(api, caller, filter).await;
+async fn rows(caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> Vec<Row> {
+    let now_ms = caller.control.now_ms();
+    let visible = connections::visible(caller, filter).await;
     visible.flat_map(|connection| channel_rows(connection, now_ms)).collect()
 }
 
-async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    query.reply(rows(&api, &caller, |_| true).await)
+async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |_| true).await)
 }
 
-async fn list_of_vhost(
-    State(api): State<Api>,
-    VisibleVhost(caller, vhost): VisibleVhost,
-    query: ListQuery,
-) -> ApiResult {
-    query.reply(rows(&api, &caller, |details| details.vhost == vhost).await)
+async fn list_of_vhost(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |details| details.vhost == vhost).await)
 }
 
 async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path(name): Path<String>,
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
     let (connection, _) = name.rsplit_once(" (").ok_or_else(ApiError::object_not_found)?;
-    let connection = connections::find(&api, &caller, connection).await?;
-    let mut rows = channel_rows(connection, api.control.now_ms());
+    let connection = connections::find(&caller, connection).await?;
+    let mut rows = channel_rows(connection, caller.control.now_ms());
     let mut row = rows.find(|row| row.name() == name).ok_or_else(ApiError::object_not_found)?;
-    let consumers = api.control.statistics().consumer_list(None).await.into_iter();
+    let consumers = caller.control.statistics().consumer_list(None).await.into_iter();
     let own_consumers = consumers.filter(|consumer| {
         consumer.details.connection == row.connection.id && consumer.details.channel == row.channel.number
     });
     let history_of = HistoryOf::Channel(row.connection.id, row.channel.number);
-    row.histories = Histories::fetch(&api, history_of, &parameters).await;
+    row.histories = Histories::fetch(&caller.control, history_of, &parameters).await;
     row.consumers = Some(own_consumers.map(ConsumerRow).collect());
     Ok(query.reply_one(&row))
 }

@@ -6,7 +6,7 @@ use axum::routing::{get, post};
 use serde_json::json;
 
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
-use crate::node::AdminRequest;
+use crate::node::{AdminRequest, Control};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -21,44 +21,44 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/cluster/finalize-upgrade", post(finalize_upgrade))
 }
 
-async fn status(State(api): State<Api>, Monitoring(_): Monitoring, parameters: Parameters) -> ApiResult {
-    let status = api.control.cluster().status(parameters.is_set("queues")).await?;
+async fn status(Monitoring(caller): Monitoring, parameters: Parameters) -> ApiResult {
+    let status = caller.control.cluster().status(parameters.is_set("queues")).await?;
     Ok(reply::json(&status))
 }
 
-async fn rebalance(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
-    execute(&api, AdminRequest::Rebalance).await
+async fn rebalance(Administrator(caller): Administrator) -> ApiResult {
+    execute(&caller.control, AdminRequest::Rebalance).await
 }
 
-async fn transfer(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
+async fn transfer(Administrator(caller): Administrator, body: Body) -> ApiResult {
     body.require(&["group", "node"])?;
     let group = body.0["group"].as_u64().and_then(|group| u16::try_from(group).ok());
     let group = group.ok_or_else(|| ApiError::bad_request("group should be a number"))?;
-    execute(&api, AdminRequest::TransferLeadership { group, node: node(&body)? }).await
+    execute(&caller.control, AdminRequest::TransferLeadership { group, node: node(&body)? }).await
 }
 
-async fn drain(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
+async fn drain(Administrator(caller): Administrator, body: Body) -> ApiResult {
     let on = body.get("on").is_none() || body.boolean("on")?;
     let node = body.text("node")?.map(str::to_owned);
-    execute(&api, AdminRequest::Drain { node, on }).await
+    execute(&caller.control, AdminRequest::Drain { node, on }).await
 }
 
-async fn leave(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
+async fn leave(State(api): State<Api>, _: Administrator, body: Body) -> ApiResult {
     let node = body.text("node")?.unwrap_or(&api.config.node.name).to_owned();
-    execute(&api, AdminRequest::Leave { node, force: body.boolean("force")? }).await
+    execute(&api.control, AdminRequest::Leave { node, force: body.boolean("force")? }).await
 }
 
-async fn forget(State(api): State<Api>, Administrator(_): Administrator, body: Body) -> ApiResult {
+async fn forget(Administrator(caller): Administrator, body: Body) -> ApiResult {
     body.require(&["node"])?;
-    execute(&api, AdminRequest::Forget { node: node(&body)? }).await
+    execute(&caller.control, AdminRequest::Forget { node: node(&body)? }).await
 }
 
-async fn continue_alone(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
-    execute(&api, AdminRequest::ContinueAlone).await
+async fn continue_alone(Administrator(caller): Administrator) -> ApiResult {
+    execute(&caller.control, AdminRequest::ContinueAlone).await
 }
 
-async fn finalize_upgrade(State(api): State<Api>, Administrator(_): Administrator) -> ApiResult {
-    execute(&api, AdminRequest::FinalizeUpgrade).await
+async fn finalize_upgrade(Administrator(caller): Administrator) -> ApiResult {
+    execute(&caller.control, AdminRequest::FinalizeUpgrade).await
 }
 
 fn node(body: &Body) -> Result<String, ApiError> {
@@ -66,7 +66,7 @@ fn node(body: &Body) -> Result<String, ApiError> {
     name.ok_or_else(|| ApiError::bad_request("node should be a string"))
 }
 
-async fn execute(api: &Api, request: AdminRequest) -> ApiResult {
-    let message = api.control.cluster().run(request).await?;
+async fn execute(control: &Control, request: AdminRequest) -> ApiResult {
+    let message = control.cluster().run(request).await?;
     Ok(reply::json(&json!({"message": message})))
 }

@@ -1,7 +1,7 @@
 //! Connections: list, show and close.
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::get;
 use hyper::HeaderMap;
 use serde::{Serialize, Serializer};
@@ -10,9 +10,7 @@ use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};
 use super::numbers::Rate;
 use super::numbers::{Histories, rounded};
-use crate::management::http::{
-    Api, ApiError, ApiResult, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
-};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, Parameters, VisibleVhost, reply};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ConnectionDetails, HistoryOf, TlsDetails};
 
@@ -90,43 +88,33 @@ fn is_visible(caller: &Caller, details: &ConnectionDetails) -> bool {
 
 /// Returns the selected connections that are visible to the user.
 pub(super) async fn visible(
-    api: &Api,
     caller: &Caller,
     filter: impl Fn(&ConnectionDetails) -> bool,
 ) -> impl Iterator<Item = ConnectionInfo> {
-    let all = api.control.statistics().connection_list().await.into_iter();
+    let all = caller.control.statistics().connection_list().await.into_iter();
     all.filter(move |connection| is_visible(caller, &connection.details) && filter(&connection.details))
 }
 
-async fn rows(api: &Api, caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> Vec<Row> {
+async fn rows(caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> Vec<Row> {
     let row = |connection| Row { connection, histories: Histories::default() };
-    visible(api, caller, filter).await.map(row).collect()
+    visible(caller, filter).await.map(row).collect()
 }
 
-async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    query.reply(rows(&api, &caller, |_| true).await)
+async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |_| true).await)
 }
 
-async fn list_of_vhost(
-    State(api): State<Api>,
-    VisibleVhost(caller, vhost): VisibleVhost,
-    query: ListQuery,
-) -> ApiResult {
-    query.reply(rows(&api, &caller, |details| details.vhost == vhost).await)
+async fn list_of_vhost(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |details| details.vhost == vhost).await)
 }
 
-async fn list_of_user(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path(user): Path<String>,
-    query: ListQuery,
-) -> ApiResult {
-    query.reply(rows(&api, &caller, |details| details.user == user).await)
+async fn list_of_user(caller: Caller, Path(user): Path<String>, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |details| details.user == user).await)
 }
 
-pub(super) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<ConnectionInfo, ApiError> {
+pub(super) async fn find(caller: &Caller, name: &str) -> Result<ConnectionInfo, ApiError> {
     let connection =
-        api.control.statistics().connection_detail(name).await.ok_or_else(ApiError::object_not_found)?;
+        caller.control.statistics().connection_detail(name).await.ok_or_else(ApiError::object_not_found)?;
     if is_visible(caller, &connection.details) {
         return Ok(connection);
     }
@@ -134,65 +122,49 @@ pub(super) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Conne
 }
 
 async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path(name): Path<String>,
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let connection = find(&api, &caller, &name).await?;
-    let histories = Histories::fetch(&api, HistoryOf::Connection(connection.details.id), &parameters).await;
+    let connection = find(&caller, &name).await?;
+    let histories =
+        Histories::fetch(&caller.control, HistoryOf::Connection(connection.details.id), &parameters).await;
     Ok(query.reply_one(&Row { connection, histories }))
 }
 
-async fn channels(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path(name): Path<String>,
-    query: ListQuery,
-) -> ApiResult {
-    let connection = find(&api, &caller, &name).await?;
-    query.reply(channel_rows(connection, api.control.now_ms()).collect())
+async fn channels(caller: Caller, Path(name): Path<String>, query: ListQuery) -> ApiResult {
+    let connection = find(&caller, &name).await?;
+    query.reply(channel_rows(connection, caller.control.now_ms()).collect())
 }
 
 /// Sessions exist only for AMQP 1.0 connections.
-async fn sessions(State(api): State<Api>, Manager(caller): Manager, Path(name): Path<String>) -> ApiResult {
-    find(&api, &caller, &name).await?;
+async fn sessions(caller: Caller, Path(name): Path<String>) -> ApiResult {
+    find(&caller, &name).await?;
     Err(ApiError::bad_request("connection does not use AMQP 1.0"))
 }
 
-async fn close(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path(name): Path<String>,
-    headers: HeaderMap,
-) -> ApiResult {
-    let connection = find(&api, &caller, &name).await?;
-    close_one(&api, &caller, &connection.details, &headers).await?;
+async fn close(caller: Caller, Path(name): Path<String>, headers: HeaderMap) -> ApiResult {
+    let connection = find(&caller, &name).await?;
+    close_one(&caller, &connection.details, &headers).await?;
     Ok(reply::no_content())
 }
 
-async fn close_of_user(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path(user): Path<String>,
-    headers: HeaderMap,
-) -> ApiResult {
-    for row in rows(&api, &caller, |details| details.user == user).await {
-        close_one(&api, &caller, &row.connection.details, &headers).await?;
+async fn close_of_user(caller: Caller, Path(user): Path<String>, headers: HeaderMap) -> ApiResult {
+    for row in rows(&caller, |details| details.user == user).await {
+        close_one(&caller, &row.connection.details, &headers).await?;
     }
     Ok(reply::no_content())
 }
 
 /// Closes a connection. Only administrators may close connections of other users.
 async fn close_one(
-    api: &Api,
     caller: &Caller,
     details: &ConnectionDetails,
     headers: &HeaderMap,
 ) -> Result<(), ApiError> {
     caller.require_user(&details.user)?;
     let reason = headers.get("x-reason").and_then(|reason| reason.to_str().ok()).unwrap_or(REASON);
-    let existed = api.control.statistics().close_connection(details.id, reason).await;
+    let existed = caller.control.statistics().close_connection(details.id, reason).await;
     if existed { Ok(()) } else { Err(ApiError::object_not_found()) }
 }

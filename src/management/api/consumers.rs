@@ -1,12 +1,11 @@
 //! Consumers.
 
 use axum::Router;
-use axum::extract::State;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 
 use super::common::Table;
-use crate::management::http::{Api, ApiResult, ListQuery, Manager, VisibleVhost};
+use crate::management::http::{Api, ApiResult, Caller, ListQuery, VisibleVhost};
 use crate::node::ConsumerInfo;
 
 pub(super) fn routes() -> Router<Api> {
@@ -75,14 +74,14 @@ impl Serialize for ConsumerRow {
     }
 }
 
-async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts(&api);
-    let mut all = api.control.statistics().consumer_list(None).await;
+async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
+    let vhosts = caller.vhosts();
+    let mut all = caller.control.statistics().consumer_list(None).await;
     all.retain(|consumer| vhosts.iter().any(|vhost| **vhost == *consumer.details.vhost));
     query.reply(all.into_iter().map(ConsumerRow).collect())
 }
 
-async fn list(State(api): State<Api>, VisibleVhost(_, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    let all = api.control.statistics().consumer_list(Some(&vhost)).await;
+async fn list(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    let all = caller.control.statistics().consumer_list(Some(&vhost)).await;
     query.reply(all.into_iter().map(ConsumerRow).collect())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -16,11 +16,11 @@ use super::rights::Rights;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::{Command, ExchangeEntry};
 use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, Parameters, VisibleVhost, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::statistics::{ExchangeStats, HistoryOf};
-use crate::node::{MessageSource, QueueName};
+use crate::node::{Control, MessageSource, QueueName};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -117,8 +117,8 @@ impl ExchangeMessageStats {
 /// Statistics by virtual host and exchange name.
 type StatsByExchange = HashMap<(String, String), ExchangeMessageStats>;
 
-async fn fetch_stats(api: &Api) -> StatsByExchange {
-    let all = api.control.statistics().exchange_stats().await;
+async fn fetch_stats(control: &Control) -> StatsByExchange {
+    let all = control.statistics().exchange_stats().await;
     all.into_iter()
         .map(|stats| {
             let message_stats = ExchangeMessageStats::of(&stats);
@@ -147,56 +147,58 @@ impl Serialize for Row {
     }
 }
 
-fn rows(api: &Api, vhost: &Arc<str>, all_stats: &mut StatsByExchange) -> Vec<Row> {
+fn rows(control: &Control, vhost: &Arc<str>, all_stats: &mut StatsByExchange) -> Vec<Row> {
     let mut rows = vec![Row::default_exchange(vhost)];
-    rows.extend(api.control.topology().exchanges(vhost).into_iter().map(|entry| Row::new(vhost, entry)));
+    rows.extend(control.topology().exchanges(vhost).into_iter().map(|entry| Row::new(vhost, entry)));
     rows.into_iter().map(|row| row.with_stats(all_stats)).collect()
 }
 
-async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts(&api);
-    let mut all_stats = fetch_stats(&api).await;
-    query.reply(vhosts.iter().flat_map(|vhost| rows(&api, vhost, &mut all_stats)).collect())
+async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
+    let vhosts = caller.vhosts();
+    let mut all_stats = fetch_stats(&caller.control).await;
+    query.reply(vhosts.iter().flat_map(|vhost| rows(&caller.control, vhost, &mut all_stats)).collect())
 }
 
-async fn list(State(api): State<Api>, VisibleVhost(_, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    let mut all_stats = fetch_stats(&api).await;
-    query.reply(rows(&api, &vhost.into(), &mut all_stats))
+async fn list(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    let mut all_stats = fetch_stats(&caller.control).await;
+    query.reply(rows(&caller.control, &vhost.into(), &mut all_stats))
 }
 
-fn find(api: &Api, vhost: &str, name: &str) -> Result<Row, ApiError> {
+fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {
     let vhost = vhost.into();
     if name.is_empty() {
         return Ok(Row::default_exchange(&vhost));
     }
-    let row = api.control.topology().exchange(&vhost, name).map(|entry| Row::new(&vhost, entry));
+    let row = control.topology().exchange(&vhost, name).map(|entry| Row::new(&vhost, entry));
     row.ok_or_else(ApiError::object_not_found)
 }
 
 async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_visible(&api, &vhost)?;
+    caller.require_visible(&vhost)?;
     let name = exchange_name(name);
-    let row = find(&api, &vhost, &name)?.with_stats(&mut fetch_stats(&api).await);
-    let histories =
-        Histories::fetch(&api, HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() }, &parameters)
-            .await;
+    let row = find(&caller.control, &vhost, &name)?.with_stats(&mut fetch_stats(&caller.control).await);
+    let histories = Histories::fetch(
+        &caller.control,
+        HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() },
+        &parameters,
+    )
+    .await;
     let stats = row.stats.map(|stats| stats.with(&histories));
     let mut shown = json!(Row { is_detail: true, stats, ..row });
-    add_waiting_messages(&api, &vhost, &name, &mut shown).await;
+    add_waiting_messages(&caller.control, &vhost, &name, &mut shown).await;
     Ok(query.reply_one(&shown))
 }
 
 /// Adds the numbers of delayed messages and half messages, if their leaders respond.
-async fn add_waiting_messages(api: &Api, vhost: &str, name: &str, shown: &mut Value) {
+async fn add_waiting_messages(control: &Control, vhost: &str, name: &str, shown: &mut Value) {
     let fetch = |source| async move {
         let name = QueueName { vhost: vhost.to_owned(), queue: name.to_owned(), source };
-        match api.control.messages().operate(name, None, Operation::Statistics).await {
+        match control.messages().operate(name, None, Operation::Statistics).await {
             Ok(OperationResult::Statistics(stats)) => stats.waiting,
             _ => None,
         }
@@ -206,11 +208,11 @@ async fn add_waiting_messages(api: &Api, vhost: &str, name: &str, shown: &mut Va
         shown["next_deliver_at_ms"] = json!(delayed.next_due_at_ms);
     }
     if let Some(halves) = fetch(MessageSource::Transactions).await {
-        let check_queue = api.control.topology().exchange(vhost, name).and_then(|exchange| {
+        let check_queue = control.topology().exchange(vhost, name).and_then(|exchange| {
             exchange.half_queue.as_ref()?.settings.features().transactions.as_ref()?.check_queue.clone()
         });
         let exists =
-            check_queue.as_ref().is_some_and(|queue| api.control.topology().queue(vhost, queue).is_some());
+            check_queue.as_ref().is_some_and(|queue| control.topology().queue(vhost, queue).is_some());
         shown["transactions"] = json!({
             "pending": halves.pending,
             "in_doubt": halves.in_doubt,
@@ -222,43 +224,37 @@ async fn add_waiting_messages(api: &Api, vhost: &str, name: &str, shown: &mut Va
 }
 
 /// Checks that the virtual host exists and that the user has access to it.
-pub(super) fn require_vhost(api: &Api, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
-    if !api.control.topology().has_vhost(vhost) {
+pub(super) fn require_vhost(caller: &Caller, vhost: &str) -> Result<(), ApiError> {
+    if !caller.control.topology().has_vhost(vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
-    caller.require_access(api, vhost)
+    caller.require_access(vhost)
 }
 
-async fn declare(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path((vhost, name)): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    require_vhost(&api, &caller, &vhost)?;
+async fn declare(caller: Caller, Path((vhost, name)): Path<(String, String)>, body: Body) -> ApiResult {
+    require_vhost(&caller, &vhost)?;
     let name = exchange_name(name);
     let arguments = Value::Object(body.object("arguments")?);
     let kind = body.text("type")?.unwrap_or("direct").to_owned();
     let (durable, auto_delete) = (body.boolean("durable")?, body.boolean("auto_delete")?);
     let (internal, passive) = (body.boolean("internal")?, false);
     let arguments = table_from_json(&arguments).map_err(ApiError::bad_request)?;
-    Rights::new(&api, &caller, &vhost).declare_exchange(&name, &arguments)?;
+    Rights::new(&caller, &vhost).declare_exchange(&name, &arguments)?;
     let command =
         Command::DeclareExchange { vhost, name, kind, passive, durable, auto_delete, internal, arguments };
-    Ok(reply::put(caller.control(&api).apply(command).await?))
+    Ok(reply::put(caller.control.apply(command).await?))
 }
 
 async fn delete(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
     parameters: Parameters,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
+    caller.require_access(&vhost)?;
     let name = exchange_name(name);
-    find(&api, &vhost, &name)?;
-    Rights::new(&api, &caller, &vhost).configure_exchange(&name)?;
+    find(&caller.control, &vhost, &name)?;
+    Rights::new(&caller, &vhost).configure_exchange(&name)?;
     let if_unused = parameters.is_set("if-unused");
-    caller.control(&api).apply(Command::DeleteExchange { vhost, name, if_unused }).await?;
+    caller.control.apply(Command::DeleteExchange { vhost, name, if_unused }).await?;
     Ok(reply::no_content())
 }

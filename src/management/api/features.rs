@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Manager, Monitoring, reply};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Caller, Monitoring, reply};
 
 /// Lists that are always empty, because Warren has no federation, streams or traces.
 const EMPTY: [&str; 13] = [
@@ -54,7 +54,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/reset/{node}", delete(reset_node))
 }
 
-async fn empty_list(Manager(_): Manager) -> Response {
+async fn empty_list(_: Caller) -> Response {
     reply::json(&json!([]))
 }
 
@@ -68,7 +68,7 @@ struct Flag {
     provided_by: &'static str,
 }
 
-async fn flags(Manager(_): Manager) -> Response {
+async fn flags(_: Caller) -> Response {
     let flag = |(name, desc)| Flag {
         name,
         desc,
@@ -80,7 +80,7 @@ async fn flags(Manager(_): Manager) -> Response {
     reply::json(&FLAGS.map(flag))
 }
 
-async fn enable(Administrator(_): Administrator, Path(name): Path<String>) -> ApiResult {
+async fn enable(_: Administrator, Path(name): Path<String>) -> ApiResult {
     if name == "all" || FLAGS.iter().any(|(flag, _)| *flag == name) {
         return Ok(reply::no_content());
     }
@@ -88,19 +88,15 @@ async fn enable(Administrator(_): Administrator, Path(name): Path<String>) -> Ap
 }
 
 /// Leaders are always balanced automatically.
-async fn rebalance(Administrator(_): Administrator) -> Response {
+async fn rebalance(_: Administrator) -> Response {
     reply::no_content()
 }
 
 /// RabbitMQ can reset its statistics. Warren's are counters, which clients compare over time, so they stay.
-async fn reset(Administrator(_): Administrator) -> Response {
+async fn reset(_: Administrator) -> Response {
     reply::no_content()
 }
 
-async fn reset_node(
-    State(api): State<Api>,
-    Monitoring(_): Monitoring,
-    Path(node): Path<String>,
-) -> ApiResult {
+async fn reset_node(State(api): State<Api>, _: Monitoring, Path(node): Path<String>) -> ApiResult {
     if node == api.config.node.name { Ok(reply::no_content()) } else { Err(ApiError::object_not_found()) }
 }

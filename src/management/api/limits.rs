@@ -1,7 +1,7 @@
 //! Limits of virtual hosts and users.
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::{get, put};
 use serde_json::{Map, Value, json};
 
@@ -9,8 +9,9 @@ use super::policies::invalid;
 use super::vhosts;
 use crate::broker::topology::{Command, User, UserLimits, VhostLimits};
 use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, ListQuery, Manager, VisibleVhost, reply,
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, VisibleVhost, reply,
 };
+use crate::node::Control;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -36,94 +37,82 @@ fn row(kind: &str, name: &str, limits: Limits) -> Option<Value> {
     (!value.is_empty()).then(|| json!({kind: name, "value": value}))
 }
 
-async fn list_vhost_limits(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let visible = vhosts::visible_settings(&api, &caller).into_iter();
+async fn list_vhost_limits(caller: Caller, query: ListQuery) -> ApiResult {
+    let visible = vhosts::visible_settings(&caller).into_iter();
     let rows = visible.filter_map(|(name, settings)| row("vhost", &name, settings.limits.named()));
     query.reply(rows.collect::<Vec<_>>())
 }
 
-async fn show_vhost_limits(
-    State(api): State<Api>,
-    VisibleVhost(_, vhost): VisibleVhost,
-    query: ListQuery,
-) -> ApiResult {
-    let limits = vhosts::settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
+async fn show_vhost_limits(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    let limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
     query.reply(row("vhost", &vhost, limits.named()).into_iter().collect::<Vec<_>>())
 }
 
 async fn set_vhost_limit(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    let Some(settings) = vhosts::settings(&api, &vhost) else {
+    let Some(settings) = vhosts::settings(&caller.control, &vhost) else {
         return Err(ApiError::not_found("vhost_not_found"));
     };
     let mut limits = settings.limits;
     *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
-    caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
+    caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     Ok(reply::no_content())
 }
 
 async fn clear_vhost_limit(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
-    let mut limits = vhosts::settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
+    let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
     if let Some(limit) = vhost_limit(&mut limits, &name) {
         *limit = None;
-        caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
+        caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     }
     Ok(reply::no_content())
 }
 
-fn limits_of(api: &Api, user: &str) -> Option<UserLimits> {
-    api.control.topology().user(user).map(|user| user.limits)
+fn limits_of(control: &Control, user: &str) -> Option<UserLimits> {
+    control.topology().user(user).map(|user| user.limits)
 }
 
-async fn list_user_limits(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
-    query: ListQuery,
-) -> ApiResult {
+async fn list_user_limits(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
     let row = |user: &User| row("user", &user.name, user.limits.named());
-    let rows: Vec<_> = api.control.topology().users().into_iter().filter_map(row).collect();
+    let rows: Vec<_> = caller.control.topology().users().into_iter().filter_map(row).collect();
     query.reply(rows)
 }
 
 async fn show_user_limits(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
+    Administrator(caller): Administrator,
     Path(user): Path<String>,
     query: ListQuery,
 ) -> ApiResult {
-    let limits = limits_of(&api, &user).ok_or_else(ApiError::object_not_found)?;
+    let limits = limits_of(&caller.control, &user).ok_or_else(ApiError::object_not_found)?;
     query.reply(row("user", &user, limits.named()).into_iter().collect::<Vec<_>>())
 }
 
 async fn set_user_limit(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((user, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    let mut limits = limits_of(&api, &user).ok_or_else(|| ApiError::not_found("user_not_found"))?;
+    let mut limits =
+        limits_of(&caller.control, &user).ok_or_else(|| ApiError::not_found("user_not_found"))?;
     *user_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
-    caller.control(&api).apply(Command::SetUserLimits { name: user, limits }).await?;
+    caller.control.apply(Command::SetUserLimits { name: user, limits }).await?;
     Ok(reply::no_content())
 }
 
 async fn clear_user_limit(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((user, name)): Path<(String, String)>,
 ) -> ApiResult {
-    let mut limits = limits_of(&api, &user).ok_or_else(ApiError::object_not_found)?;
+    let mut limits = limits_of(&caller.control, &user).ok_or_else(ApiError::object_not_found)?;
     if let Some(limit) = user_limit(&mut limits, &name) {
         *limit = None;
-        caller.control(&api).apply(Command::SetUserLimits { name: user, limits }).await?;
+        caller.control.apply(Command::SetUserLimits { name: user, limits }).await?;
     }
     Ok(reply::no_content())
 }

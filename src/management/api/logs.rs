@@ -14,13 +14,13 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 /// Only administrators may read the log, because it names users and objects of all vhosts.
-async fn lines(State(api): State<Api>, Administrator(_): Administrator, parameters: Parameters) -> ApiResult {
+async fn lines(State(api): State<Api>, _: Administrator, parameters: Parameters) -> ApiResult {
     let after = parameters.get("after").map_or(Ok(0), str::parse);
     let after = after.map_err(|_| ApiError::bad_request("after should be the ID of a line"))?;
     Ok(reply::json(&json!({"node": api.config.node.name, "lines": logging(&api)?.output.lines_after(after)})))
 }
 
-async fn show(State(api): State<Api>, Monitoring(_): Monitoring) -> ApiResult {
+async fn show(State(api): State<Api>, _: Monitoring) -> ApiResult {
     Ok(response(&api, logging(&api)?))
 }
 

@@ -11,6 +11,7 @@ use super::overview::{contexts, exchange_types, with_rates};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, ListQuery, Monitoring, Parameters, reply,
 };
+use crate::node::Control;
 use crate::node::statistics::{HistoryOf, NodeStats};
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
@@ -76,7 +77,7 @@ fn row(api: &Api, node: &NodeStats, is_drained: bool, histories: &Histories) -> 
             {"name": "rabbit", "description": "RabbitMQ", "version": COMPATIBLE_VERSION},
             {"name": "warren", "description": "Warren", "version": node.version},
         ],
-        "contexts": contexts(api, &node.name),
+        "contexts": contexts(&api.control, &node.name),
         "log_files": ["<stderr>"],
         "db_dir": api.config.node.data_dir.display().to_string(),
         "config_files": [],
@@ -141,18 +142,13 @@ fn average_ms(us: u64, count: u64) -> f64 {
     if count == 0 { 0.0 } else { us as f64 / count as f64 / 1000.0 }
 }
 
-async fn list(
-    State(api): State<Api>,
-    Monitoring(_): Monitoring,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
+async fn list(State(api): State<Api>, _: Monitoring, parameters: Parameters, query: ListQuery) -> ApiResult {
     query.reply(rows(&api, &parameters).await)
 }
 
 async fn show(
     State(api): State<Api>,
-    Monitoring(_): Monitoring,
+    _: Monitoring,
     Path(name): Path<String>,
     parameters: Parameters,
     query: ListQuery,
@@ -162,8 +158,8 @@ async fn show(
 }
 
 /// Returns the memory use of a node: queues and the rest.
-async fn memory_parts(api: &Api, name: &str) -> Result<[(&'static str, u64); 4], ApiError> {
-    let nodes = api.control.statistics().node_list().await.value;
+async fn memory_parts(control: &Control, name: &str) -> Result<[(&'static str, u64); 4], ApiError> {
+    let nodes = control.statistics().node_list().await.value;
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
     let (classic, quorum) =
         (node.classic.in_memory_bytes, node.quorum.in_memory_bytes + node.stream.in_memory_bytes);
@@ -202,8 +198,8 @@ const UNUSED_MEMORY_PARTS: [&str; 22] = [
     "atom",
 ];
 
-async fn memory(State(api): State<Api>, Monitoring(_): Monitoring, Path(name): Path<String>) -> ApiResult {
-    let [(_, total), parts @ ..] = memory_parts(&api, &name).await?;
+async fn memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> ApiResult {
+    let [(_, total), parts @ ..] = memory_parts(&caller.control, &name).await?;
     let mut memory: Map<_, _> =
         UNUSED_MEMORY_PARTS.iter().map(|part| ((*part).to_owned(), Value::from(0))).collect();
     memory.extend(parts.map(|(part, bytes)| (part.to_owned(), Value::from(bytes))));
@@ -214,12 +210,8 @@ async fn memory(State(api): State<Api>, Monitoring(_): Monitoring, Path(name): P
     Ok(reply::json(&json!({"memory": memory})))
 }
 
-async fn relative_memory(
-    State(api): State<Api>,
-    Monitoring(_): Monitoring,
-    Path(name): Path<String>,
-) -> ApiResult {
-    let [(_, total), parts @ ..] = memory_parts(&api, &name).await?;
+async fn relative_memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> ApiResult {
+    let [(_, total), parts @ ..] = memory_parts(&caller.control, &name).await?;
     let mut memory: Map<_, _> =
         UNUSED_MEMORY_PARTS.iter().map(|part| ((*part).to_owned(), Value::from(0))).collect();
     let percent = |bytes: u64| bytes * 100 / total.max(1);
@@ -229,6 +221,6 @@ async fn relative_memory(
 }
 
 /// Returns the effective settings without secrets in the format of the configuration file.
-async fn configuration(State(api): State<Api>, Administrator(_): Administrator) -> Response {
+async fn configuration(State(api): State<Api>, _: Administrator) -> Response {
     api.effective.load().to_toml().into_response()
 }

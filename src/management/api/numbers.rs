@@ -4,7 +4,8 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
 use crate::broker::counts::MessageCounts;
-use crate::management::http::{Api, Parameters};
+use crate::management::http::Parameters;
+use crate::node::Control;
 use crate::node::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
 
 const COUNT: usize = MessageCounts::COUNT;
@@ -67,10 +68,10 @@ pub(super) struct Histories(pub(super) Vec<(String, MetricDetails)>);
 
 impl Histories {
     /// Fetches the histories of an object from all nodes, if the request asks for them.
-    pub(super) async fn fetch(api: &Api, of: HistoryOf, parameters: &Parameters) -> Self {
+    pub(super) async fn fetch(control: &Control, of: HistoryOf, parameters: &Parameters) -> Self {
         let mut sum = Self::default();
         if let Some(spans) = spans(parameters) {
-            for (_, series) in api.control.statistics().histories(of, spans).await {
+            for (_, series) in control.statistics().histories(of, spans).await {
                 sum.add(Self(series.0));
             }
         }

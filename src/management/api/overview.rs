@@ -1,7 +1,6 @@
 //! The overview of the cluster.
 
 use axum::Router;
-use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
@@ -13,9 +12,9 @@ use super::numbers::{Histories, MessageStats, Rate};
 use super::parameters::cluster_tags;
 use super::vhosts::fetch_visible_totals;
 use crate::broker::counts::MessageCounts;
-use crate::management::http::{Api, Caller, ListQuery, Manager, Parameters, reply};
-use crate::node::Overview;
+use crate::management::http::{Api, Caller, ListQuery, Parameters, reply};
 use crate::node::statistics::{Churn, HistoryOf, NodeStats};
+use crate::node::{Control, Overview};
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
 const EXCHANGE_TYPES: [(&str, &str); 11] = [
@@ -37,7 +36,7 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 struct Row {
-    api: Api,
+    control: Control,
     overview: Overview,
     histories: Histories,
     totals: Totals,
@@ -46,7 +45,7 @@ struct Row {
 
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { api, overview, histories, totals, is_monitoring } = self;
+        let Self { control, overview, histories, totals, is_monitoring } = self;
         let (message_stats, queue_totals, object_totals) = totals;
         let ages_s = [60, 3600, 28800];
         let retention = json!({"global": ages_s, "basic": ages_s, "detailed": ages_s});
@@ -59,8 +58,8 @@ impl Serialize for Row {
         object.field("product_version", env!("CARGO_PKG_VERSION"))?;
         object.field("product_name", "Warren")?;
         object.field("rabbitmq_version", COMPATIBLE_VERSION)?;
-        object.field("cluster_name", api.control.cluster_name())?;
-        object.field("cluster_tags", cluster_tags(api))?;
+        object.field("cluster_name", control.cluster_name())?;
+        object.field("cluster_tags", cluster_tags(control))?;
         object.field("erlang_version", "")?;
         object.field("erlang_full_version", "")?;
         object.field("release_series_support_status", "supported")?;
@@ -72,8 +71,8 @@ impl Serialize for Row {
         object.field("object_totals", object_totals)?;
         object.field("statistics_db_event_queue", 0)?;
         object.field("node", &overview.node)?;
-        object.optional("listeners", is_monitoring.then(|| listeners(api, &overview.node)))?;
-        object.optional("contexts", is_monitoring.then(|| contexts(api, &overview.node)))?;
+        object.optional("listeners", is_monitoring.then(|| listeners(control, &overview.node)))?;
+        object.optional("contexts", is_monitoring.then(|| contexts(control, &overview.node)))?;
         object.end()
     }
 }
@@ -95,18 +94,13 @@ pub(super) fn exchange_types() -> Value {
         .collect()
 }
 
-async fn overview(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    parameters: Parameters,
-    query: ListQuery,
-) -> Response {
-    let overview = api.control.statistics().overview().await;
-    let histories = Histories::fetch(&api, HistoryOf::Node, &parameters).await;
+async fn overview(caller: Caller, parameters: Parameters, query: ListQuery) -> Response {
+    let overview = caller.control.statistics().overview().await;
+    let histories = Histories::fetch(&caller.control, HistoryOf::Node, &parameters).await;
     let is_monitoring = caller.is_monitoring();
     let totals =
-        if is_monitoring { all_totals(&overview, &histories) } else { visible_totals(&api, &caller).await };
-    query.reply_one(&Row { api, overview, histories, totals, is_monitoring })
+        if is_monitoring { all_totals(&overview, &histories) } else { visible_totals(&caller).await };
+    query.reply_one(&Row { control: caller.control, overview, histories, totals, is_monitoring })
 }
 
 type Totals = (MessageStats, Map<String, Value>, ObjectTotals);
@@ -129,20 +123,23 @@ fn all_totals(overview: &Overview, histories: &Histories) -> Totals {
 }
 
 /// Returns the totals of the virtual hosts and connections that the user can see. They have no histories.
-async fn visible_totals(api: &Api, caller: &Caller) -> Totals {
-    let totals = fetch_visible_totals(api, caller).await;
+async fn visible_totals(caller: &Caller) -> Totals {
+    let totals = fetch_visible_totals(caller).await;
     let (mut connections, mut channels) = (0, 0);
-    for connection in connections::visible(api, caller, |_| true).await {
+    for connection in connections::visible(caller, |_| true).await {
         connections += 1;
         channels += connection.stats.channels.len() as u64;
     }
-    let vhosts = caller.vhosts(api);
+    let vhosts = caller.vhosts();
     let object_totals = ObjectTotals {
         channels,
         connections,
         consumers: totals.consumers,
         // The default exchange has no entry.
-        exchanges: vhosts.iter().map(|vhost| api.control.topology().exchanges(vhost).len() as u64 + 1).sum(),
+        exchanges: vhosts
+            .iter()
+            .map(|vhost| caller.control.topology().exchanges(vhost).len() as u64 + 1)
+            .sum(),
         queues: totals.queues,
     };
     let histories = Histories::default();
@@ -196,7 +193,7 @@ pub(super) fn with_rates(counts: &[(&str, u64)], histories: &Histories) -> Map<S
 }
 
 /// Returns the listeners of this node.
-pub(super) fn listeners(api: &Api, node: &str) -> Vec<Value> {
+pub(super) fn listeners(control: &Control, node: &str) -> Vec<Value> {
     let listener = |protocol: &str, address: std::net::SocketAddr| {
         json!({
             "node": node,
@@ -206,12 +203,12 @@ pub(super) fn listeners(api: &Api, node: &str) -> Vec<Value> {
             "socket_opts": {"nodelay": true},
         })
     };
-    api.control.listeners().into_iter().map(|(protocol, address)| listener(protocol, address)).collect()
+    control.listeners().into_iter().map(|(protocol, address)| listener(protocol, address)).collect()
 }
 
 /// Returns the HTTP services of this node.
-pub(super) fn contexts(api: &Api, node: &str) -> Vec<Value> {
-    let http = api.control.listeners().into_iter().filter(|(protocol, _)| protocol.starts_with("http"));
+pub(super) fn contexts(control: &Control, node: &str) -> Vec<Value> {
+    let http = control.listeners().into_iter().filter(|(protocol, _)| protocol.starts_with("http"));
     let context = |(protocol, address): (&str, std::net::SocketAddr)| {
         let description = if protocol == "http/prometheus" { "Warren metrics" } else { "Warren management" };
         json!({
@@ -225,6 +222,6 @@ pub(super) fn contexts(api: &Api, node: &str) -> Vec<Value> {
     http.map(context).collect()
 }
 
-async fn version(Manager(_): Manager) -> Response {
+async fn version(_: Caller) -> Response {
     reply::json(&json!(COMPATIBLE_VERSION))
 }

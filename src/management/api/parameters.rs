@@ -1,7 +1,7 @@
 //! Parameters of components, and global parameters.
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::get;
 use serde_json::{Value, json};
 
@@ -13,8 +13,9 @@ use crate::broker::shovel;
 use crate::broker::topology::{Command, VhostLimits};
 use crate::management::definitions::{policy_parameter, shovel_parameter};
 use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Policymaker, reply,
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Policymaker, reply,
 };
+use crate::node::Control;
 
 /// Global parameter that contains the name of the cluster.
 const CLUSTER_NAME: &str = "cluster_name";
@@ -60,76 +61,74 @@ impl Component {
     }
 
     /// Returns the parameters in one virtual host.
-    fn rows(self, api: &Api, vhost: &str) -> Vec<Value> {
+    fn rows(self, control: &Control, vhost: &str) -> Vec<Value> {
         match self {
             Self::VhostLimits => {
                 let limits =
-                    vhosts::settings(api, vhost).map(|settings| limits_object(settings.limits.named()));
+                    vhosts::settings(control, vhost).map(|settings| limits_object(settings.limits.named()));
                 let row =
                     |value| json!({"value": value, "vhost": vhost, "component": self.name(), "name": LIMITS});
                 limits.filter(|limits| !limits.is_empty()).map(row).into_iter().collect()
             }
             Self::Policy(scope) => {
-                let policies = api.control.topology().policies(vhost, scope).into_iter();
+                let policies = control.topology().policies(vhost, scope).into_iter();
                 policies.map(|policy| policy_parameter(self.name(), vhost, &policy)).collect()
             }
             Self::Shovel => {
-                shovels::of_vhost(api, vhost).iter().map(|shovel| shovel_parameter(shovel)).collect()
+                shovels::of_vhost(control, vhost).iter().map(|shovel| shovel_parameter(shovel)).collect()
             }
         }
     }
 }
 
 /// Returns the parameters of components in all virtual hosts that the user can see.
-fn rows(api: &Api, caller: &Caller, components: &[Component]) -> Vec<Value> {
-    let vhosts = caller.vhosts(api);
-    let of = |component: Component| vhosts.iter().flat_map(move |vhost| component.rows(api, vhost));
+fn rows(caller: &Caller, components: &[Component]) -> Vec<Value> {
+    let vhosts = caller.vhosts();
+    let of =
+        |component: Component| vhosts.iter().flat_map(move |vhost| component.rows(&caller.control, vhost));
     components.iter().copied().flat_map(of).collect()
 }
 
-async fn list_all(State(api): State<Api>, Policymaker(caller): Policymaker, query: ListQuery) -> ApiResult {
-    query.reply(rows(&api, &caller, &Component::LISTED))
+async fn list_all(Policymaker(caller): Policymaker, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, &Component::LISTED))
 }
 
 async fn list_of_component(
-    State(api): State<Api>,
     Policymaker(caller): Policymaker,
     Path(component): Path<String>,
     query: ListQuery,
 ) -> ApiResult {
-    query.reply(rows(&api, &caller, Component::of(&component).as_slice()))
+    query.reply(rows(&caller, Component::of(&component).as_slice()))
 }
 
 async fn list_of_vhost(
-    State(api): State<Api>,
     Policymaker(caller): Policymaker,
     Path((component, vhost)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    query.reply(Component::of(&component).map(|found| found.rows(&api, &vhost)).unwrap_or_default())
+    caller.require_access(&vhost)?;
+    query
+        .reply(Component::of(&component).map(|found| found.rows(&caller.control, &vhost)).unwrap_or_default())
 }
 
 async fn show(
-    State(api): State<Api>,
     Policymaker(caller): Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    let rows = Component::of(&component).map(|found| found.rows(&api, &vhost)).unwrap_or_default();
+    caller.require_access(&vhost)?;
+    let rows = Component::of(&component).map(|found| found.rows(&caller.control, &vhost)).unwrap_or_default();
     reply::found(rows.into_iter().find(|row| row["name"] == *name))
 }
 
 async fn put(
-    State(api): State<Api>,
     Policymaker(caller): Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
     body: Body,
 ) -> ApiResult {
-    if !api.control.topology().has_vhost(&vhost) {
+    if !caller.control.topology().has_vhost(&vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
-    caller.require_access(&api, &vhost)?;
+    caller.require_access(&vhost)?;
     body.require(&["value"])?;
     let value = &body.0["value"];
     let found =
@@ -137,9 +136,9 @@ async fn put(
     require_tag(&caller, found)?;
     match found {
         Component::VhostLimits if name == LIMITS => {
-            let is_new = found.rows(&api, &vhost).is_empty();
+            let is_new = found.rows(&caller.control, &vhost).is_empty();
             let limits = parse_vhost_limits(value)?;
-            caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
+            caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
             Ok(reply::put(is_new))
         }
         Component::VhostLimits => Err(invalid(&format!("the only parameter of {component} is '{LIMITS}'"))),
@@ -148,37 +147,33 @@ async fn put(
         }
         Component::Policy(scope) => {
             let value = value.as_object().ok_or_else(|| invalid(&format!("not an object: {value}")))?;
-            policies::set(&caller.control(&api), &vhost, scope, &name, &Body(value.clone())).await
+            policies::set(&caller.control, &vhost, scope, &name, &Body(value.clone())).await
         }
-        Component::Shovel => caller
-            .control(&api)
-            .set_shovel(&vhost, &name, value)
-            .await
-            .map(reply::put)
-            .map_err(validation_error),
+        Component::Shovel => {
+            caller.control.set_shovel(&vhost, &name, value).await.map(reply::put).map_err(validation_error)
+        }
     }
 }
 
 async fn delete(
-    State(api): State<Api>,
     Policymaker(caller): Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
+    caller.require_access(&vhost)?;
     let found = Component::of(&component).ok_or_else(ApiError::object_not_found)?;
-    if !found.rows(&api, &vhost).iter().any(|row| row["name"] == *name) {
+    if !found.rows(&caller.control, &vhost).iter().any(|row| row["name"] == *name) {
         return Err(ApiError::object_not_found());
     }
     require_tag(&caller, found)?;
     match found {
         Component::VhostLimits => {
             let limits = VhostLimits::default();
-            caller.control(&api).apply(Command::SetVhostLimits { name: vhost, limits }).await?;
+            caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
             Ok(reply::no_content())
         }
-        Component::Policy(scope) => policies::clear(&caller.control(&api), &vhost, scope, &name).await,
+        Component::Policy(scope) => policies::clear(&caller.control, &vhost, scope, &name).await,
         Component::Shovel => {
-            caller.control(&api).delete_shovel(&vhost, &name).await?;
+            caller.control.delete_shovel(&vhost, &name).await?;
             Ok(reply::no_content())
         }
     }
@@ -199,66 +194,52 @@ fn value_of(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| text.into())
 }
 
-fn global_parameter(api: &Api, name: &str) -> Option<String> {
-    api.control.topology().parameter(name).map(str::to_owned)
+fn global_parameter(control: &Control, name: &str) -> Option<String> {
+    control.topology().parameter(name).map(str::to_owned)
 }
 
-async fn list_global(State(api): State<Api>, Policymaker(_): Policymaker, query: ListQuery) -> ApiResult {
+async fn list_global(Policymaker(caller): Policymaker, query: ListQuery) -> ApiResult {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    let all: Vec<_> = api.control.topology().parameters().map(owned).collect();
+    let all: Vec<_> = caller.control.topology().parameters().map(owned).collect();
     query.reply(
         all.iter().map(|(name, value)| json!({"name": name, "value": value_of(value)})).collect::<Vec<_>>(),
     )
 }
 
-async fn show_global(
-    State(api): State<Api>,
-    Policymaker(_): Policymaker,
-    Path(name): Path<String>,
-) -> ApiResult {
-    reply::found(global_parameter(&api, &name).map(|value| json!({"name": name, "value": value_of(&value)})))
+async fn show_global(Policymaker(caller): Policymaker, Path(name): Path<String>) -> ApiResult {
+    reply::found(
+        global_parameter(&caller.control, &name)
+            .map(|value| json!({"name": name, "value": value_of(&value)})),
+    )
 }
 
-async fn put_global(
-    State(api): State<Api>,
-    Policymaker(caller): Policymaker,
-    Path(name): Path<String>,
-    body: Body,
-) -> ApiResult {
+async fn put_global(Policymaker(caller): Policymaker, Path(name): Path<String>, body: Body) -> ApiResult {
     body.require(&["value"])?;
     let value = Some(body.0["value"].to_string());
-    Ok(reply::put(caller.control(&api).apply(Command::PutParameter { name, value }).await?))
+    Ok(reply::put(caller.control.apply(Command::PutParameter { name, value }).await?))
 }
 
-async fn delete_global(
-    State(api): State<Api>,
-    Policymaker(caller): Policymaker,
-    Path(name): Path<String>,
-) -> ApiResult {
-    if global_parameter(&api, &name).is_none() {
+async fn delete_global(Policymaker(caller): Policymaker, Path(name): Path<String>) -> ApiResult {
+    if global_parameter(&caller.control, &name).is_none() {
         return Err(ApiError::object_not_found());
     }
-    caller.control(&api).apply(Command::PutParameter { name, value: None }).await?;
+    caller.control.apply(Command::PutParameter { name, value: None }).await?;
     Ok(reply::no_content())
 }
 
 /// Returns the tags that operators have set for the cluster.
-pub(super) fn cluster_tags(api: &Api) -> Value {
-    global_parameter(api, CLUSTER_TAGS).as_deref().map_or_else(|| json!({}), value_of)
+pub(super) fn cluster_tags(control: &Control) -> Value {
+    global_parameter(control, CLUSTER_TAGS).as_deref().map_or_else(|| json!({}), value_of)
 }
 
-async fn show_cluster_name(State(api): State<Api>, Manager(_): Manager) -> axum::response::Response {
-    reply::json(&json!({"name": api.control.cluster_name()}))
+async fn show_cluster_name(caller: Caller) -> axum::response::Response {
+    reply::json(&json!({"name": caller.control.cluster_name()}))
 }
 
-async fn put_cluster_name(
-    State(api): State<Api>,
-    Administrator(caller): Administrator,
-    body: Body,
-) -> ApiResult {
+async fn put_cluster_name(Administrator(caller): Administrator, body: Body) -> ApiResult {
     body.require(&["name"])?;
     let name = body.text("name")?.ok_or_else(|| ApiError::bad_request("name should be a string"))?;
     let value = Some(Value::from(name).to_string());
-    caller.control(&api).apply(Command::PutParameter { name: CLUSTER_NAME.to_owned(), value }).await?;
+    caller.control.apply(Command::PutParameter { name: CLUSTER_NAME.to_owned(), value }).await?;
     Ok(reply::no_content())
 }

@@ -1,7 +1,7 @@
 //! Permissions and topic permissions of users.
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::get;
 use fancy_regex::Regex;
 use serde::Serialize;
@@ -10,9 +10,8 @@ use serde_json::{Value, json};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
 use crate::broker::topology::Command;
 use crate::broker::topology::Topology;
-use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, reply,
-};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
+use crate::node::Control;
 
 pub(super) fn routes() -> Router<Api> {
     let topics = "/api/topic-permissions/{vhost}/{user}";
@@ -80,68 +79,60 @@ impl PermissionRow for TopicRow {
 }
 
 /// Returns the permissions of one user in one virtual host.
-fn rows_of<T: PermissionRow>(api: &Api, vhost: &str, user: &str) -> Result<Vec<T>, ApiError> {
-    require_both(api, vhost, user)?;
-    Ok(T::rows(&api.control.topology(), Some(user), Some(vhost)))
+fn rows_of<T: PermissionRow>(control: &Control, vhost: &str, user: &str) -> Result<Vec<T>, ApiError> {
+    require_both(control, vhost, user)?;
+    Ok(T::rows(&control.topology(), Some(user), Some(vhost)))
 }
 
-fn require_user(api: &Api, user: &str) -> Result<(), ApiError> {
-    api.control.topology().user(user).map(drop).ok_or_else(ApiError::object_not_found)
+fn require_user(control: &Control, user: &str) -> Result<(), ApiError> {
+    control.topology().user(user).map(drop).ok_or_else(ApiError::object_not_found)
 }
 
-fn require_vhost(api: &Api, vhost: &str) -> Result<(), ApiError> {
-    api.control.topology().vhost_settings(vhost).map(drop).ok_or_else(ApiError::object_not_found)
+fn require_vhost(control: &Control, vhost: &str) -> Result<(), ApiError> {
+    control.topology().vhost_settings(vhost).map(drop).ok_or_else(ApiError::object_not_found)
 }
 
-fn require_both(api: &Api, vhost: &str, user: &str) -> Result<(), ApiError> {
-    require_vhost(api, vhost).and_then(|()| require_user(api, user))
+fn require_both(control: &Control, vhost: &str, user: &str) -> Result<(), ApiError> {
+    require_vhost(control, vhost).and_then(|()| require_user(control, user))
 }
 
-async fn list<T: PermissionRow>(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
-    query: ListQuery,
-) -> ApiResult {
-    let rows = T::rows(&api.control.topology(), None, None);
+async fn list<T: PermissionRow>(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
+    let rows = T::rows(&caller.control.topology(), None, None);
     query.reply(rows)
 }
 
 /// Users can see their own permissions.
 async fn list_of_user<T: PermissionRow>(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path(user): Path<String>,
     query: ListQuery,
 ) -> ApiResult {
     caller.require_user(&user)?;
-    require_user(&api, &user)?;
-    let rows = T::rows(&api.control.topology(), Some(&user), None);
+    require_user(&caller.control, &user)?;
+    let rows = T::rows(&caller.control.topology(), Some(&user), None);
     query.reply(rows)
 }
 
 async fn list_of_vhost<T: PermissionRow>(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
     query: ListQuery,
 ) -> ApiResult {
-    require_vhost(&api, &vhost)?;
-    let rows = T::rows(&api.control.topology(), None, Some(&vhost));
+    require_vhost(&caller.control, &vhost)?;
+    let rows = T::rows(&caller.control.topology(), None, Some(&vhost));
     query.reply(rows)
 }
 
 async fn show(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let row = rows_of::<Row>(&api, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
+    let row = rows_of::<Row>(&caller.control, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
 
 async fn put(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     body: Body,
@@ -150,8 +141,9 @@ async fn put(
     let pattern = |field| pattern(&body, field);
     let spec =
         PermissionSpec { configure: pattern("configure")?, write: pattern("write")?, read: pattern("read")? };
-    require_both(&api, &vhost, &user).map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
-    Ok(reply::put(caller.control(&api).apply(Command::SetPermissions { user, vhost, spec }).await?))
+    require_both(&caller.control, &vhost, &user)
+        .map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
+    Ok(reply::put(caller.control.apply(Command::SetPermissions { user, vhost, spec }).await?))
 }
 
 /// Parses a regular expression in a request body.
@@ -166,38 +158,34 @@ fn pattern(body: &Body, field: &str) -> Result<String, ApiError> {
 }
 
 async fn delete(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
 ) -> ApiResult {
-    rows_of::<Row>(&api, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
-    caller.control(&api).apply(Command::ClearPermissions { user, vhost }).await?;
+    rows_of::<Row>(&caller.control, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
+    caller.control.apply(Command::ClearPermissions { user, vhost }).await?;
     Ok(reply::no_content())
 }
 
 async fn show_topics(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
+    Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let rows = rows_of::<TopicRow>(&api, &vhost, &user)?;
+    let rows = rows_of::<TopicRow>(&caller.control, &vhost, &user)?;
     if rows.is_empty() { Err(ApiError::object_not_found()) } else { query.reply(rows) }
 }
 
 async fn show_topic(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
+    Administrator(caller): Administrator,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let mut rows = rows_of::<TopicRow>(&api, &vhost, &user)?.into_iter();
+    let mut rows = rows_of::<TopicRow>(&caller.control, &vhost, &user)?.into_iter();
     let row = rows.find(|row| row.exchange == exchange).ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
 
 async fn put_topic(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     body: Body,
@@ -205,37 +193,35 @@ async fn put_topic(
     body.require(&["exchange", "write", "read"])?;
     let exchange = body.text("exchange")?.unwrap_or_default().to_owned();
     let spec = TopicPermissionSpec { write: pattern(&body, "write")?, read: pattern(&body, "read")? };
-    require_both(&api, &vhost, &user).map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
+    require_both(&caller.control, &vhost, &user)
+        .map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
     let command = Command::SetTopicPermissions { user, vhost, exchange, spec };
-    Ok(reply::put(caller.control(&api).apply(command).await?))
+    Ok(reply::put(caller.control.apply(command).await?))
 }
 
 async fn delete_topics(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
 ) -> ApiResult {
-    clear_topics(&api, &caller, (vhost, user), None).await
+    clear_topics(&caller, (vhost, user), None).await
 }
 
 async fn delete_topic(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
 ) -> ApiResult {
-    clear_topics(&api, &caller, (vhost, user), Some(exchange)).await
+    clear_topics(&caller, (vhost, user), Some(exchange)).await
 }
 
 async fn clear_topics(
-    api: &Api,
     caller: &Caller,
     (vhost, user): (String, String),
     exchange: Option<String>,
 ) -> ApiResult {
-    let rows = rows_of::<TopicRow>(api, &vhost, &user)?;
+    let rows = rows_of::<TopicRow>(&caller.control, &vhost, &user)?;
     if !rows.iter().any(|row| exchange.as_ref().is_none_or(|exchange| *exchange == row.exchange)) {
         return Err(ApiError::object_not_found());
     }
-    caller.control(api).apply(Command::ClearTopicPermissions { user, vhost, exchange }).await?;
+    caller.control.apply(Command::ClearTopicPermissions { user, vhost, exchange }).await?;
     Ok(reply::no_content())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::Router;
 use axum::extract::FromRequestParts;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::{MethodRouter, get};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use super::common::Table;
 use crate::broker::policy::{Policy, PolicyScope, PolicySpec};
 use crate::broker::topology::Command;
 use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Policymaker, reply,
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Policymaker, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::{Control, ControlError};
@@ -61,29 +61,23 @@ impl Serialize for Row {
 }
 
 /// Returns the policies of a virtual host, sorted by name.
-fn rows(api: &Api, vhost: &Arc<str>, scope: PolicyScope) -> Vec<Row> {
-    let mut policies = api.control.topology().policies(vhost, scope);
+fn rows(control: &Control, vhost: &Arc<str>, scope: PolicyScope) -> Vec<Row> {
+    let mut policies = control.topology().policies(vhost, scope);
     policies.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     policies.into_iter().map(|policy| Row { vhost: Arc::clone(vhost), policy }).collect()
 }
 
 fn list_all(scope: PolicyScope) -> MethodRouter<Api> {
-    get(async move |State(api): State<Api>, Manager(caller): Manager, query: ListQuery| -> ApiResult {
-        query.reply(caller.vhosts(&api).iter().flat_map(|vhost| rows(&api, vhost, scope)).collect())
+    get(async move |caller: Caller, query: ListQuery| -> ApiResult {
+        query.reply(caller.vhosts().iter().flat_map(|vhost| rows(&caller.control, vhost, scope)).collect())
     })
 }
 
 fn list(scope: PolicyScope) -> MethodRouter<Api> {
-    get(
-        async move |State(api): State<Api>,
-                    Manager(caller): Manager,
-                    Path(vhost): Path<String>,
-                    query: ListQuery|
-                    -> ApiResult {
-            caller.require_access(&api, &vhost)?;
-            query.reply(rows(&api, &vhost.into(), scope))
-        },
-    )
+    get(async move |caller: Caller, Path(vhost): Path<String>, query: ListQuery| -> ApiResult {
+        caller.require_access(&vhost)?;
+        query.reply(rows(&caller.control, &vhost.into(), scope))
+    })
 }
 
 /// Returns the handlers for one policy. Only a `Writer` may change it.
@@ -93,42 +87,40 @@ fn one<Writer: FromRequestParts<Api> + Into<Caller> + Send + 'static>(
     get(show).put(put::<Writer>).delete(delete::<Writer>).layer(Extension(scope))
 }
 
-fn require_policy_access(api: &Api, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
-    if !api.control.topology().has_vhost(vhost) {
+fn require_policy_access(caller: &Caller, vhost: &str) -> Result<(), ApiError> {
+    if !caller.control.topology().has_vhost(vhost) {
         return Err(ApiError::object_not_found());
     }
-    if caller.is_administrator() || caller.may_access_vhost(api, vhost) {
+    if caller.is_administrator() || caller.may_access_vhost(vhost) {
         return Ok(());
     }
     Err(ApiError::no_access())
 }
 
 async fn show(
-    State(api): State<Api>,
     Policymaker(caller): Policymaker,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    require_policy_access(&api, &caller, &vhost)?;
-    let policy = api.control.topology().policy(&vhost, scope, &name).cloned();
+    require_policy_access(&caller, &vhost)?;
+    let policy = caller.control.topology().policy(&vhost, scope, &name).cloned();
     let policy = policy.ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&Row { vhost: vhost.into(), policy }))
 }
 
 async fn put<Writer: Into<Caller>>(
-    State(api): State<Api>,
     writer: Writer,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    if !api.control.topology().has_vhost(&vhost) {
+    let caller = writer.into();
+    if !caller.control.topology().has_vhost(&vhost) {
         return Err(ApiError::not_found("vhost_not_found"));
     }
-    let caller = writer.into();
-    require_policy_access(&api, &caller, &vhost)?;
-    set(&caller.control(&api), &vhost, scope, &name, &body).await
+    require_policy_access(&caller, &vhost)?;
+    set(&caller.control, &vhost, scope, &name, &body).await
 }
 
 /// Creates or updates a policy from a request body.
@@ -179,14 +171,13 @@ pub(super) fn validation_error(error: ControlError) -> ApiError {
 }
 
 async fn delete<Writer: Into<Caller>>(
-    State(api): State<Api>,
     writer: Writer,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
     let caller = writer.into();
-    require_policy_access(&api, &caller, &vhost)?;
-    clear(&caller.control(&api), &vhost, scope, &name).await
+    require_policy_access(&caller, &vhost)?;
+    clear(&caller.control, &vhost, scope, &name).await
 }
 
 /// Deletes a policy.

@@ -5,7 +5,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::rights::Right;
 use crate::broker::topology::Destination;
-use crate::management::http::{Api, ApiError, Caller};
+use crate::management::http::{ApiError, Caller};
 use crate::node::{Control, ObjectKind};
 
 /// Queue argument with the dead-letter exchange.
@@ -20,8 +20,8 @@ pub(super) struct Rights<'a> {
 }
 
 impl<'a> Rights<'a> {
-    pub(super) fn new(api: &Api, caller: &Caller, vhost: &'a str) -> Self {
-        Self { control: caller.control(api), vhost }
+    pub(super) fn new(caller: &Caller, vhost: &'a str) -> Self {
+        Self { control: caller.control.clone(), vhost }
     }
 
     fn check(&self, right: Right, kind: ObjectKind, name: &str) -> Result<(), ApiError> {

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::routing::{delete, get};
 use serde_json::{Value, json};
 
 use super::numbers::time_text;
 use crate::broker::shovel::Shovel;
 use crate::management::http::{
-    Api, ApiError, ApiResult, ListQuery, Manager, Policymaker, VisibleVhost, reply,
+    Api, ApiError, ApiResult, Caller, ListQuery, Policymaker, VisibleVhost, reply,
 };
-use crate::node::{ShovelState, ShovelStatus};
+use crate::node::{Control, ShovelState, ShovelStatus};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -22,66 +22,50 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/shovels/vhost/{vhost}/{name}/restart", delete(restart))
 }
 
-async fn list_all(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
-    let shovels = caller.vhosts(&api).iter().flat_map(|vhost| of_vhost(&api, vhost)).collect();
-    query.reply(rows(&api, shovels).await)
+async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
+    let shovels = caller.vhosts().iter().flat_map(|vhost| of_vhost(&caller.control, vhost)).collect();
+    query.reply(rows(&caller.control, shovels).await)
 }
 
-async fn list_of_vhost(
-    State(api): State<Api>,
-    VisibleVhost(_, vhost): VisibleVhost,
-    query: ListQuery,
-) -> ApiResult {
-    query.reply(rows(&api, of_vhost(&api, &vhost)).await)
+async fn list_of_vhost(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller.control, of_vhost(&caller.control, &vhost)).await)
 }
 
-async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
-    caller.require_visible(&api, &vhost)?;
-    let shovel = find(&api, &vhost, &name)?;
-    reply::found(rows(&api, vec![shovel]).await.pop())
+async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+    caller.require_visible(&vhost)?;
+    let shovel = find(&caller.control, &vhost, &name)?;
+    reply::found(rows(&caller.control, vec![shovel]).await.pop())
 }
 
-async fn remove(
-    State(api): State<Api>,
-    Policymaker(caller): Policymaker,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    find(&api, &vhost, &name)?;
-    caller.control(&api).delete_shovel(&vhost, &name).await?;
+async fn remove(Policymaker(caller): Policymaker, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+    caller.require_access(&vhost)?;
+    find(&caller.control, &vhost, &name)?;
+    caller.control.delete_shovel(&vhost, &name).await?;
     Ok(reply::no_content())
 }
 
-async fn restart(
-    State(api): State<Api>,
-    Policymaker(caller): Policymaker,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
-    let shovel = find(&api, &vhost, &name)?;
-    caller.control(&api).restart_shovel(&shovel).await?;
+async fn restart(Policymaker(caller): Policymaker, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+    caller.require_access(&vhost)?;
+    let shovel = find(&caller.control, &vhost, &name)?;
+    caller.control.restart_shovel(&shovel).await?;
     Ok(reply::no_content())
 }
 
 /// Returns the shovels of a virtual host, sorted by name.
-pub(super) fn of_vhost(api: &Api, vhost: &str) -> Vec<Arc<Shovel>> {
-    api.control.topology().shovels().filter(|shovel| shovel.vhost() == vhost).cloned().collect()
+pub(super) fn of_vhost(control: &Control, vhost: &str) -> Vec<Arc<Shovel>> {
+    control.topology().shovels().filter(|shovel| shovel.vhost() == vhost).cloned().collect()
 }
 
-fn find(api: &Api, vhost: &str, name: &str) -> Result<Arc<Shovel>, ApiError> {
-    api.control.topology().shovel(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
+fn find(control: &Control, vhost: &str, name: &str) -> Result<Arc<Shovel>, ApiError> {
+    control.topology().shovel(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
 }
 
-async fn rows(api: &Api, shovels: Vec<Arc<Shovel>>) -> Vec<Value> {
+async fn rows(control: &Control, shovels: Vec<Arc<Shovel>>) -> Vec<Value> {
     if shovels.is_empty() {
         return Vec::new();
     }
-    let running = api.control.statistics().running_shovels().await;
-    let not_started = ShovelStatus { since_ms: api.control.now_ms(), ..ShovelStatus::default() };
+    let running = control.statistics().running_shovels().await;
+    let not_started = ShovelStatus { since_ms: control.now_ms(), ..ShovelStatus::default() };
     let status_of = |shovel: &Shovel| running.get(&(shovel.vhost().to_owned(), shovel.name().to_owned()));
     shovels.iter().map(|shovel| row(shovel, status_of(shovel).unwrap_or(&not_started))).collect()
 }

@@ -1,7 +1,7 @@
 //! Users.
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::Response;
 use axum::routing::{get, post};
 use base64::Engine;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use super::common::read_tags;
 use super::limits::limits_object;
 use crate::broker::topology::{Command, User};
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, Manager, reply};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
 use crate::node::{Control, NewPassword};
 
 pub(super) fn routes() -> Router<Api> {
@@ -46,47 +46,35 @@ impl From<&User> for Row {
     }
 }
 
-fn rows(api: &Api, filter: impl Fn(&User) -> bool) -> Vec<Row> {
-    api.control.topology().users().into_iter().filter(|user| filter(user)).map(Row::from).collect()
+fn rows(control: &Control, filter: impl Fn(&User) -> bool) -> Vec<Row> {
+    control.topology().users().into_iter().filter(|user| filter(user)).map(Row::from).collect()
 }
 
-async fn list(State(api): State<Api>, Administrator(_): Administrator, query: ListQuery) -> ApiResult {
-    query.reply(rows(&api, |_| true))
+async fn list(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller.control, |_| true))
 }
 
-async fn list_without_permissions(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
-    query: ListQuery,
-) -> ApiResult {
-    query.reply(rows(&api, |user| user.permissions.values().all(|rights| rights.permission.is_none())))
+async fn list_without_permissions(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller.control, |user| {
+        user.permissions.values().all(|rights| rights.permission.is_none())
+    }))
 }
 
 /// Users can see themselves. A user with a token may have the same name as an internal user, but is a
 /// different user.
-async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path(name): Path<String>,
-    query: ListQuery,
-) -> ApiResult {
+async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> ApiResult {
     caller.require_user(&name)?;
     if caller.identity.token.is_some() && !caller.is_administrator() {
         return Err(ApiError::no_access());
     }
-    let row = api.control.topology().user(&name).map(Row::from).ok_or_else(ApiError::object_not_found)?;
+    let row = caller.control.topology().user(&name).map(Row::from).ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
 
-async fn put(
-    State(api): State<Api>,
-    Administrator(caller): Administrator,
-    Path(name): Path<String>,
-    body: Body,
-) -> ApiResult {
+async fn put(Administrator(caller): Administrator, Path(name): Path<String>, body: Body) -> ApiResult {
     let tags = read_tags(&body)?.ok_or_else(|| ApiError::bad_request("tags_not_present"))?;
     let password = password(&body)?;
-    Ok(reply::put(caller.control(&api).put_user(&name, password, &tags).await?))
+    Ok(reply::put(caller.control.put_user(&name, password, &tags).await?))
 }
 
 fn password(body: &Body) -> Result<NewPassword<'_>, ApiError> {
@@ -104,35 +92,31 @@ fn password(body: &Body) -> Result<NewPassword<'_>, ApiError> {
     }
 }
 
-async fn delete(
-    State(api): State<Api>,
-    Administrator(caller): Administrator,
-    Path(name): Path<String>,
-) -> ApiResult {
-    if api.control.topology().user(&name).is_none() {
+async fn delete(Administrator(caller): Administrator, Path(name): Path<String>) -> ApiResult {
+    if caller.control.topology().user(&name).is_none() {
         return Err(ApiError::object_not_found());
     }
-    caller.control(&api).apply(Command::DeleteUser { name }).await?;
+    caller.control.apply(Command::DeleteUser { name }).await?;
     Ok(reply::no_content())
 }
 
-async fn delete_many(State(api): State<Api>, Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn delete_many(Administrator(caller): Administrator, body: Body) -> ApiResult {
     body.require(&["users"])?;
     let names = body.0["users"].as_array().map(|names| names.iter().map(Value::as_str).collect());
     let names: Option<Option<Vec<_>>> = names;
     let names = names.flatten().ok_or_else(|| ApiError::bad_request("users should be an array of names"))?;
-    if let Some(unknown) = names.iter().find(|name| api.control.topology().user(name).is_none()) {
+    if let Some(unknown) = names.iter().find(|name| caller.control.topology().user(name).is_none()) {
         return Err(ApiError::bad_request(json!(["no_such_user", unknown])));
     }
     for name in names {
-        caller.control(&api).apply(Command::DeleteUser { name: name.to_owned() }).await?;
+        caller.control.apply(Command::DeleteUser { name: name.to_owned() }).await?;
     }
     Ok(reply::no_content())
 }
 
 /// Returns the hash that RabbitMQ would store for a password: a salt of four random bytes, and the SHA-256
 /// hash of salt and password.
-async fn hash(Manager(_): Manager, Path(password): Path<String>) -> Result<Response, ApiError> {
+async fn hash(_: Caller, Path(password): Path<String>) -> Result<Response, ApiError> {
     let mut hash = [0_u8; 4].to_vec();
     getrandom::fill(&mut hash).map_err(|error| ApiError::unavailable(error.to_string()))?;
     let salted = [hash.as_slice(), password.as_bytes()].concat();

@@ -13,10 +13,10 @@ use super::numbers::{Histories, MessageStats, Rate, rounded};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, VhostSettings};
 use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, reply,
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Parameters, reply,
 };
-use crate::node::ControlError;
 use crate::node::statistics::{HistoryOf, VhostStats};
+use crate::node::{Control, ControlError};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -42,8 +42,8 @@ pub(super) struct VhostTotals {
 }
 
 /// Returns the totals of all virtual hosts, or of one.
-async fn fetch_totals(api: &Api, vhost: Option<&str>) -> HashMap<String, VhostTotals> {
-    let statistics = api.control.statistics();
+async fn fetch_totals(control: &Control, vhost: Option<&str>) -> HashMap<String, VhostTotals> {
+    let statistics = control.statistics();
     let (queues, vhosts) = tokio::join!(statistics.queue_list(vhost), statistics.vhost_stats(vhost));
     let totals = |(name, clients)| (name, VhostTotals { clients, ..VhostTotals::default() });
     let mut totals: HashMap<_, _> = vhosts.into_iter().map(totals).collect();
@@ -60,10 +60,12 @@ async fn fetch_totals(api: &Api, vhost: Option<&str>) -> HashMap<String, VhostTo
 }
 
 /// Returns the sums over the virtual hosts that are visible to the user.
-pub(super) async fn fetch_visible_totals(api: &Api, caller: &Caller) -> VhostTotals {
+pub(super) async fn fetch_visible_totals(caller: &Caller) -> VhostTotals {
     let mut all = VhostTotals::default();
-    for vhost in caller.vhosts(api) {
-        let Some(totals) = fetch_totals(api, Some(&vhost)).await.remove(&*vhost) else { continue };
+    for vhost in caller.vhosts() {
+        let Some(totals) = fetch_totals(&caller.control, Some(&vhost)).await.remove(&*vhost) else {
+            continue;
+        };
         all.queues += totals.queues;
         all.consumers += totals.consumers;
         all.ready += totals.ready;
@@ -143,20 +145,23 @@ fn nodes(api: &Api) -> BTreeMap<String, &'static str> {
 }
 
 /// Returns the settings of the virtual hosts that the user may monitor or access.
-pub(super) fn visible_settings(api: &Api, caller: &Caller) -> Vec<(Arc<str>, VhostSettings)> {
-    let mut names = api.control.topology().vhosts();
-    names.retain(|name| caller.is_monitoring() || caller.may_access_vhost(api, name));
-    names.into_iter().filter_map(|name| settings(api, &name).map(|settings| (name, settings))).collect()
+pub(super) fn visible_settings(caller: &Caller) -> Vec<(Arc<str>, VhostSettings)> {
+    let mut names = caller.control.topology().vhosts();
+    names.retain(|name| caller.is_monitoring() || caller.may_access_vhost(name));
+    names
+        .into_iter()
+        .filter_map(|name| settings(&caller.control, &name).map(|settings| (name, settings)))
+        .collect()
 }
 
-pub(super) fn settings(api: &Api, vhost: &str) -> Option<VhostSettings> {
-    api.control.topology().vhost_settings(vhost).cloned()
+pub(super) fn settings(control: &Control, vhost: &str) -> Option<VhostSettings> {
+    control.topology().vhost_settings(vhost).cloned()
 }
 
-async fn list(State(api): State<Api>, Manager(caller): Manager, query: ListQuery) -> ApiResult {
+async fn list(State(api): State<Api>, caller: Caller, query: ListQuery) -> ApiResult {
     let nodes = nodes(&api);
-    let mut all_totals = fetch_totals(&api, None).await;
-    let visible = visible_settings(&api, &caller).into_iter();
+    let mut all_totals = fetch_totals(&api.control, None).await;
+    let visible = visible_settings(&caller).into_iter();
     let row = |(name, settings): (Arc<str>, VhostSettings)| {
         let totals = all_totals.remove(&*name).unwrap_or_default();
         let is_traced = api.control.is_traced(&name);
@@ -167,34 +172,29 @@ async fn list(State(api): State<Api>, Manager(caller): Manager, query: ListQuery
 
 async fn show(
     State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path(vhost): Path<String>,
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let settings = settings(&api, &vhost).ok_or_else(ApiError::object_not_found)?;
-    caller.require_visible(&api, &vhost)?;
-    let totals = fetch_totals(&api, Some(&vhost)).await.remove(&vhost).unwrap_or_default();
+    let settings = settings(&api.control, &vhost).ok_or_else(ApiError::object_not_found)?;
+    caller.require_visible(&vhost)?;
+    let totals = fetch_totals(&api.control, Some(&vhost)).await.remove(&vhost).unwrap_or_default();
     let is_traced = api.control.is_traced(&vhost);
-    let histories = Histories::fetch(&api, HistoryOf::Vhost(vhost.clone()), &parameters).await;
+    let histories = Histories::fetch(&api.control, HistoryOf::Vhost(vhost.clone()), &parameters).await;
     let (name, nodes) = (vhost.into(), nodes(&api));
     Ok(query.reply_one(&Row { name, settings, is_traced, nodes, totals, histories }))
 }
 
-async fn put(
-    State(api): State<Api>,
-    Administrator(caller): Administrator,
-    Path(vhost): Path<String>,
-    body: Body,
-) -> ApiResult {
+async fn put(Administrator(caller): Administrator, Path(vhost): Path<String>, body: Body) -> ApiResult {
     let tracing = body.get("tracing").map(|_| body.boolean("tracing")).transpose()?;
     let description = body.text("description")?.map(str::to_owned);
     let tags = read_tags(&body)?;
     // The original name of the field (RabbitMQ 3.11).
     let default_queue_type = body.text("default_queue_type")?.or(body.text("defaultqueuetype")?);
     let default_queue_type = default_queue_type.filter(|name| *name != "undefined");
-    let control = caller.control(&api);
-    let before = settings(&api, &vhost);
+    let control = &caller.control;
+    let before = settings(control, &vhost);
     let is_new = before.is_none() && control.apply(Command::CreateVhost { name: vhost.clone() }).await?;
     let before = before.unwrap_or_default();
     let has_metadata = ["description", "tags", "default_queue_type", "defaultqueuetype"]
@@ -220,20 +220,16 @@ async fn put(
         control.apply(Command::SetPermissions { user, vhost, spec: PermissionSpec::all() }).await?;
     }
     if let Some(tracing) = tracing {
-        api.control.set_tracing(&vhost, tracing)?;
+        control.set_tracing(&vhost, tracing)?;
     }
     Ok(reply::put(is_new))
 }
 
-async fn delete(
-    State(api): State<Api>,
-    Administrator(caller): Administrator,
-    Path(vhost): Path<String>,
-) -> ApiResult {
-    if !api.control.topology().has_vhost(&vhost) {
+async fn delete(Administrator(caller): Administrator, Path(vhost): Path<String>) -> ApiResult {
+    if !caller.control.topology().has_vhost(&vhost) {
         return Err(ApiError::object_not_found());
     }
-    caller.control(&api).apply(Command::DeleteVhost { name: vhost }).await.map_err(|error| match error {
+    caller.control.apply(Command::DeleteVhost { name: vhost }).await.map_err(|error| match error {
         ControlError::Invalid(reason) => ApiError::precondition_failed(reason),
         other => other.into(),
     })?;
@@ -241,20 +237,18 @@ async fn delete(
 }
 
 async fn set_protected<const IS_PROTECTED: bool>(
-    State(api): State<Api>,
     Administrator(caller): Administrator,
     Path(name): Path<String>,
 ) -> ApiResult {
-    settings(&api, &name).ok_or_else(ApiError::object_not_found)?;
-    caller.control(&api).apply(Command::ProtectVhost { name, is_protected: IS_PROTECTED }).await?;
+    settings(&caller.control, &name).ok_or_else(ApiError::object_not_found)?;
+    caller.control.apply(Command::ProtectVhost { name, is_protected: IS_PROTECTED }).await?;
     Ok(reply::no_content())
 }
 
 /// Virtual hosts always run on all nodes, so there is nothing to start.
 async fn start(
-    State(api): State<Api>,
-    Administrator(_): Administrator,
+    Administrator(caller): Administrator,
     Path((vhost, _node)): Path<(String, String)>,
 ) -> ApiResult {
-    settings(&api, &vhost).map(|_| reply::no_content()).ok_or_else(ApiError::object_not_found)
+    settings(&caller.control, &vhost).map(|_| reply::no_content()).ok_or_else(ApiError::object_not_found)
 }

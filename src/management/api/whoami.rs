@@ -6,7 +6,7 @@ use axum::routing::get;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::management::http::{Api, Manager, reply};
+use crate::management::http::{Api, Caller, reply};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -21,12 +21,12 @@ struct CurrentUser<'a> {
     tags: &'a [String],
 }
 
-async fn whoami(Manager(caller): Manager) -> Response {
+async fn whoami(caller: Caller) -> Response {
     reply::json(&CurrentUser { name: caller.name(), tags: &caller.identity.tags })
 }
 
 /// Returns the scripts of RabbitMQ's web UI extensions.
-async fn extensions(Manager(_): Manager) -> Response {
+async fn extensions(_: Caller) -> Response {
     reply::json(&json!([{"javascript": "dispatcher.js"}]))
 }
 

@@ -1,7 +1,7 @@
 //! `/api/definitions`: export (GET) and import (POST), for the whole broker or one virtual host.
 
 use axum::Router;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
@@ -29,18 +29,17 @@ pub fn routes() -> Router<Api> {
         .route("/api/all-configuration", get(show).post(import_all))
 }
 
-async fn show(Administrator(_): Administrator, State(api): State<Api>, parameters: Parameters) -> Response {
-    let file = export(&api.control.topology());
+async fn show(Administrator(caller): Administrator, parameters: Parameters) -> Response {
+    let file = export(&caller.control.topology());
     as_download(reply::json(&file), &parameters)
 }
 
 async fn show_vhost(
-    Administrator(_): Administrator,
-    State(api): State<Api>,
+    Administrator(caller): Administrator,
     Path(vhost): Path<String>,
     parameters: Parameters,
 ) -> ApiResult {
-    let file = export_vhost(&api.control.topology(), &vhost);
+    let file = export_vhost(&caller.control.topology(), &vhost);
     Ok(as_download(reply::found(file)?, &parameters))
 }
 
@@ -56,29 +55,26 @@ fn as_download(mut response: Response, parameters: &Parameters) -> Response {
 
 async fn import_all(
     Administrator(caller): Administrator,
-    State(api): State<Api>,
     parameters: Parameters,
     request: Request,
 ) -> ApiResult {
-    import_file(&api, &caller, None, &parameters, request).await
+    import_file(&caller, None, &parameters, request).await
 }
 
 async fn import_vhost(
     Administrator(caller): Administrator,
-    State(api): State<Api>,
     Path(vhost): Path<String>,
     parameters: Parameters,
     request: Request,
 ) -> ApiResult {
-    if !api.control.topology().has_vhost(&vhost) {
+    if !caller.control.topology().has_vhost(&vhost) {
         return Err(ApiError::object_not_found());
     }
-    import_file(&api, &caller, Some(&vhost), &parameters, request).await
+    import_file(&caller, Some(&vhost), &parameters, request).await
 }
 
 /// Imports a file. RabbitMQ responds with 204; the parameter `report=true` requests a report for each object.
 async fn import_file(
-    api: &Api,
     caller: &Caller,
     vhost: Option<&str>,
     parameters: &Parameters,
@@ -91,7 +87,7 @@ async fn import_file(
         .and_then(|content_type| content_type.to_str().ok())
         .map(str::to_owned);
     let (file, redirect) = read_upload(content_type.as_deref(), read_body(request).await?)?;
-    let report = import(&caller.control(api), &file, vhost, mode).await.map_err(ApiError::bad_request)?;
+    let report = import(&caller.control, &file, vhost, mode).await.map_err(ApiError::bad_request)?;
     match mode {
         Mode::Import => {
             tracing::info!(caller = caller.name(), counts = ?report.counts, "definitions imported");

@@ -11,18 +11,19 @@ use hyper::header::AUTHORIZATION;
 use hyper::http::request::Parts;
 
 use super::error::ApiError;
-use super::{Api, CallerCell, Peer};
+use super::{Api, CallerCell, Peer, UserSlots};
 use crate::node::{ConnectionSlot, Control, Identity, LoginError};
 
-/// An authenticated user with access to the HTTP API.
-#[derive(Clone, Debug)]
+/// An authenticated user with any tag that allows access to the HTTP API.
 pub struct Caller {
     /// The identity of the user.
     pub identity: Identity,
+    /// The node. This handle uses the permissions of the user for messages, and records its name with changes.
+    pub control: Control,
+    cell: CallerCell,
+    message_memory: Arc<UserSlots>,
 }
 
-/// Requires any tag that allows access to the HTTP API.
-pub struct Manager(pub Caller);
 /// Requires the tag `monitoring`: connections, channels and nodes of all users are visible.
 pub struct Monitoring(pub Caller);
 /// Requires the tag `policymaker`: policies and parameters may be changed.
@@ -39,10 +40,9 @@ impl Caller {
         &self.identity.name
     }
 
-    /// Returns a handle to the node that uses the permissions of this user and records its name with changes.
-    #[must_use]
-    pub fn control(&self, api: &Api) -> Control {
-        api.control.as_user(&self.identity)
+    /// Waits until the user's other responses leave enough memory for one with messages of this size.
+    pub async fn reserve_memory(&self, message_bytes: usize) {
+        self.cell.reserve_memory(message_bytes, &self.message_memory).await;
     }
 
     /// Returns whether the user has the tag `administrator`.
@@ -79,15 +79,15 @@ impl Caller {
 
     /// Returns whether the user has permissions in a virtual host.
     #[must_use]
-    pub fn may_access_vhost(&self, api: &Api, vhost: &str) -> bool {
-        api.control.may_access_vhost(&self.identity, vhost)
+    pub fn may_access_vhost(&self, vhost: &str) -> bool {
+        self.control.may_access_vhost(&self.identity, vhost)
     }
 
     /// Returns the virtual hosts whose objects are visible to the user in lists.
     #[must_use]
-    pub fn vhosts(&self, api: &Api) -> Vec<Arc<str>> {
-        let mut names = api.control.topology().vhosts();
-        names.retain(|name| self.is_administrator() || self.may_access_vhost(api, name));
+    pub fn vhosts(&self) -> Vec<Arc<str>> {
+        let mut names = self.control.topology().vhosts();
+        names.retain(|name| self.is_administrator() || self.may_access_vhost(name));
         names
     }
 
@@ -95,11 +95,11 @@ impl Caller {
     ///
     /// # Errors
     /// 404 if the virtual host does not exist, 401 without access.
-    pub fn require_access(&self, api: &Api, vhost: &str) -> Result<(), ApiError> {
-        if !api.control.topology().has_vhost(vhost) {
+    pub fn require_access(&self, vhost: &str) -> Result<(), ApiError> {
+        if !self.control.topology().has_vhost(vhost) {
             return Err(ApiError::object_not_found());
         }
-        if self.is_administrator() || self.may_access_vhost(api, vhost) {
+        if self.is_administrator() || self.may_access_vhost(vhost) {
             return Ok(());
         }
         Err(ApiError::not_authorised("User not authorised to access virtual host"))
@@ -109,11 +109,11 @@ impl Caller {
     ///
     /// # Errors
     /// 404 if the virtual host does not exist, 401 without access.
-    pub fn require_visible(&self, api: &Api, vhost: &str) -> Result<(), ApiError> {
-        if self.is_monitoring() && api.control.topology().has_vhost(vhost) {
+    pub fn require_visible(&self, vhost: &str) -> Result<(), ApiError> {
+        if self.is_monitoring() && self.control.topology().has_vhost(vhost) {
             return Ok(());
         }
-        self.require_access(api, vhost)
+        self.require_access(vhost)
     }
 
     /// Authenticates a user by password.
@@ -121,35 +121,29 @@ impl Caller {
     /// # Errors
     /// 401 if the login fails or the user has no tag for the HTTP API.
     pub async fn by_password(api: &Api, name: &str, password: &str, peer: Peer) -> Result<Self, ApiError> {
-        Self::from_login(api.control.authenticate(name, password.as_bytes(), peer.login_source).await)
+        Self::from_login(api, api.control.authenticate(name, password.as_bytes(), peer.login_source).await)
     }
 
-    fn from_login(found: Result<Identity, LoginError>) -> Result<Self, ApiError> {
-        let caller = Self { identity: found.map_err(|_| ApiError::login_failed())? };
+    fn new(api: &Api, identity: Identity) -> Self {
+        let (control, message_memory) = (api.control.as_user(&identity), Arc::clone(&api.message_memory));
+        Self { identity, control, cell: CallerCell::default(), message_memory }
+    }
+
+    fn from_login(api: &Api, found: Result<Identity, LoginError>) -> Result<Self, ApiError> {
+        let caller = Self::new(api, found.map_err(|_| ApiError::login_failed())?);
         if caller.is_management() { Ok(caller) } else { Err(ApiError::not_authorised("Not management user")) }
-    }
-
-    async fn from_request(parts: &Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Self::authenticate(parts, api).await?;
-        if let Some(slot) = parts.extensions.get::<Weak<ConnectionSlot>>().and_then(Weak::upgrade) {
-            slot.protect();
-        }
-        if let Some(caller_cell) = parts.extensions.get::<CallerCell>() {
-            caller_cell.set_user(&caller.identity.name, &api.user_slots).await;
-        }
-        Ok(caller)
     }
 
     async fn authenticate(parts: &Parts, api: &Api) -> Result<Self, ApiError> {
         // Only the server can add extensions. It adds this one to requests through the control socket.
-        if let Some(caller) = parts.extensions.get::<Self>() {
-            return Ok(caller.clone());
+        if let Some(identity) = parts.extensions.get::<Identity>() {
+            return Ok(Self::new(api, identity.clone()));
         }
         let peer = *parts.extensions.get::<Peer>().ok_or_else(ApiError::login_required)?;
         let header = parts.headers.get(AUTHORIZATION).ok_or_else(ApiError::login_required)?;
         let header = header.to_str().map_err(|_| ApiError::login_required())?;
         if let Some(token) = bearer(header) {
-            return Self::from_login(api.control.authenticate_token(token, peer.login_source).await);
+            return Self::from_login(api, api.control.authenticate_token(token, peer.login_source).await);
         }
         let (name, password) = basic(header).ok_or_else(ApiError::login_required)?;
         Self::by_password(api, &name, &password, peer).await
@@ -185,11 +179,19 @@ impl From<Administrator> for Caller {
     }
 }
 
-impl FromRequestParts<Api> for Manager {
+impl FromRequestParts<Api> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        Caller::from_request(parts, api).await.map(Self)
+        let mut caller = Self::authenticate(parts, api).await?;
+        if let Some(slot) = parts.extensions.get::<Weak<ConnectionSlot>>().and_then(Weak::upgrade) {
+            slot.protect();
+        }
+        if let Some(cell) = parts.extensions.get::<CallerCell>() {
+            cell.set_user(&caller.identity.name, &api.user_slots).await;
+            caller.cell = cell.clone();
+        }
+        Ok(caller)
     }
 }
 
@@ -197,10 +199,10 @@ impl FromRequestParts<Api> for VisibleVhost {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request(parts, api).await?;
+        let caller = Caller::from_request_parts(parts, api).await?;
         let Path(vhost) =
             Path::<String>::from_request_parts(parts, api).await.map_err(|_| ApiError::object_not_found())?;
-        caller.require_visible(api, &vhost)?;
+        caller.require_visible(&vhost)?;
         Ok(Self(caller, vhost))
     }
 }
@@ -209,7 +211,7 @@ impl FromRequestParts<Api> for Monitoring {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request(parts, api).await?;
+        let caller = Caller::from_request_parts(parts, api).await?;
         if caller.is_monitoring() {
             Ok(Self(caller))
         } else {
@@ -222,7 +224,7 @@ impl FromRequestParts<Api> for Policymaker {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request(parts, api).await?;
+        let caller = Caller::from_request_parts(parts, api).await?;
         if caller.is_policymaker() { Ok(Self(caller)) } else { Err(ApiError::no_access()) }
     }
 }
@@ -231,7 +233,7 @@ impl FromRequestParts<Api> for Administrator {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request(parts, api).await?;
+        let caller = Caller::from_request_parts(parts, api).await?;
         if caller.is_administrator() {
             Ok(Self(caller))
         } else {

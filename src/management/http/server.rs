@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
 
 use super::web_pages::has_public_host;
-use super::{Caller, Peer, handle_request};
+use super::{Peer, handle_request};
 use crate::node::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
 
 /// Timeout for the headers of a request.
@@ -100,7 +100,7 @@ fn serve_connection(
                 request.extensions_mut().insert(Peer { address, login_source });
             }
             HttpClient::ControlSocket => {
-                request.extensions_mut().insert(Caller { identity: Identity::of_control_socket() });
+                request.extensions_mut().insert(Identity::of_control_socket());
             }
         }
         request.extensions_mut().insert(Weak::clone(&request_slot));

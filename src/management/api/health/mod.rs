@@ -14,9 +14,9 @@ use serde_json::{Map, Value, json};
 use super::rights::Rights;
 use crate::broker::arguments::describe_object;
 use crate::broker::channel::unacked::Settlement;
-use crate::management::http::{Api, ApiError, ApiResult, Manager, Monitoring, NamePattern, reply};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, Monitoring, NamePattern, reply};
 use crate::node::statistics::NodeStats;
-use crate::node::{GroupOverview, Publication, QueueOverview, QueueSpec};
+use crate::node::{Control, GroupOverview, Publication, QueueOverview, QueueSpec};
 use crate::protocol::properties::Properties;
 
 pub(super) fn routes() -> Router<Api> {
@@ -71,7 +71,7 @@ fn ok_without(name: &str, problems: impl IntoIterator<Item = Value>, reason: &st
 }
 
 /// Always succeeds: a node that lacks anything essential would not have started.
-async fn always_ok(Manager(_): Manager) -> Response {
+async fn always_ok(_: Caller) -> Response {
     ok()
 }
 
@@ -87,24 +87,24 @@ fn alarms_of(node: &NodeStats) -> impl Iterator<Item = Value> {
         .map(move |(_, resource)| json!({"node": name, "resource": resource}))
 }
 
-async fn alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
-    let nodes = api.control.statistics().node_list().await.value;
+async fn alarms(caller: Caller) -> Response {
+    let nodes = caller.control.statistics().node_list().await.value;
     ok_without("alarms", nodes.iter().flat_map(alarms_of), "There are alarms in effect in the cluster")
 }
 
-async fn local_alarms(Manager(_): Manager, State(api): State<Api>) -> Response {
-    let node = api.control.statistics().own_node().await;
+async fn local_alarms(caller: Caller) -> Response {
+    let node = caller.control.statistics().own_node().await;
     ok_without("alarms", alarms_of(&node), "There are alarms in effect on the node")
 }
 
-async fn node_by_name(Manager(_): Manager, State(api): State<Api>, Path(name): Path<String>) -> ApiResult {
-    let nodes = api.control.statistics().node_list().await.value;
+async fn node_by_name(caller: Caller, Path(name): Path<String>) -> ApiResult {
+    let nodes = caller.control.statistics().node_list().await.value;
     let node = nodes.iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
     Ok(ok_without("alarms", alarms_of(node), "There are alarms in effect on the node"))
 }
 
 async fn certificate_expiration(
-    Manager(_): Manager,
+    _: Caller,
     State(api): State<Api>,
     Path((within, unit)): Path<(String, String)>,
 ) -> ApiResult {
@@ -127,22 +127,19 @@ async fn certificate_expiration(
     Ok(ok_without("expired", expired, "Certificates expiring"))
 }
 
-async fn port_listener(Manager(_): Manager, State(api): State<Api>, Path(port): Path<String>) -> ApiResult {
+async fn port_listener(caller: Caller, Path(port): Path<String>) -> ApiResult {
     let port: u16 = port.parse().map_err(|_| ApiError::bad_request("Invalid port"))?;
-    let ports: Vec<u16> = api.control.listeners().into_iter().map(|(_, address)| address.port()).collect();
+    let ports: Vec<u16> = caller.control.listeners().into_iter().map(|(_, address)| address.port()).collect();
     if ports.contains(&port) {
         return Ok(reply::json(&json!({"status": "ok", "port": port})));
     }
     Ok(failed("No active listener", json!({"missing": port, "ports": ports})))
 }
 
-async fn protocol_listener(
-    Manager(_): Manager,
-    State(api): State<Api>,
-    Path(names): Path<String>,
-) -> Response {
+async fn protocol_listener(caller: Caller, Path(names): Path<String>) -> Response {
     let requested: Vec<_> = names.split(',').map(protocol).collect();
-    let mut protocols: Vec<_> = api.control.listeners().into_iter().map(|(protocol, _)| protocol).collect();
+    let mut protocols: Vec<_> =
+        caller.control.listeners().into_iter().map(|(protocol, _)| protocol).collect();
     protocols.dedup();
     let missing: Vec<_> =
         requested.iter().filter(|requested| !protocols.contains(&requested.as_str())).collect();
@@ -165,8 +162,8 @@ fn protocol(name: &str) -> String {
 
 /// Checks whether Raft groups would lose their majority without this node, or have already lost it. All users
 /// see the result, but only the queues of virtual hosts that they have access to.
-async fn node_is_quorum_critical(Manager(caller): Manager, State(api): State<Api>) -> ApiResult {
-    let status = api.control.cluster().status(true).await?;
+async fn node_is_quorum_critical(caller: Caller) -> ApiResult {
+    let status = caller.control.cluster().status(true).await?;
     if status.nodes.len() < 2 {
         return Ok(reply::json(&json!({"status": "ok", "reason": "single node cluster"})));
     }
@@ -185,7 +182,7 @@ async fn node_is_quorum_critical(Manager(caller): Manager, State(api): State<Api
     if groups.is_empty() {
         return Ok(ok());
     }
-    let is_visible = |vhost: &str| caller.is_monitoring() || caller.may_access_vhost(&api, vhost);
+    let is_visible = |vhost: &str| caller.is_monitoring() || caller.may_access_vhost(vhost);
     let queues: Vec<_> = status
         .queues
         .iter()
@@ -202,27 +199,19 @@ fn queue_fields(queue: &QueueOverview) -> Value {
     json!({"name": name, "readable_name": readable_name, "virtual_host": vhost, "type": "quorum"})
 }
 
-async fn without_leaders(
-    Monitoring(_): Monitoring,
-    State(api): State<Api>,
-    pattern: Option<Path<String>>,
-) -> ApiResult {
-    leaderless(&api, None, pattern.as_ref().map(|Path(pattern)| pattern.as_str())).await
+async fn without_leaders(Monitoring(caller): Monitoring, pattern: Option<Path<String>>) -> ApiResult {
+    leaderless(&caller.control, None, pattern.as_ref().map(|Path(pattern)| pattern.as_str())).await
 }
 
-async fn without_leaders_in(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(path): Path<Vec<String>>,
-) -> ApiResult {
+async fn without_leaders_in(caller: Caller, Path(path): Path<Vec<String>>) -> ApiResult {
     let vhost = path.first().ok_or_else(ApiError::object_not_found)?;
-    caller.require_visible(&api, vhost)?;
-    leaderless(&api, Some(vhost), path.get(1).map(String::as_str)).await
+    caller.require_visible(vhost)?;
+    leaderless(&caller.control, Some(vhost), path.get(1).map(String::as_str)).await
 }
 
-async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> ApiResult {
+async fn leaderless(control: &Control, vhost: Option<&str>, pattern: Option<&str>) -> ApiResult {
     let pattern = NamePattern::new(pattern.unwrap_or(""))?;
-    let status = api.control.cluster().status(true).await?;
+    let status = control.cluster().status(true).await?;
     let has_leader =
         |group| status.groups.iter().any(|overview| overview.group == group && overview.leader != 0);
     let is_leaderless =
@@ -234,8 +223,8 @@ async fn leaderless(api: &Api, vhost: Option<&str>, pattern: Option<&str>) -> Ap
 }
 
 /// A running node has loaded its metadata. In a cluster, the metadata group must also have a leader.
-async fn metadata_store(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
-    let status = api.control.cluster().status(false).await?;
+async fn metadata_store(caller: Caller) -> ApiResult {
+    let status = caller.control.cluster().status(false).await?;
     if status.groups.iter().all(|overview| overview.group != 0 || overview.leader != 0) {
         return Ok(ok());
     }
@@ -243,23 +232,23 @@ async fn metadata_store(Manager(_): Manager, State(api): State<Api>) -> ApiResul
 }
 
 /// A drained or leaving node is not in service.
-async fn is_in_service(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
-    if is_drained(&api).await? {
+async fn is_in_service(caller: Caller) -> ApiResult {
+    if is_drained(&caller.control).await? {
         return Ok(failed("this node is in maintenance mode", json!({})));
     }
     Ok(ok())
 }
 
-async fn ready_to_serve_clients(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
-    if is_drained(&api).await? {
+async fn ready_to_serve_clients(caller: Caller) -> ApiResult {
+    if is_drained(&caller.control).await? {
         return Ok(failed("this node is in maintenance mode", json!({})));
     }
-    let node = api.control.statistics().own_node().await;
+    let node = caller.control.statistics().own_node().await;
     Ok(connections(&node))
 }
 
-async fn below_connection_limit(Manager(_): Manager, State(api): State<Api>) -> Response {
-    connections(&api.control.statistics().own_node().await)
+async fn below_connection_limit(caller: Caller) -> Response {
+    connections(&caller.control.statistics().own_node().await)
 }
 
 fn connections(node: &NodeStats) -> Response {
@@ -273,7 +262,7 @@ fn connections(node: &NodeStats) -> Response {
 }
 
 /// The seeds are the initial nodes of the cluster, so their number is the target size.
-async fn reached_target_cluster_size(Manager(_): Manager, State(api): State<Api>) -> ApiResult {
+async fn reached_target_cluster_size(_: Caller, State(api): State<Api>) -> ApiResult {
     let target = api.config.cluster.as_ref().map_or(1, |cluster| cluster.seeds.len());
     let online = api.control.cluster().status(false).await?.nodes.iter().filter(|node| node.is_up).count();
     if online >= target {
@@ -283,18 +272,18 @@ async fn reached_target_cluster_size(Manager(_): Manager, State(api): State<Api>
     Ok(failed(&reason, json!({"online": online, "target": target})))
 }
 
-async fn is_drained(api: &Api) -> Result<bool, ApiError> {
-    let status = api.control.cluster().status(false).await?;
+async fn is_drained(control: &Control) -> Result<bool, ApiError> {
+    let status = control.cluster().status(false).await?;
     let this_node = status.nodes.iter().find(|node| node.node == status.reporting_node);
     Ok(this_node.is_some_and(|node| node.is_draining || node.is_leaving))
 }
 
 /// Publishes a message to a test queue of the virtual host and gets it, with the permissions of the user.
-async fn aliveness(Manager(caller): Manager, State(api): State<Api>, Path(vhost): Path<String>) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
+async fn aliveness(caller: Caller, Path(vhost): Path<String>) -> ApiResult {
+    caller.require_access(&vhost)?;
     let queue = "aliveness-test";
-    Rights::new(&api, &caller, &vhost).configure_queue(queue)?;
-    caller.control(&api).apply(QueueSpec::default().declare(&vhost, queue)).await?;
+    Rights::new(&caller, &vhost).configure_queue(queue)?;
+    caller.control.apply(QueueSpec::default().declare(&vhost, queue)).await?;
     let publication = Publication {
         vhost: vhost.clone(),
         exchange: String::new(),
@@ -302,8 +291,8 @@ async fn aliveness(Manager(caller): Manager, State(api): State<Api>, Path(vhost)
         properties: Properties::default(),
         body: b"test_message".to_vec(),
     };
-    caller.control(&api).messages().publish(&publication).await?;
-    let messages = caller.control(&api).messages().get((&vhost, queue), 1, Settlement::Ack, None).await?;
+    caller.control.messages().publish(&publication).await?;
+    let messages = caller.control.messages().get((&vhost, queue), 1, Settlement::Ack, None).await?;
     if messages.is_empty() {
         return Ok(failed("the test message was not received", json!({})));
     }

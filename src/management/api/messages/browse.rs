@@ -2,15 +2,14 @@
 //!
 //! Message IDs are strings in JSON: they exceed 2^53, the largest exact integer in JavaScript.
 
-use axum::Extension;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
 use super::payload::{Encoding, JsonMessages, as_whole_number, number, properties_to_json};
 use super::source::Source;
 use crate::broker::topology::QueueEntry;
+use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
 use crate::node::{FoundMessage, MessageFilter, MessageSearch, MessageSource, QueueName};
 
 /// Default and maximum number of messages in a response.
@@ -44,8 +43,6 @@ enum HalfMessageState {
 
 pub(super) async fn browse(
     source: Source,
-    Extension(caller_cell): Extension<CallerCell>,
-    State(api): State<Api>,
     query: Result<Query<BrowseQuery>, axum::extract::rejection::QueryRejection>,
 ) -> ApiResult {
     let Query(query) = query.map_err(|problem| ApiError::bad_request(problem.body_text()))?;
@@ -60,29 +57,19 @@ pub(super) async fn browse(
     let in_doubt = query.state.map(|state| state == HalfMessageState::InDoubt);
     let search =
         parameters.search(MessageFilter { tenant: query.tenant, in_doubt, ..MessageFilter::default() });
-    show(&source, search, encoding, &api, &caller_cell).await
+    show(&source, search, encoding).await
 }
 
-pub(super) async fn search(
-    source: Source,
-    Extension(caller_cell): Extension<CallerCell>,
-    State(api): State<Api>,
-    body: Body,
-) -> ApiResult {
+pub(super) async fn search(source: Source, body: Body) -> ApiResult {
     let encoding = Encoding::of(body.text("encoding")?)?;
     let search = SearchParameters::of(&body)?.search(read_filter(&body)?.unwrap_or_default());
-    show(&source, search, encoding, &api, &caller_cell).await
+    show(&source, search, encoding).await
 }
 
 /// Finds messages by `message_id` or `correlation_id`, wherever they are in a vhost.
-pub(super) async fn search_vhost(
-    Manager(caller): Manager,
-    Extension(caller_cell): Extension<CallerCell>,
-    State(api): State<Api>,
-    body: Body,
-) -> ApiResult {
+pub(super) async fn search_vhost(caller: Caller, body: Body) -> ApiResult {
     let vhost = body.text("vhost")?.ok_or_else(|| ApiError::bad_request("'vhost' is required"))?;
-    caller.require_access(&api, vhost)?;
+    caller.require_access(vhost)?;
     let mut filter = MessageFilter::default();
     for name in ["message_id", "correlation_id"] {
         filter.properties.extend(body.text(name)?.map(|value| (name.to_owned(), value.to_owned())));
@@ -93,13 +80,13 @@ pub(super) async fn search_vhost(
     let encoding = Encoding::of(body.text("encoding")?)?;
     // Positions have a meaning in one queue only.
     let search = SearchParameters { from: None, offset: None, ..SearchParameters::of(&body)? }.search(filter);
-    let result = caller.control(&api).messages().search_vhost(vhost, search).await?;
+    let result = caller.control.messages().search_vhost(vhost, search).await?;
     let bytes = result.messages.iter().map(|(_, message)| message.content_bytes()).sum();
-    caller_cell.reserve_memory(bytes, &api.message_memory).await;
+    caller.reserve_memory(bytes).await;
     Ok(reply::json(&ShownVhostResult {
         messages: JsonMessages(&result.messages, |(queue, message)| {
             with_location(
-                show_in(QueueName::of(queue).source, message, encoding, api.control.now_ms()),
+                show_in(QueueName::of(queue).source, message, encoding, caller.control.now_ms()),
                 queue,
             )
         }),
@@ -177,22 +164,22 @@ fn read_ids(ids: &Value) -> Result<Vec<u64>, ApiError> {
 }
 
 /// Searches, and responds when the user's other responses leave enough memory.
-async fn show(
-    source: &Source,
-    search: MessageSearch,
-    encoding: Encoding,
-    api: &Api,
-    caller_cell: &CallerCell,
-) -> ApiResult {
-    let mut result =
-        source.control.messages().search(&source.name, search).await.map_err(|error| source.error(error))?;
-    let (source, now_ms) = (source.name.source, api.control.now_ms());
-    if source == MessageSource::Delayed {
+async fn show(source: &Source, search: MessageSearch, encoding: Encoding) -> ApiResult {
+    let mut result = source
+        .caller
+        .control
+        .messages()
+        .search(&source.name, search)
+        .await
+        .map_err(|error| source.error(error))?;
+    let now_ms = source.caller.control.now_ms();
+    if source.name.source == MessageSource::Delayed {
         result.messages.sort_by_key(|message| message.expires_at_ms);
     }
-    caller_cell.reserve_memory(result.content_bytes(), &api.message_memory).await;
+    source.caller.reserve_memory(result.content_bytes()).await;
+    let show = |message: &FoundMessage| show_in(source.name.source, message, encoding, now_ms);
     Ok(reply::json(&ShownResult {
-        messages: JsonMessages(&result.messages, |message| show_in(source, message, encoding, now_ms)),
+        messages: JsonMessages(&result.messages, show),
         scanned: result.scanned,
         next: result.next.map(|id| id.to_string()),
         timed_out: result.timed_out,

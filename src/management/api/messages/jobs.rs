@@ -1,14 +1,14 @@
 //! Message jobs: delete, move, copy or redrive messages of a queue in the background.
 
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::Response;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::super::super::http::{Api, ApiError, ApiResult, Body, Caller, Manager, reply};
 use super::browse::read_filter;
 use super::payload::number;
 use super::source::Source;
+use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
 use crate::node::{JobAction, JobSpec, JobStatus, MessageSource, TransferDestination};
 
 pub(super) async fn delete(source: Source, body: Body) -> ApiResult {
@@ -36,38 +36,30 @@ pub(super) async fn redrive(source: Source, body: Body) -> ApiResult {
     start_job(&source, &body, action).await
 }
 
-pub(super) async fn list(Manager(caller): Manager, State(api): State<Api>) -> ApiResult {
-    let jobs = api.control.messages().jobs().await;
-    let visible = jobs.iter().filter(|job| is_visible(&caller, &api, job));
+pub(super) async fn list(caller: Caller) -> ApiResult {
+    let jobs = caller.control.messages().jobs().await;
+    let visible = jobs.iter().filter(|job| is_visible(&caller, job));
     Ok(reply::json(&visible.map(show_job).collect::<Vec<_>>()))
 }
 
-pub(super) async fn show(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> ApiResult {
-    let job = api.control.messages().job(&id).await?;
-    if is_visible(&caller, &api, &job) {
+pub(super) async fn show(caller: Caller, Path(id): Path<String>) -> ApiResult {
+    let job = caller.control.messages().job(&id).await?;
+    if is_visible(&caller, &job) {
         Ok(reply::json(&show_job(&job)))
     } else {
         Err(ApiError::object_not_found())
     }
 }
 
-pub(super) async fn cancel(
-    Manager(caller): Manager,
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> ApiResult {
-    let job = api.control.messages().job(&id).await?;
-    caller.require_access(&api, &job.spec.name.vhost)?;
+pub(super) async fn cancel(caller: Caller, Path(id): Path<String>) -> ApiResult {
+    let job = caller.control.messages().job(&id).await?;
+    caller.require_access(&job.spec.name.vhost)?;
     caller.require_user(&job.spec.user)?;
-    Ok(reply::json(&show_job(&api.control.messages().cancel_job(&id).await?)))
+    Ok(reply::json(&show_job(&caller.control.messages().cancel_job(&id).await?)))
 }
 
-fn is_visible(caller: &Caller, api: &Api, job: &JobStatus) -> bool {
-    caller.require_visible(api, &job.spec.name.vhost).is_ok()
+fn is_visible(caller: &Caller, job: &JobStatus) -> bool {
+    caller.require_visible(&job.spec.name.vhost).is_ok()
 }
 
 async fn start_job(
@@ -76,7 +68,8 @@ async fn start_job(
     action: impl FnOnce(&Body) -> Result<JobAction, ApiError>,
 ) -> Result<Response, ApiError> {
     let (name, action) = (source.name.clone(), action(body)?);
-    let is_stream = name.find(&source.control.topology()).is_ok_and(|queue| queue.settings.is_stream());
+    let is_stream =
+        name.find(&source.caller.control.topology()).is_ok_and(|queue| queue.settings.is_stream());
     if is_stream && !matches!(action, JobAction::Copy(_)) {
         let text = "messages in a stream can only be searched and copied";
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", text));
@@ -92,7 +85,7 @@ async fn start_job(
         dry_run: body.boolean("dry_run")?,
         user: source.caller.name().to_owned(),
     };
-    let job = source.control.messages().start_job(spec).await.map_err(|error| source.error(error))?;
+    let job = source.caller.control.messages().start_job(spec).await.map_err(|error| source.error(error))?;
     Ok(reply::with_status(StatusCode::CREATED, &show_job(&job)))
 }
 

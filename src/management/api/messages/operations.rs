@@ -51,6 +51,7 @@ async fn operate(
     operation: Operation,
 ) -> Result<OperationResult, ApiError> {
     source
+        .caller
         .control
         .messages()
         .operate(source.name.clone(), right, operation)
@@ -82,7 +83,8 @@ async fn set_offset(source: Source, body: Body) -> ApiResult {
         (None, seconds) => seconds.map(AMQPValue::Timestamp),
         (Some(_), Some(_)) => None,
     };
-    let Some(start) = value.and_then(|value| StreamStart::parse(&value, source.control.now_ms())) else {
+    let Some(start) = value.and_then(|value| StreamStart::parse(&value, source.caller.control.now_ms()))
+    else {
         let text =
             "either 'offset' (first, last, next, a number or an age such as 1h) or 'timestamp' is required";
         return Err(ApiError::bad_request(text));
@@ -107,7 +109,8 @@ fn lacks(source: &Source, feature: &str) -> ApiError {
 
 /// Returns a function that finds the tags of the queue's consumers.
 async fn consumer_tags(source: &Source) -> impl Fn(Option<ConsumerId>) -> Option<String> + use<> {
-    let detail = source.control.statistics().queue_detail(&source.name.vhost, &source.name.queue).await;
+    let detail =
+        source.caller.control.statistics().queue_detail(&source.name.vhost, &source.name.queue).await;
     let consumers = detail.into_iter().flat_map(|detail| detail.consumers);
     let tags: std::collections::HashMap<_, _> =
         consumers.map(|consumer| (consumer.details.id, consumer.details.tag)).collect();

@@ -1,13 +1,12 @@
 //! Publishing and getting single messages (RabbitMQ: HTTP API Reference).
 
-use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use serde_json::{Value, json};
 
-use super::super::super::http::{Api, ApiError, ApiResult, Body, CallerCell, Manager, reply};
 use super::payload::{
     Encoding, JsonMessages, body_of, headers_of, number, properties_of, properties_to_json,
 };
+use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
 
 use crate::broker::channel::unacked::Settlement;
 use crate::management::api::common::exchange_name;
@@ -15,14 +14,13 @@ use crate::management::api::queues::require_queue;
 use crate::node::{FetchedMessage, GET_BYTES_MAX, Publication};
 
 pub(super) async fn publish(
-    Manager(caller): Manager,
-    State(api): State<Api>,
+    caller: Caller,
     Path((vhost, exchange)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    caller.require_access(&api, &vhost)?;
+    caller.require_access(&vhost)?;
     let exchange = exchange_name(exchange);
-    if !exchange.is_empty() && api.control.topology().exchange(&vhost, &exchange).is_none() {
+    if !exchange.is_empty() && caller.control.topology().exchange(&vhost, &exchange).is_none() {
         return Err(ApiError::object_not_found());
     }
     body.require(&["routing_key", "properties", "payload", "payload_encoding"])?;
@@ -31,18 +29,16 @@ pub(super) async fn publish(
     let headers = headers_of(&fields)?;
     let properties = properties_of(&fields, headers.as_deref())?;
     let publication = Publication { vhost, exchange, routing_key, properties, body: body_of(&body)? };
-    let routed = caller.control(&api).messages().publish(&publication).await?;
+    let routed = caller.control.messages().publish(&publication).await?;
     Ok(reply::json(&json!({ "routed": routed })))
 }
 
 pub(super) async fn get(
-    Manager(caller): Manager,
-    Extension(caller_cell): Extension<CallerCell>,
-    State(api): State<Api>,
+    caller: Caller,
     Path((vhost, queue)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    require_queue(&api, &caller, &vhost, &queue)?;
+    require_queue(&caller, &vhost, &queue)?;
     body.require(&["ackmode", "count", "encoding"])?;
     let mode = match body.text("ackmode")?.unwrap_or_default() {
         "ack_requeue_true" => Settlement::Requeue,
@@ -58,8 +54,8 @@ pub(super) async fn get(
     let (count, truncate) = (size(count), truncate.map(size));
     // Reserve memory before messages are removed from the queue: a request that waits may be cancelled.
     let bytes = truncate.map_or(GET_BYTES_MAX, |truncate| count.saturating_mul(truncate).min(GET_BYTES_MAX));
-    caller_cell.reserve_memory(bytes, &api.message_memory).await;
-    let messages = caller.control(&api).messages().get((&vhost, &queue), count, mode, truncate).await?;
+    caller.reserve_memory(bytes).await;
+    let messages = caller.control.messages().get((&vhost, &queue), count, mode, truncate).await?;
     Ok(reply::json(&JsonMessages(&messages, |message| show(message, encoding))))
 }
 

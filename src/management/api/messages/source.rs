@@ -6,14 +6,12 @@ use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
 
 use crate::management::api::queues::require_queue;
-use crate::management::http::{Api, ApiError, Caller, Manager};
-use crate::node::{Control, ControlError, MessageSource, QueueName};
+use crate::management::http::{Api, ApiError, Caller};
+use crate::node::{ControlError, MessageSource, QueueName};
 
 /// Reads `/api/{queues or exchanges}/{vhost}/{name}/{subject}/{item}` for a user with access to the vhost.
 pub(super) struct Source {
     pub(super) caller: Caller,
-    /// Acts on behalf of the user.
-    pub(super) control: Control,
     pub(super) name: QueueName,
     /// Empty if the path has none.
     pub(super) item: String,
@@ -23,7 +21,7 @@ impl FromRequestParts<Api> for Source {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let Manager(caller) = Manager::from_request_parts(parts, api).await?;
+        let caller = Caller::from_request_parts(parts, api).await?;
         let mut path = parts
             .uri
             .path()
@@ -37,11 +35,11 @@ impl FromRequestParts<Api> for Source {
             _ => MessageSource::Queue,
         };
         if source == MessageSource::Queue {
-            require_queue(api, &caller, &vhost, &queue)?;
+            require_queue(&caller, &vhost, &queue)?;
         } else {
-            caller.require_access(api, &vhost)?;
+            caller.require_access(&vhost)?;
         }
-        Ok(Self { control: caller.control(api), caller, name: QueueName { vhost, queue, source }, item })
+        Ok(Self { caller, name: QueueName { vhost, queue, source }, item })
     }
 }
 

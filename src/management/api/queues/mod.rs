@@ -15,11 +15,11 @@ use super::numbers::Histories;
 use super::rights::Rights;
 use crate::broker::topology::QueueEntry;
 use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, Manager, Parameters, VisibleVhost, reply,
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, Parameters, VisibleVhost, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::statistics::HistoryOf;
-use crate::node::{QueueInfo, QueueSpec};
+use crate::node::{Control, QueueInfo, QueueSpec};
 use row::{BasicRow, Row};
 
 pub(super) fn routes() -> Router<Api> {
@@ -39,30 +39,29 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/quorum/replicas/on/{node}/shrink", delete(quorum::reject_placement))
 }
 
-async fn list_all(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
-    let vhosts = caller.vhosts(&api);
-    let mut all = api.control.statistics().queue_list(None).await;
+async fn list_all(caller: Caller, parameters: Parameters, query: ListQuery) -> ApiResult {
+    let vhosts = caller.vhosts();
+    let mut all = caller.control.statistics().queue_list(None).await;
     all.retain(|queue| vhosts.contains(&queue.entry.vhost));
-    show_list(&api, all, &parameters, &query)
+    show_list(&caller.control, all, &parameters, &query)
 }
 
 async fn list(
-    State(api): State<Api>,
-    VisibleVhost(_, vhost): VisibleVhost,
+    VisibleVhost(caller, vhost): VisibleVhost,
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let all = api.control.statistics().queue_list(Some(&vhost)).await;
-    show_list(&api, all, &parameters, &query)
+    let all = caller.control.statistics().queue_list(Some(&vhost)).await;
+    show_list(&caller.control, all, &parameters, &query)
 }
 
-fn show_list(api: &Api, all: Vec<QueueInfo>, parameters: &Parameters, query: &ListQuery) -> ApiResult {
-    let now_ms = api.control.now_ms();
+fn show_list(
+    control: &Control,
+    all: Vec<QueueInfo>,
+    parameters: &Parameters,
+    query: &ListQuery,
+) -> ApiResult {
+    let now_ms = control.now_ms();
     if !parameters.is_set("disable_stats") {
         return query.reply(all.into_iter().map(|queue| Row::new(queue, now_ms)).collect());
     }
@@ -71,38 +70,36 @@ fn show_list(api: &Api, all: Vec<QueueInfo>, parameters: &Parameters, query: &Li
 }
 
 /// Returns a queue if the caller may access its vhost.
-pub(super) fn require_queue(
-    api: &Api,
-    caller: &Caller,
-    vhost: &str,
-    name: &str,
-) -> Result<Arc<QueueEntry>, ApiError> {
-    caller.require_access(api, vhost)?;
-    api.control.topology().queue(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
+pub(super) fn require_queue(caller: &Caller, vhost: &str, name: &str) -> Result<Arc<QueueEntry>, ApiError> {
+    caller.require_access(vhost)?;
+    caller.control.topology().queue(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
 }
 
 async fn show(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
     parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_visible(&api, &vhost)?;
-    let detail =
-        api.control.statistics().queue_detail(&vhost, &name).await.ok_or_else(ApiError::object_not_found)?;
+    caller.require_visible(&vhost)?;
+    let detail = caller
+        .control
+        .statistics()
+        .queue_detail(&vhost, &name)
+        .await
+        .ok_or_else(ApiError::object_not_found)?;
     let history_of = HistoryOf::Queue(detail.queue.entry.id.0);
-    let histories = Histories::fetch(&api, history_of, &parameters).await;
-    Ok(query.reply_one(&Row::with_detail(detail, histories, api.control.now_ms())))
+    let histories = Histories::fetch(&caller.control, history_of, &parameters).await;
+    Ok(query.reply_one(&Row::with_detail(detail, histories, caller.control.now_ms())))
 }
 
 async fn declare(
     State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    require_vhost(&api, &caller, &vhost)?;
+    require_vhost(&caller, &vhost)?;
     let arguments = Value::Object(body.object("arguments")?);
     let spec = QueueSpec {
         durable: body.boolean("durable")?,
@@ -113,42 +110,32 @@ async fn declare(
     if let Some(node) = body.text("node")?.filter(|node| *node != api.config.node.name) {
         return Err(ApiError::bad_request(format!("Node {node} could not be contacted")));
     }
-    Rights::new(&api, &caller, &vhost).declare_queue(&name, &spec.arguments)?;
-    Ok(reply::put(caller.control(&api).apply(spec.declare(&vhost, &name)).await?))
+    Rights::new(&caller, &vhost).declare_queue(&name, &spec.arguments)?;
+    Ok(reply::put(caller.control.apply(spec.declare(&vhost, &name)).await?))
 }
 
 async fn remove(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
     parameters: Parameters,
 ) -> ApiResult {
-    require_queue(&api, &caller, &vhost, &name)?;
-    Rights::new(&api, &caller, &vhost).configure_queue(&name)?;
+    require_queue(&caller, &vhost, &name)?;
+    Rights::new(&caller, &vhost).configure_queue(&name)?;
     let (if_unused, if_empty) = (parameters.is_set("if-unused"), parameters.is_set("if-empty"));
-    caller.control(&api).delete_queue(&vhost, &name, if_unused, if_empty).await?;
+    caller.control.delete_queue(&vhost, &name, if_unused, if_empty).await?;
     Ok(reply::no_content())
 }
 
-async fn purge(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
-    require_queue(&api, &caller, &vhost, &name)?;
-    Rights::new(&api, &caller, &vhost).read_queue(&name)?;
-    api.control.purge_queue(&vhost, &name).await?;
+async fn purge(caller: Caller, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+    require_queue(&caller, &vhost, &name)?;
+    Rights::new(&caller, &vhost).read_queue(&name)?;
+    caller.control.purge_queue(&vhost, &name).await?;
     Ok(reply::no_content())
 }
 
 /// RabbitMQ synchronizes mirrors with this path. Replicas synchronize automatically, so it has no effect.
-async fn mirror_action(
-    State(api): State<Api>,
-    Manager(caller): Manager,
-    Path((vhost, name)): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
-    require_queue(&api, &caller, &vhost, &name)?;
+async fn mirror_action(caller: Caller, Path((vhost, name)): Path<(String, String)>, body: Body) -> ApiResult {
+    require_queue(&caller, &vhost, &name)?;
     body.require(&["action"])?;
     match body.0["action"].as_str() {
         Some("sync" | "cancel_sync") => Ok(reply::no_content()),
@@ -158,12 +145,11 @@ async fn mirror_action(
 
 /// LavinMQ has the same paths for this; RabbitMQ does not have them.
 async fn set_paused<const IS_PAUSED: bool>(
-    State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
-    require_queue(&api, &caller, &vhost, &name)?;
-    Rights::new(&api, &caller, &vhost).configure_queue(&name)?;
-    caller.control(&api).pause_queue(&vhost, &name, IS_PAUSED).await?;
+    require_queue(&caller, &vhost, &name)?;
+    Rights::new(&caller, &vhost).configure_queue(&name)?;
+    caller.control.pause_queue(&vhost, &name, IS_PAUSED).await?;
     Ok(reply::no_content())
 }

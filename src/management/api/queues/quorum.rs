@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::broker::arguments::QueueType;
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Manager, reply};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Caller, reply};
 use crate::node::{GroupMember, GroupOverview};
 
 /// A replica with RabbitMQ's field names. Unknown values are empty strings.
@@ -71,10 +71,10 @@ impl Row {
 /// Returns the status of each replica of a quorum queue.
 pub(super) async fn status(
     State(api): State<Api>,
-    Manager(caller): Manager,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> ApiResult {
-    let queue = super::require_queue(&api, &caller, &vhost, &name)?;
+    let queue = super::require_queue(&caller, &vhost, &name)?;
     if queue.settings.queue_type != QueueType::Quorum {
         let failed = json!({"status": "failed", "reason": "classic_queue_not_supported"});
         return Ok(reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &failed));
@@ -96,7 +96,7 @@ pub(super) async fn status(
 }
 
 /// Rejects requests to place replicas, as RabbitMQ does if this is disabled.
-pub(super) async fn reject_placement(Administrator(_): Administrator) -> Response {
+pub(super) async fn reject_placement(_: Administrator) -> Response {
     let reason = "Replicas are placed automatically: new nodes receive replicas, and \
                   'warren cluster leave' moves the replicas of a node away.";
     let body = json!({"error": "method_not_allowed", "reason": reason});
