@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::common::{Table, exchange_name, percent_encode};
 use super::rights::Rights;
 use crate::broker::topology::{BindingEntry, Command, Destination};
-use crate::management::http::{Api, ApiError, ApiResult, Body, Caller, ListQuery, VisibleVhost, reply};
+use crate::management::http::{Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, reply};
 use crate::management::json::{table_from_json, table_to_json};
 use crate::node::{Control, NO_CONNECTION};
 
@@ -22,7 +22,7 @@ pub(super) fn routes() -> Router<Api> {
     let all = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}";
     let one = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{key}";
     Router::new()
-        .route("/api/bindings", get(list_all))
+        .route("/api/bindings", get(list))
         .route("/api/bindings/{vhost}", get(list))
         .route(all, get(between).post(create))
         .route(one, get(show).delete(delete))
@@ -88,13 +88,10 @@ fn bindings(control: &Control, vhost: &Arc<str>, is_selected: impl Fn(&BindingEn
     all.map(|binding| Row { vhost: Arc::clone(vhost), binding }).collect()
 }
 
-async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts();
-    query.reply(vhosts.iter().flat_map(|vhost| bindings(&caller.control, vhost, |_| true)).collect())
-}
-
-async fn list(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    query.reply(bindings(&caller.control, &vhost.into(), |_| true))
+async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
+    query.reply(
+        scope.vhosts().iter().flat_map(|vhost| bindings(&scope.caller.control, vhost, |_| true)).collect(),
+    )
 }
 
 /// A missing exchange has no bindings. This is not an error, because clients use it to check whether a

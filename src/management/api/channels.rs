@@ -12,7 +12,7 @@ use super::connections;
 use super::consumers::ConsumerRow;
 use super::numbers::Rate;
 use super::numbers::{Histories, MessageStats, time_text};
-use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, Parameters, VisibleVhost};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, Parameters};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ChannelStats, ConnectionDetails, HistoryOf};
 
@@ -21,9 +21,9 @@ const IDLE_MS: u64 = 5_000;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/channels", get(list_all))
+        .route("/api/channels", get(list))
         .route("/api/channels/{name}", get(show))
-        .route("/api/vhosts/{vhost}/channels", get(list_of_vhost))
+        .route("/api/vhosts/{vhost}/channels", get(list))
 }
 
 /// A channel and its connection.
@@ -99,12 +99,8 @@ async fn rows(caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> V
     visible.flat_map(|connection| channel_rows(connection, now_ms)).collect()
 }
 
-async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, |_| true).await)
-}
-
-async fn list_of_vhost(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, |details| details.vhost == vhost).await)
+async fn list(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await)
 }
 
 async fn show(

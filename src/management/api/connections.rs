@@ -10,7 +10,7 @@ use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};
 use super::numbers::Rate;
 use super::numbers::{Histories, rounded};
-use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, Parameters, VisibleVhost, reply};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, Parameters, reply};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ConnectionDetails, HistoryOf, TlsDetails};
 
@@ -19,12 +19,12 @@ const REASON: &str = "Closed via management plugin";
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/connections", get(list_all))
+        .route("/api/connections", get(list))
         .route("/api/connections/{name}", get(show).delete(close))
         .route("/api/connections/{name}/channels", get(channels))
         .route("/api/connections/{name}/sessions", get(sessions))
         .route("/api/connections/username/{user}", get(list_of_user).delete(close_of_user))
-        .route("/api/vhosts/{vhost}/connections", get(list_of_vhost))
+        .route("/api/vhosts/{vhost}/connections", get(list))
 }
 
 struct Row {
@@ -100,12 +100,8 @@ async fn rows(caller: &Caller, filter: impl Fn(&ConnectionDetails) -> bool) -> V
     visible(caller, filter).await.map(row).collect()
 }
 
-async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, |_| true).await)
-}
-
-async fn list_of_vhost(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, |details| details.vhost == vhost).await)
+async fn list(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiResult {
+    query.reply(rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await)
 }
 
 async fn list_of_user(caller: Caller, Path(user): Path<String>, query: ListQuery) -> ApiResult {

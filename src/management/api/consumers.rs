@@ -5,11 +5,11 @@ use axum::routing::get;
 use serde::{Serialize, Serializer};
 
 use super::common::Table;
-use crate::management::http::{Api, ApiResult, Caller, ListQuery, VisibleVhost};
+use crate::management::http::{Api, ApiResult, ListQuery, ListScope};
 use crate::node::ConsumerInfo;
 
 pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/api/consumers", get(list_all)).route("/api/consumers/{vhost}", get(list))
+    Router::new().route("/api/consumers", get(list)).route("/api/consumers/{vhost}", get(list))
 }
 
 /// A row in the list of consumers.
@@ -74,14 +74,9 @@ impl Serialize for ConsumerRow {
     }
 }
 
-async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts();
-    let mut all = caller.control.statistics().consumer_list(None).await;
+async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
+    let vhosts = scope.vhosts();
+    let mut all = scope.caller.control.statistics().consumer_list(scope.vhost.as_deref()).await;
     all.retain(|consumer| vhosts.iter().any(|vhost| **vhost == *consumer.details.vhost));
-    query.reply(all.into_iter().map(ConsumerRow).collect())
-}
-
-async fn list(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    let all = caller.control.statistics().consumer_list(Some(&vhost)).await;
     query.reply(all.into_iter().map(ConsumerRow).collect())
 }

@@ -16,7 +16,7 @@ use super::rights::Rights;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::{Command, ExchangeEntry};
 use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, Parameters, VisibleVhost, reply,
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, Parameters, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::statistics::{ExchangeStats, HistoryOf};
@@ -24,7 +24,7 @@ use crate::node::{Control, MessageSource, QueueName};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/exchanges", get(list_all))
+        .route("/api/exchanges", get(list))
         .route("/api/exchanges/{vhost}", get(list))
         .route("/api/exchanges/{vhost}/{exchange}", get(show).put(declare).delete(delete))
 }
@@ -153,15 +153,10 @@ fn rows(control: &Control, vhost: &Arc<str>, all_stats: &mut StatsByExchange) ->
     rows.into_iter().map(|row| row.with_stats(all_stats)).collect()
 }
 
-async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts();
-    let mut all_stats = fetch_stats(&caller.control).await;
-    query.reply(vhosts.iter().flat_map(|vhost| rows(&caller.control, vhost, &mut all_stats)).collect())
-}
-
-async fn list(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    let mut all_stats = fetch_stats(&caller.control).await;
-    query.reply(rows(&caller.control, &vhost.into(), &mut all_stats))
+async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
+    let (control, vhosts) = (&scope.caller.control, scope.vhosts());
+    let mut all_stats = fetch_stats(control).await;
+    query.reply(vhosts.iter().flat_map(|vhost| rows(control, vhost, &mut all_stats)).collect())
 }
 
 fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {

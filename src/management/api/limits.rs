@@ -8,15 +8,13 @@ use serde_json::{Map, Value, json};
 use super::policies::invalid;
 use super::vhosts;
 use crate::broker::topology::{Command, User, UserLimits, VhostLimits};
-use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, VisibleVhost, reply,
-};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, ListScope, reply};
 use crate::node::Control;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/api/vhost-limits", get(list_vhost_limits))
-        .route("/api/vhost-limits/{vhost}", get(show_vhost_limits))
+        .route("/api/vhost-limits/{vhost}", get(list_vhost_limits))
         .route("/api/vhost-limits/{vhost}/{name}", put(set_vhost_limit).delete(clear_vhost_limit))
         .route("/api/user-limits", get(list_user_limits))
         .route("/api/user-limits/{user}", get(show_user_limits))
@@ -37,15 +35,10 @@ fn row(kind: &str, name: &str, limits: Limits) -> Option<Value> {
     (!value.is_empty()).then(|| json!({kind: name, "value": value}))
 }
 
-async fn list_vhost_limits(caller: Caller, query: ListQuery) -> ApiResult {
-    let visible = vhosts::visible_settings(&caller).into_iter();
-    let rows = visible.filter_map(|(name, settings)| row("vhost", &name, settings.limits.named()));
-    query.reply(rows.collect::<Vec<_>>())
-}
-
-async fn show_vhost_limits(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    let limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
-    query.reply(row("vhost", &vhost, limits.named()).into_iter().collect::<Vec<_>>())
+async fn list_vhost_limits(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiResult {
+    let names = vhost.map_or_else(|| vhosts::visible(&caller), |vhost| vec![vhost.into()]);
+    let row = |name: &str| row("vhost", name, vhosts::settings(&caller.control, name)?.limits.named());
+    query.reply(names.iter().filter_map(|name| row(name)).collect())
 }
 
 async fn set_vhost_limit(

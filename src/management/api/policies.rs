@@ -21,11 +21,11 @@ use crate::node::{Control, ControlError};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/policies", list_all(PolicyScope::User))
-        .route("/api/policies/{vhost}", list(PolicyScope::User))
+        .route("/api/policies", lists(PolicyScope::User))
+        .route("/api/policies/{vhost}", lists(PolicyScope::User))
         .route("/api/policies/{vhost}/{name}", one::<Policymaker>(PolicyScope::User))
-        .route("/api/operator-policies", list_all(PolicyScope::Operator))
-        .route("/api/operator-policies/{vhost}", list(PolicyScope::Operator))
+        .route("/api/operator-policies", lists(PolicyScope::Operator))
+        .route("/api/operator-policies/{vhost}", lists(PolicyScope::Operator))
         .route("/api/operator-policies/{vhost}/{name}", one::<Administrator>(PolicyScope::Operator))
 }
 
@@ -67,17 +67,21 @@ fn rows(control: &Control, vhost: &Arc<str>, scope: PolicyScope) -> Vec<Row> {
     policies.into_iter().map(|policy| Row { vhost: Arc::clone(vhost), policy }).collect()
 }
 
-fn list_all(scope: PolicyScope) -> MethodRouter<Api> {
-    get(async move |caller: Caller, query: ListQuery| -> ApiResult {
-        query.reply(caller.vhosts().iter().flat_map(|vhost| rows(&caller.control, vhost, scope)).collect())
-    })
+fn lists(scope: PolicyScope) -> MethodRouter<Api> {
+    get(list).layer(Extension(scope))
 }
 
-fn list(scope: PolicyScope) -> MethodRouter<Api> {
-    get(async move |caller: Caller, Path(vhost): Path<String>, query: ListQuery| -> ApiResult {
-        caller.require_access(&vhost)?;
-        query.reply(rows(&caller.control, &vhost.into(), scope))
-    })
+async fn list(
+    caller: Caller,
+    Extension(scope): Extension<PolicyScope>,
+    vhost: Option<Path<String>>,
+    query: ListQuery,
+) -> ApiResult {
+    let vhosts = match vhost {
+        Some(Path(vhost)) => caller.require_access(&vhost).map(|()| vec![vhost.into()])?,
+        None => caller.vhosts(),
+    };
+    query.reply(vhosts.iter().flat_map(|vhost| rows(&caller.control, vhost, scope)).collect())
 }
 
 /// Returns the handlers for one policy. Only a `Writer` may change it.

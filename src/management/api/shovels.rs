@@ -9,26 +9,21 @@ use serde_json::{Value, json};
 
 use super::numbers::time_text;
 use crate::broker::shovel::Shovel;
-use crate::management::http::{
-    Api, ApiError, ApiResult, Caller, ListQuery, Policymaker, VisibleVhost, reply,
-};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, Policymaker, reply};
 use crate::node::{Control, ShovelState, ShovelStatus};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/shovels", get(list_all))
-        .route("/api/shovels/{vhost}", get(list_of_vhost))
+        .route("/api/shovels", get(list))
+        .route("/api/shovels/{vhost}", get(list))
         .route("/api/shovels/vhost/{vhost}/{name}", get(show).delete(remove))
         .route("/api/shovels/vhost/{vhost}/{name}/restart", delete(restart))
 }
 
-async fn list_all(caller: Caller, query: ListQuery) -> ApiResult {
-    let shovels = caller.vhosts().iter().flat_map(|vhost| of_vhost(&caller.control, vhost)).collect();
-    query.reply(rows(&caller.control, shovels).await)
-}
-
-async fn list_of_vhost(VisibleVhost(caller, vhost): VisibleVhost, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller.control, of_vhost(&caller.control, &vhost)).await)
+async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
+    let control = &scope.caller.control;
+    let shovels = scope.vhosts().iter().flat_map(|vhost| of_vhost(control, vhost)).collect();
+    query.reply(rows(control, shovels).await)
 }
 
 async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>) -> ApiResult {

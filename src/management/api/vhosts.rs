@@ -144,14 +144,11 @@ fn nodes(api: &Api) -> BTreeMap<String, &'static str> {
     BTreeMap::from([(api.config.node.name.clone(), "running")])
 }
 
-/// Returns the settings of the virtual hosts that the user may monitor or access.
-pub(super) fn visible_settings(caller: &Caller) -> Vec<(Arc<str>, VhostSettings)> {
+/// Returns the virtual hosts that the user may monitor or access.
+pub(super) fn visible(caller: &Caller) -> Vec<Arc<str>> {
     let mut names = caller.control.topology().vhosts();
     names.retain(|name| caller.is_monitoring() || caller.may_access_vhost(name));
     names
-        .into_iter()
-        .filter_map(|name| settings(&caller.control, &name).map(|settings| (name, settings)))
-        .collect()
 }
 
 pub(super) fn settings(control: &Control, vhost: &str) -> Option<VhostSettings> {
@@ -161,13 +158,13 @@ pub(super) fn settings(control: &Control, vhost: &str) -> Option<VhostSettings> 
 async fn list(State(api): State<Api>, caller: Caller, query: ListQuery) -> ApiResult {
     let nodes = nodes(&api);
     let mut all_totals = fetch_totals(&api.control, None).await;
-    let visible = visible_settings(&caller).into_iter();
-    let row = |(name, settings): (Arc<str>, VhostSettings)| {
+    let row = |name: Arc<str>| {
+        let settings = settings(&api.control, &name)?;
         let totals = all_totals.remove(&*name).unwrap_or_default();
         let is_traced = api.control.is_traced(&name);
-        Row { name, settings, is_traced, nodes: nodes.clone(), totals, histories: Histories::default() }
+        Some(Row { name, settings, is_traced, nodes: nodes.clone(), totals, histories: Histories::default() })
     };
-    query.reply(visible.map(row).collect())
+    query.reply(visible(&caller).into_iter().filter_map(row).collect())
 }
 
 async fn show(

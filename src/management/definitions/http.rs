@@ -13,9 +13,7 @@ use super::export::{export, export_vhost};
 use super::import::{Mode, import, parse};
 use super::multipart;
 use super::report::ImportReport;
-use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Caller, Parameters, read_body, reply,
-};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Parameters, read_body, reply};
 
 /// Maximum number of failed objects in the reason of an error. The report contains all of them.
 const REASON_OBJECTS_MAX: usize = 10;
@@ -23,23 +21,21 @@ const REASON_OBJECTS_MAX: usize = 10;
 /// The paths.
 pub fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/definitions", get(show).post(import_all))
-        .route("/api/definitions/{vhost}", get(show_vhost).post(import_vhost))
+        .route("/api/definitions", get(show).post(import_file))
+        .route("/api/definitions/{vhost}", get(show).post(import_file))
         // RabbitMQ's older name for the same path.
-        .route("/api/all-configuration", get(show).post(import_all))
+        .route("/api/all-configuration", get(show).post(import_file))
 }
 
-async fn show(Administrator(caller): Administrator, parameters: Parameters) -> Response {
-    let file = export(&caller.control.topology());
-    as_download(reply::json(&file), &parameters)
-}
-
-async fn show_vhost(
+async fn show(
     Administrator(caller): Administrator,
-    Path(vhost): Path<String>,
+    vhost: Option<Path<String>>,
     parameters: Parameters,
 ) -> ApiResult {
-    let file = export_vhost(&caller.control.topology(), &vhost);
+    let file = match vhost {
+        Some(Path(vhost)) => export_vhost(&caller.control.topology(), &vhost),
+        None => Some(export(&caller.control.topology())),
+    };
     Ok(as_download(reply::found(file)?, &parameters))
 }
 
@@ -53,40 +49,21 @@ fn as_download(mut response: Response, parameters: &Parameters) -> Response {
     response
 }
 
-async fn import_all(
-    Administrator(caller): Administrator,
-    parameters: Parameters,
-    request: Request,
-) -> ApiResult {
-    import_file(&caller, None, &parameters, request).await
-}
-
-async fn import_vhost(
-    Administrator(caller): Administrator,
-    Path(vhost): Path<String>,
-    parameters: Parameters,
-    request: Request,
-) -> ApiResult {
-    if !caller.control.topology().has_vhost(&vhost) {
-        return Err(ApiError::object_not_found());
-    }
-    import_file(&caller, Some(&vhost), &parameters, request).await
-}
-
 /// Imports a file. RabbitMQ responds with 204; the parameter `report=true` requests a report for each object.
 async fn import_file(
-    caller: &Caller,
-    vhost: Option<&str>,
-    parameters: &Parameters,
+    Administrator(caller): Administrator,
+    vhost: Option<Path<String>>,
+    parameters: Parameters,
     request: Request,
 ) -> ApiResult {
+    let vhost = vhost.as_ref().map(|Path(vhost)| vhost.as_str());
+    if vhost.is_some_and(|vhost| !caller.control.topology().has_vhost(vhost)) {
+        return Err(ApiError::object_not_found());
+    }
     let mode = if parameters.is_set("dry_run") { Mode::DryRun } else { Mode::Import };
-    let content_type = request
-        .headers()
-        .get(CONTENT_TYPE)
-        .and_then(|content_type| content_type.to_str().ok())
-        .map(str::to_owned);
-    let (file, redirect) = read_upload(content_type.as_deref(), read_body(request).await?)?;
+    let content_type = request.headers().get(CONTENT_TYPE).cloned();
+    let content_type = content_type.as_ref().and_then(|content_type| content_type.to_str().ok());
+    let (file, redirect) = read_upload(content_type, read_body(request).await?)?;
     let report = import(&caller.control, &file, vhost, mode).await.map_err(ApiError::bad_request)?;
     match mode {
         Mode::Import => {

@@ -30,8 +30,22 @@ pub struct Monitoring(pub Caller);
 pub struct Policymaker(pub Caller);
 /// Requires the tag `administrator`.
 pub struct Administrator(pub Caller);
-/// Requires that the user can see the virtual host in the path; also contains its name.
-pub struct VisibleVhost(pub Caller, pub String);
+
+/// The virtual hosts of a list: the one in the path, which the user must be able to see, or else all.
+pub struct ListScope {
+    /// The user.
+    pub caller: Caller,
+    /// The virtual host in the path.
+    pub vhost: Option<String>,
+}
+
+impl ListScope {
+    /// Returns the virtual hosts whose objects are listed.
+    #[must_use]
+    pub fn vhosts(&self) -> Vec<Arc<str>> {
+        self.vhost.as_deref().map_or_else(|| self.caller.vhosts(), |vhost| vec![vhost.into()])
+    }
+}
 
 impl Caller {
     /// Returns the user name.
@@ -195,15 +209,15 @@ impl FromRequestParts<Api> for Caller {
     }
 }
 
-impl FromRequestParts<Api> for VisibleVhost {
+impl FromRequestParts<Api> for ListScope {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
         let caller = Caller::from_request_parts(parts, api).await?;
-        let Path(vhost) =
-            Path::<String>::from_request_parts(parts, api).await.map_err(|_| ApiError::object_not_found())?;
-        caller.require_visible(&vhost)?;
-        Ok(Self(caller, vhost))
+        let path = Option::<Path<String>>::from_request_parts(parts, api).await;
+        let vhost = path.map_err(|_| ApiError::object_not_found())?.map(|Path(vhost)| vhost);
+        vhost.as_ref().map_or(Ok(()), |vhost| caller.require_visible(vhost))?;
+        Ok(Self { caller, vhost })
     }
 }
 

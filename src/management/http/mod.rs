@@ -30,7 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use body::{BODY_BYTES_MAX, Body, read_body};
-pub use caller::{Administrator, Caller, Monitoring, Policymaker, VisibleVhost};
+pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker};
 pub use error::{ApiError, ApiResult};
 pub use list::{ListQuery, Parameters};
 pub(crate) use middleware::handle_request;

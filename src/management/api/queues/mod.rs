@@ -15,17 +15,17 @@ use super::numbers::Histories;
 use super::rights::Rights;
 use crate::broker::topology::QueueEntry;
 use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, Parameters, VisibleVhost, reply,
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, Parameters, reply,
 };
 use crate::management::json::table_from_json;
+use crate::node::QueueSpec;
 use crate::node::statistics::HistoryOf;
-use crate::node::{Control, QueueInfo, QueueSpec};
 use row::{BasicRow, Row};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/queues", get(list_all))
-        .route("/api/queues/detailed", get(list_all))
+        .route("/api/queues", get(list))
+        .route("/api/queues/detailed", get(list))
         .route("/api/queues/{vhost}", get(list))
         .route("/api/queues/{vhost}/{queue}", get(show).put(declare).delete(remove))
         .route("/api/queues/{vhost}/{queue}/contents", delete(purge))
@@ -39,28 +39,10 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/quorum/replicas/on/{node}/shrink", delete(quorum::reject_placement))
 }
 
-async fn list_all(caller: Caller, parameters: Parameters, query: ListQuery) -> ApiResult {
-    let vhosts = caller.vhosts();
-    let mut all = caller.control.statistics().queue_list(None).await;
+async fn list(scope: ListScope, parameters: Parameters, query: ListQuery) -> ApiResult {
+    let (control, vhosts) = (&scope.caller.control, scope.vhosts());
+    let mut all = control.statistics().queue_list(scope.vhost.as_deref()).await;
     all.retain(|queue| vhosts.contains(&queue.entry.vhost));
-    show_list(&caller.control, all, &parameters, &query)
-}
-
-async fn list(
-    VisibleVhost(caller, vhost): VisibleVhost,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
-    let all = caller.control.statistics().queue_list(Some(&vhost)).await;
-    show_list(&caller.control, all, &parameters, &query)
-}
-
-fn show_list(
-    control: &Control,
-    all: Vec<QueueInfo>,
-    parameters: &Parameters,
-    query: &ListQuery,
-) -> ApiResult {
     let now_ms = control.now_ms();
     if !parameters.is_set("disable_stats") {
         return query.reply(all.into_iter().map(|queue| Row::new(queue, now_ms)).collect());
