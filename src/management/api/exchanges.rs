@@ -218,16 +218,8 @@ async fn add_waiting_messages(control: &Control, vhost: &str, name: &str, shown:
     }
 }
 
-/// Checks that the virtual host exists and that the user has access to it.
-pub(super) fn require_vhost(caller: &Caller, vhost: &str) -> Result<(), ApiError> {
-    if !caller.control.topology().has_vhost(vhost) {
-        return Err(ApiError::not_found("vhost_not_found"));
-    }
-    caller.require_access(vhost)
-}
-
 async fn declare(caller: Caller, Path((vhost, name)): Path<(String, String)>, body: Body) -> ApiResult {
-    require_vhost(&caller, &vhost)?;
+    caller.require_access_to_create(&vhost)?;
     let name = exchange_name(name);
     let arguments = Value::Object(body.object("arguments")?);
     let kind = body.text("type")?.unwrap_or("direct").to_owned();

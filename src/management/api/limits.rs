@@ -46,10 +46,7 @@ async fn set_vhost_limit(
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    let Some(settings) = vhosts::settings(&caller.control, &vhost) else {
-        return Err(ApiError::not_found("vhost_not_found"));
-    };
-    let mut limits = settings.limits;
+    let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::vhost_not_found)?.limits;
     *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
     caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     Ok(reply::no_content())

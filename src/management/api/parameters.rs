@@ -125,10 +125,7 @@ async fn put(
     Path((component, vhost, name)): Path<(String, String, String)>,
     body: Body,
 ) -> ApiResult {
-    if !caller.control.topology().has_vhost(&vhost) {
-        return Err(ApiError::not_found("vhost_not_found"));
-    }
-    caller.require_access(&vhost)?;
+    caller.require_access_to_create(&vhost)?;
     body.require(&["value"])?;
     let value = &body.0["value"];
     let found =

@@ -4,12 +4,11 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::get;
 use fancy_regex::Regex;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
-use crate::broker::topology::Command;
-use crate::broker::topology::Topology;
+use crate::broker::topology::{Command, Topology};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
 use crate::node::Control;
 
@@ -19,12 +18,12 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/permissions", get(list::<Row>))
         .route("/api/permissions/{vhost}/{user}", get(show).put(put).delete(delete))
         .route("/api/users/{user}/permissions", get(list_of_user::<Row>))
-        .route("/api/vhosts/{vhost}/permissions", get(list_of_vhost::<Row>))
+        .route("/api/vhosts/{vhost}/permissions", get(list::<Row>))
         .route("/api/topic-permissions", get(list::<TopicRow>))
         .route(topics, get(show_topics).put(put_topic).delete(delete_topics))
-        .route("/api/topic-permissions/{vhost}/{user}/{exchange}", get(show_topic).delete(delete_topic))
+        .route("/api/topic-permissions/{vhost}/{user}/{exchange}", get(show_topic).delete(delete_topics))
         .route("/api/users/{user}/topic-permissions", get(list_of_user::<TopicRow>))
-        .route("/api/vhosts/{vhost}/topic-permissions", get(list_of_vhost::<TopicRow>))
+        .route("/api/vhosts/{vhost}/topic-permissions", get(list::<TopicRow>))
 }
 
 /// A row in a list of permissions or topic permissions.
@@ -79,25 +78,28 @@ impl PermissionRow for TopicRow {
 }
 
 /// Returns the permissions of one user in one virtual host.
-fn rows_of<T: PermissionRow>(control: &Control, vhost: &str, user: &str) -> Result<Vec<T>, ApiError> {
-    require_both(control, vhost, user)?;
-    Ok(T::rows(&control.topology(), Some(user), Some(vhost)))
+fn rows_of<T: PermissionRow>(caller: &Caller, vhost: &str, user: &str) -> Result<Vec<T>, ApiError> {
+    require_both(caller, vhost, user)?;
+    Ok(T::rows(&caller.control.topology(), Some(user), Some(vhost)))
 }
 
 fn require_user(control: &Control, user: &str) -> Result<(), ApiError> {
     control.topology().user(user).map(drop).ok_or_else(ApiError::object_not_found)
 }
 
-fn require_vhost(control: &Control, vhost: &str) -> Result<(), ApiError> {
-    control.topology().vhost_settings(vhost).map(drop).ok_or_else(ApiError::object_not_found)
+fn require_both(caller: &Caller, vhost: &str, user: &str) -> Result<(), ApiError> {
+    caller.require_vhost(vhost)?;
+    require_user(&caller.control, user)
 }
 
-fn require_both(control: &Control, vhost: &str, user: &str) -> Result<(), ApiError> {
-    require_vhost(control, vhost).and_then(|()| require_user(control, user))
-}
-
-async fn list<T: PermissionRow>(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
-    let rows = T::rows(&caller.control.topology(), None, None);
+async fn list<T: PermissionRow>(
+    Administrator(caller): Administrator,
+    vhost: Option<Path<String>>,
+    query: ListQuery,
+) -> ApiResult {
+    let vhost = vhost.as_ref().map(|Path(vhost)| vhost.as_str());
+    vhost.map_or(Ok(()), |vhost| caller.require_vhost(vhost))?;
+    let rows = T::rows(&caller.control.topology(), None, vhost);
     query.reply(rows)
 }
 
@@ -113,22 +115,12 @@ async fn list_of_user<T: PermissionRow>(
     query.reply(rows)
 }
 
-async fn list_of_vhost<T: PermissionRow>(
-    Administrator(caller): Administrator,
-    Path(vhost): Path<String>,
-    query: ListQuery,
-) -> ApiResult {
-    require_vhost(&caller.control, &vhost)?;
-    let rows = T::rows(&caller.control.topology(), None, Some(&vhost));
-    query.reply(rows)
-}
-
 async fn show(
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let row = rows_of::<Row>(&caller.control, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
+    let row = rows_of::<Row>(&caller, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
 
@@ -141,27 +133,22 @@ async fn put(
     let pattern = |field| pattern(&body, field);
     let spec =
         PermissionSpec { configure: pattern("configure")?, write: pattern("write")?, read: pattern("read")? };
-    require_both(&caller.control, &vhost, &user)
-        .map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
+    require_both(&caller, &vhost, &user).map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
     Ok(reply::put(caller.control.apply(Command::SetPermissions { user, vhost, spec }).await?))
 }
 
 /// Parses a regular expression in a request body.
 fn pattern(body: &Body, field: &str) -> Result<String, ApiError> {
     let pattern = body.text(field)?.unwrap_or_default();
-    match Regex::new(pattern) {
-        Ok(_) => Ok(pattern.to_owned()),
-        Err(error) => {
-            Err(ApiError::bad_request(json!(["invalid_regexp", pattern, Value::from(error.to_string())])))
-        }
-    }
+    let invalid = |reason: String| ApiError::bad_request(json!(["invalid_regexp", pattern, reason]));
+    Regex::new(pattern).map(|_| pattern.to_owned()).map_err(|error| invalid(error.to_string()))
 }
 
 async fn delete(
     Administrator(caller): Administrator,
     Path((vhost, user)): Path<(String, String)>,
 ) -> ApiResult {
-    rows_of::<Row>(&caller.control, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
+    rows_of::<Row>(&caller, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     caller.control.apply(Command::ClearPermissions { user, vhost }).await?;
     Ok(reply::no_content())
 }
@@ -171,7 +158,7 @@ async fn show_topics(
     Path((vhost, user)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let rows = rows_of::<TopicRow>(&caller.control, &vhost, &user)?;
+    let rows = rows_of::<TopicRow>(&caller, &vhost, &user)?;
     if rows.is_empty() { Err(ApiError::object_not_found()) } else { query.reply(rows) }
 }
 
@@ -180,7 +167,7 @@ async fn show_topic(
     Path((vhost, user, exchange)): Path<(String, String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    let mut rows = rows_of::<TopicRow>(&caller.control, &vhost, &user)?.into_iter();
+    let mut rows = rows_of::<TopicRow>(&caller, &vhost, &user)?.into_iter();
     let row = rows.find(|row| row.exchange == exchange).ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
@@ -193,32 +180,22 @@ async fn put_topic(
     body.require(&["exchange", "write", "read"])?;
     let exchange = body.text("exchange")?.unwrap_or_default().to_owned();
     let spec = TopicPermissionSpec { write: pattern(&body, "write")?, read: pattern(&body, "read")? };
-    require_both(&caller.control, &vhost, &user)
-        .map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
+    require_both(&caller, &vhost, &user).map_err(|_| ApiError::bad_request("vhost_or_user_not_found"))?;
     let command = Command::SetTopicPermissions { user, vhost, exchange, spec };
     Ok(reply::put(caller.control.apply(command).await?))
 }
 
-async fn delete_topics(
-    Administrator(caller): Administrator,
-    Path((vhost, user)): Path<(String, String)>,
-) -> ApiResult {
-    clear_topics(&caller, (vhost, user), None).await
-}
-
-async fn delete_topic(
-    Administrator(caller): Administrator,
-    Path((vhost, user, exchange)): Path<(String, String, String)>,
-) -> ApiResult {
-    clear_topics(&caller, (vhost, user), Some(exchange)).await
-}
-
-async fn clear_topics(
-    caller: &Caller,
-    (vhost, user): (String, String),
+#[derive(Deserialize)]
+struct TopicPath {
+    vhost: String,
+    user: String,
+    /// `None` means all exchanges.
     exchange: Option<String>,
-) -> ApiResult {
-    let rows = rows_of::<TopicRow>(&caller.control, &vhost, &user)?;
+}
+
+async fn delete_topics(Administrator(caller): Administrator, Path(path): Path<TopicPath>) -> ApiResult {
+    let TopicPath { vhost, user, exchange } = path;
+    let rows = rows_of::<TopicRow>(&caller, &vhost, &user)?;
     if !rows.iter().any(|row| exchange.as_ref().is_none_or(|exchange| *exchange == row.exchange)) {
         return Err(ApiError::object_not_found());
     }

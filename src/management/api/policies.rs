@@ -91,14 +91,10 @@ fn one<Writer: FromRequestParts<Api> + Into<Caller> + Send + 'static>(
     get(show).put(put::<Writer>).delete(delete::<Writer>).layer(Extension(scope))
 }
 
+/// Like [`Caller::require_access`], with RabbitMQ's 401 for policies.
 fn require_policy_access(caller: &Caller, vhost: &str) -> Result<(), ApiError> {
-    if !caller.control.topology().has_vhost(vhost) {
-        return Err(ApiError::object_not_found());
-    }
-    if caller.is_administrator() || caller.may_access_vhost(vhost) {
-        return Ok(());
-    }
-    Err(ApiError::no_access())
+    caller.require_vhost(vhost)?;
+    caller.require_access(vhost).map_err(|_| ApiError::no_access())
 }
 
 async fn show(
@@ -120,9 +116,7 @@ async fn put<Writer: Into<Caller>>(
     body: Body,
 ) -> ApiResult {
     let caller = writer.into();
-    if !caller.control.topology().has_vhost(&vhost) {
-        return Err(ApiError::not_found("vhost_not_found"));
-    }
+    caller.require_vhost(&vhost).map_err(|_| ApiError::vhost_not_found())?;
     require_policy_access(&caller, &vhost)?;
     set(&caller.control, &vhost, scope, &name, &body).await
 }

@@ -223,9 +223,7 @@ async fn put(Administrator(caller): Administrator, Path(vhost): Path<String>, bo
 }
 
 async fn delete(Administrator(caller): Administrator, Path(vhost): Path<String>) -> ApiResult {
-    if !caller.control.topology().has_vhost(&vhost) {
-        return Err(ApiError::object_not_found());
-    }
+    caller.require_vhost(&vhost)?;
     caller.control.apply(Command::DeleteVhost { name: vhost }).await.map_err(|error| match error {
         ControlError::Invalid(reason) => ApiError::precondition_failed(reason),
         other => other.into(),
@@ -237,7 +235,7 @@ async fn set_protected<const IS_PROTECTED: bool>(
     Administrator(caller): Administrator,
     Path(name): Path<String>,
 ) -> ApiResult {
-    settings(&caller.control, &name).ok_or_else(ApiError::object_not_found)?;
+    caller.require_vhost(&name)?;
     caller.control.apply(Command::ProtectVhost { name, is_protected: IS_PROTECTED }).await?;
     Ok(reply::no_content())
 }
@@ -247,5 +245,5 @@ async fn start(
     Administrator(caller): Administrator,
     Path((vhost, _node)): Path<(String, String)>,
 ) -> ApiResult {
-    settings(&caller.control, &vhost).map(|_| reply::no_content()).ok_or_else(ApiError::object_not_found)
+    caller.require_vhost(&vhost).map(|()| reply::no_content())
 }

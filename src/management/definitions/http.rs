@@ -57,9 +57,7 @@ async fn import_file(
     request: Request,
 ) -> ApiResult {
     let vhost = vhost.as_ref().map(|Path(vhost)| vhost.as_str());
-    if vhost.is_some_and(|vhost| !caller.control.topology().has_vhost(vhost)) {
-        return Err(ApiError::object_not_found());
-    }
+    vhost.map_or(Ok(()), |vhost| caller.require_vhost(vhost))?;
     let mode = if parameters.is_set("dry_run") { Mode::DryRun } else { Mode::Import };
     let content_type = request.headers().get(CONTENT_TYPE).cloned();
     let content_type = content_type.as_ref().and_then(|content_type| content_type.to_str().ok());

@@ -105,18 +105,33 @@ impl Caller {
         names
     }
 
+    /// Checks only that a virtual host exists.
+    ///
+    /// # Errors
+    /// 404 if it does not.
+    pub fn require_vhost(&self, vhost: &str) -> Result<(), ApiError> {
+        if self.control.topology().has_vhost(vhost) { Ok(()) } else { Err(ApiError::object_not_found()) }
+    }
+
     /// Allows access for users with permissions in the virtual host and for administrators.
     ///
     /// # Errors
     /// 404 if the virtual host does not exist, 401 without access.
     pub fn require_access(&self, vhost: &str) -> Result<(), ApiError> {
-        if !self.control.topology().has_vhost(vhost) {
-            return Err(ApiError::object_not_found());
-        }
+        self.require_vhost(vhost)?;
         if self.is_administrator() || self.may_access_vhost(vhost) {
             return Ok(());
         }
         Err(ApiError::not_authorised("User not authorised to access virtual host"))
+    }
+
+    /// Like [`Self::require_access`], with RabbitMQ's 404 for requests that create an object.
+    ///
+    /// # Errors
+    /// 404 if the virtual host does not exist, 401 without access.
+    pub fn require_access_to_create(&self, vhost: &str) -> Result<(), ApiError> {
+        self.require_vhost(vhost).map_err(|_| ApiError::vhost_not_found())?;
+        self.require_access(vhost)
     }
 
     /// Allows read access for users with permissions in the virtual host and for monitoring users.

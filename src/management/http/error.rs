@@ -54,6 +54,12 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, "not_found", reason)
     }
 
+    /// 404 for the virtual host in which an object should be created.
+    #[must_use]
+    pub fn vhost_not_found() -> Self {
+        Self::not_found("vhost_not_found")
+    }
+
     /// 401: the user is known but lacks the permission.
     pub fn not_authorised(reason: impl Into<Value>) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)

@@ -10,7 +10,6 @@ use axum::extract::{Path, State};
 use axum::routing::{delete, get, post, put};
 use serde_json::{Value, json};
 
-use super::exchanges::require_vhost;
 use super::numbers::Histories;
 use super::rights::Rights;
 use crate::broker::topology::QueueEntry;
@@ -81,7 +80,7 @@ async fn declare(
     Path((vhost, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
-    require_vhost(&caller, &vhost)?;
+    caller.require_access_to_create(&vhost)?;
     let arguments = Value::Object(body.object("arguments")?);
     let spec = QueueSpec {
         durable: body.boolean("durable")?,
