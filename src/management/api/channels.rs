@@ -12,7 +12,7 @@ use super::connections;
 use super::consumers::ConsumerRow;
 use super::numbers::Rate;
 use super::numbers::{Histories, MessageStats, time_text};
-use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, Parameters};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ChannelStats, ConnectionDetails, HistoryOf};
 
@@ -103,12 +103,7 @@ async fn list(ListScope { caller, vhost }: ListScope, query: ListQuery) -> ApiRe
     query.reply(rows(&caller, |details| vhost.as_ref().is_none_or(|vhost| details.vhost == *vhost)).await)
 }
 
-async fn show(
-    caller: Caller,
-    Path(name): Path<String>,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
+async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> ApiResult {
     let (connection, _) = name.rsplit_once(" (").ok_or_else(ApiError::object_not_found)?;
     let connection = connections::find(&caller, connection).await?;
     let mut rows = channel_rows(connection, caller.control.now_ms());
@@ -118,7 +113,7 @@ async fn show(
         consumer.details.connection == row.connection.id && consumer.details.channel == row.channel.number
     });
     let history_of = HistoryOf::Channel(row.connection.id, row.channel.number);
-    row.histories = Histories::fetch(&caller.control, history_of, &parameters).await;
+    row.histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
     row.consumers = Some(own_consumers.map(ConsumerRow).collect());
     Ok(query.reply_one(&row))
 }

@@ -10,7 +10,7 @@ use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};
 use super::numbers::Rate;
 use super::numbers::{Histories, rounded};
-use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, Parameters, reply};
+use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, reply};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ConnectionDetails, HistoryOf, TlsDetails};
 
@@ -117,15 +117,11 @@ pub(super) async fn find(caller: &Caller, name: &str) -> Result<ConnectionInfo, 
     Err(ApiError::no_access())
 }
 
-async fn show(
-    caller: Caller,
-    Path(name): Path<String>,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
+async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> ApiResult {
     let connection = find(&caller, &name).await?;
     let histories =
-        Histories::fetch(&caller.control, HistoryOf::Connection(connection.details.id), &parameters).await;
+        Histories::fetch(&caller.control, HistoryOf::Connection(connection.details.id), &query.parameters)
+            .await;
     Ok(query.reply_one(&Row { connection, histories }))
 }
 

@@ -168,19 +168,14 @@ fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {
     row.ok_or_else(ApiError::object_not_found)
 }
 
-async fn show(
-    caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
+async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let name = exchange_name(name);
     let row = find(&caller.control, &vhost, &name)?.with_stats(&mut fetch_stats(&caller.control).await);
     let histories = Histories::fetch(
         &caller.control,
         HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() },
-        &parameters,
+        &query.parameters,
     )
     .await;
     let stats = row.stats.map(|stats| stats.with(&histories));

@@ -142,18 +142,17 @@ fn average_ms(us: u64, count: u64) -> f64 {
     if count == 0 { 0.0 } else { us as f64 / count as f64 / 1000.0 }
 }
 
-async fn list(State(api): State<Api>, _: Monitoring, parameters: Parameters, query: ListQuery) -> ApiResult {
-    query.reply(rows(&api, &parameters).await)
+async fn list(State(api): State<Api>, _: Monitoring, query: ListQuery) -> ApiResult {
+    query.reply(rows(&api, &query.parameters).await)
 }
 
 async fn show(
     State(api): State<Api>,
     _: Monitoring,
     Path(name): Path<String>,
-    parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
-    let found = rows(&api, &parameters).await.into_iter().find(|row| row["name"] == *name);
+    let found = rows(&api, &query.parameters).await.into_iter().find(|row| row["name"] == *name);
     found.map(|row| query.reply_one(&row)).ok_or_else(ApiError::object_not_found)
 }
 

@@ -12,7 +12,7 @@ use super::numbers::{Histories, MessageStats, Rate};
 use super::parameters::cluster_tags;
 use super::vhosts::fetch_visible_totals;
 use crate::broker::counts::MessageCounts;
-use crate::management::http::{Api, Caller, ListQuery, Parameters, reply};
+use crate::management::http::{Api, Caller, ListQuery, reply};
 use crate::node::statistics::{Churn, HistoryOf, NodeStats};
 use crate::node::{Control, Overview};
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
@@ -94,9 +94,9 @@ pub(super) fn exchange_types() -> Value {
         .collect()
 }
 
-async fn overview(caller: Caller, parameters: Parameters, query: ListQuery) -> Response {
+async fn overview(caller: Caller, query: ListQuery) -> Response {
     let overview = caller.control.statistics().overview().await;
-    let histories = Histories::fetch(&caller.control, HistoryOf::Node, &parameters).await;
+    let histories = Histories::fetch(&caller.control, HistoryOf::Node, &query.parameters).await;
     let is_monitoring = caller.is_monitoring();
     let totals =
         if is_monitoring { all_totals(&overview, &histories) } else { visible_totals(&caller).await };

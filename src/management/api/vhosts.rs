@@ -12,9 +12,7 @@ use super::common::{Object, read_tags, split_tags};
 use super::numbers::{Histories, MessageStats, Rate, rounded};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, VhostSettings};
-use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Parameters, reply,
-};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
 use crate::node::statistics::{HistoryOf, VhostStats};
 use crate::node::{Control, ControlError};
 
@@ -171,14 +169,13 @@ async fn show(
     State(api): State<Api>,
     caller: Caller,
     Path(vhost): Path<String>,
-    parameters: Parameters,
     query: ListQuery,
 ) -> ApiResult {
     let settings = settings(&api.control, &vhost).ok_or_else(ApiError::object_not_found)?;
     caller.require_visible(&vhost)?;
     let totals = fetch_totals(&api.control, Some(&vhost)).await.remove(&vhost).unwrap_or_default();
     let is_traced = api.control.is_traced(&vhost);
-    let histories = Histories::fetch(&api.control, HistoryOf::Vhost(vhost.clone()), &parameters).await;
+    let histories = Histories::fetch(&api.control, HistoryOf::Vhost(vhost.clone()), &query.parameters).await;
     let (name, nodes) = (vhost.into(), nodes(&api));
     Ok(query.reply_one(&Row { name, settings, is_traced, nodes, totals, histories }))
 }

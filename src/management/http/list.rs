@@ -51,9 +51,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Parameters {
 /// The filter, order, page and columns of a list.
 #[derive(Debug, Default)]
 pub struct ListQuery {
+    /// All query parameters of the request.
+    pub parameters: Parameters,
     page: Option<Page>,
-    sort: Option<String>,
-    is_reversed: bool,
     columns: Option<Fields>,
 }
 
@@ -86,14 +86,9 @@ impl ListQuery {
     ///
     /// # Errors
     /// 400 if the page parameters are invalid.
-    pub fn new(parameters: &Parameters) -> Result<Self, ApiError> {
+    pub fn new(parameters: Parameters) -> Result<Self, ApiError> {
         let columns = parameters.get("columns").map(|columns| Fields::new(columns.split(',').map(str::trim)));
-        Ok(Self {
-            page: Page::new(parameters)?,
-            sort: parameters.get("sort").filter(|sort| !sort.is_empty()).map(str::to_owned),
-            is_reversed: parameters.is_set("sort_reverse"),
-            columns,
-        })
+        Ok(Self { page: Page::new(&parameters)?, columns, parameters })
     }
 
     /// Responds with a list. `items` must be in the default order.
@@ -101,8 +96,28 @@ impl ListQuery {
     /// # Errors
     /// 400 if the page does not exist.
     pub fn reply<T: Serialize>(&self, items: Vec<T>) -> ApiResult {
-        let list = self.apply(items)?;
-        Ok(self.response(&list))
+        let List { items, total, filtered } = self.apply(items)?;
+        let mut out = Vec::with_capacity(64 + items.len() * ROW_CAPACITY_BYTES);
+        if self.page.is_some() {
+            let head = format!(r#"{{"filtered_count":{filtered},"item_count":{},"items":"#, items.len());
+            out.extend_from_slice(head.as_bytes());
+        }
+        out.push(b'[');
+        for (index, item) in items.iter().enumerate() {
+            if index > 0 {
+                out.push(b',');
+            }
+            self.write_item(item, &mut out);
+        }
+        out.push(b']');
+        if let Some(Page { number, size, .. }) = &self.page {
+            let pages = filtered.div_ceil(*size);
+            let tail = format!(
+                r#","page":{number},"page_count":{pages},"page_size":{size},"total_count":{total}}}"#
+            );
+            out.extend_from_slice(tail.as_bytes());
+        }
+        Ok(reply::json_text(StatusCode::OK, out.into()))
     }
 
     /// Filters, sorts and cuts `items`. Their `name` and the sort field must be set; expensive fields may be
@@ -115,10 +130,10 @@ impl ListQuery {
         if let Some(page) = &self.page {
             page.names.retain(&mut items)?;
         }
-        if let Some(field) = &self.sort {
+        if let Some(field) = self.parameters.get("sort").filter(|field| !field.is_empty()) {
             items = sorted(items, field);
         }
-        if self.is_reversed {
+        if self.parameters.is_set("sort_reverse") {
             items.reverse();
         }
         let filtered = items.len();
@@ -132,26 +147,6 @@ impl ListQuery {
     pub fn reply_one<T: Serialize>(&self, item: &T) -> Response {
         let mut out = Vec::new();
         self.write_item(item, &mut out);
-        reply::json_text(StatusCode::OK, out.into())
-    }
-
-    /// Creates the response for a list.
-    fn response<T: Serialize>(&self, list: &List<T>) -> Response {
-        let mut out = Vec::with_capacity(64 + list.items.len() * ROW_CAPACITY_BYTES);
-        if let Some(page) = &self.page {
-            page.write_head(list.items.len(), list.filtered, &mut out);
-        }
-        out.push(b'[');
-        for (index, item) in list.items.iter().enumerate() {
-            if index > 0 {
-                out.push(b',');
-            }
-            self.write_item(item, &mut out);
-        }
-        out.push(b']');
-        if let Some(page) = &self.page {
-            page.write_tail(list, &mut out);
-        }
         reply::json_text(StatusCode::OK, out.into())
     }
 
@@ -174,7 +169,7 @@ impl<S: Send + Sync> FromRequestParts<S> for ListQuery {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Ok(parameters) = Parameters::from_request_parts(parts, state).await;
-        Self::new(&parameters)
+        Self::new(parameters)
     }
 }
 
@@ -206,22 +201,6 @@ impl Page {
             ));
         }
         Ok(items.into_iter().skip(from).take(self.size).collect())
-    }
-
-    fn write_head(&self, items: usize, filtered: usize, out: &mut Vec<u8>) {
-        let head = format!("{{\"filtered_count\":{filtered},\"item_count\":{items},\"items\":");
-        out.extend_from_slice(head.as_bytes());
-    }
-
-    fn write_tail<T>(&self, list: &List<T>, out: &mut Vec<u8>) {
-        let tail = format!(
-            ",\"page\":{},\"page_count\":{},\"page_size\":{},\"total_count\":{}}}",
-            self.number,
-            list.filtered.div_ceil(self.size),
-            self.size,
-            list.total
-        );
-        out.extend_from_slice(tail.as_bytes());
     }
 }
 
@@ -264,6 +243,7 @@ fn sorted<T: Serialize>(items: Vec<T>, field: &str) -> Vec<T> {
 }
 
 /// A sort key in RabbitMQ's order: numbers, atoms (`null` and booleans), strings.
+#[derive(PartialEq, PartialOrd)]
 enum SortKey {
     Number(f64),
     Word(&'static str),
@@ -287,17 +267,7 @@ impl SortKey {
     fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Number(a), Self::Number(b)) => a.total_cmp(b),
-            (Self::Word(a), Self::Word(b)) => a.cmp(b),
-            (Self::Text(a), Self::Text(b)) => a.cmp(b),
-            _ => self.rank().cmp(&other.rank()),
-        }
-    }
-
-    fn rank(&self) -> u8 {
-        match self {
-            Self::Number(_) => 0,
-            Self::Word(_) => 1,
-            Self::Text(_) => 2,
+            _ => self.partial_cmp(other).unwrap_or(Ordering::Equal),
         }
     }
 }
@@ -310,7 +280,7 @@ mod tests {
 
     fn query(text: &str) -> Result<ListQuery, ApiError> {
         let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
-        ListQuery::new(&Parameters(pairs.map(|(a, b)| (a.to_owned(), b.to_owned())).collect()))
+        ListQuery::new(Parameters(pairs.map(|(a, b)| (a.to_owned(), b.to_owned())).collect()))
     }
 
     fn names(text: &str) -> Vec<String> {

@@ -131,8 +131,8 @@ async fn offsets(source: Source, query: ListQuery) -> ApiResult {
 }
 
 /// The names of groups and tenants are parts of messages, so they need the right to read these.
-async fn groups(source: Source, parameters: Parameters, query: ListQuery) -> ApiResult {
-    let operation = Operation::Groups(count(&parameters, GROUP_COUNT)?);
+async fn groups(source: Source, query: ListQuery) -> ApiResult {
+    let operation = Operation::Groups(count(&query.parameters, GROUP_COUNT)?);
     let OperationResult::Groups(groups) = operate(&source, Some(Right::Read), operation).await? else {
         return Err(lacks(&source, "message groups"));
     };
@@ -148,15 +148,15 @@ async fn groups(source: Source, parameters: Parameters, query: ListQuery) -> Api
     query.reply(groups.into_iter().map(show).collect())
 }
 
-async fn tenants(source: Source, parameters: Parameters, query: ListQuery) -> ApiResult {
-    match operate(&source, Some(Right::Read), Operation::Tenants(count(&parameters, COUNT)?)).await? {
+async fn tenants(source: Source, query: ListQuery) -> ApiResult {
+    match operate(&source, Some(Right::Read), Operation::Tenants(count(&query.parameters, COUNT)?)).await? {
         OperationResult::Tenants(tenants) => query.reply(tenants),
         _ => Err(lacks(&source, "tenants")),
     }
 }
 
-async fn producers(source: Source, parameters: Parameters, query: ListQuery) -> ApiResult {
-    match operate(&source, None, Operation::Producers(count(&parameters, COUNT)?)).await? {
+async fn producers(source: Source, query: ListQuery) -> ApiResult {
+    match operate(&source, None, Operation::Producers(count(&query.parameters, COUNT)?)).await? {
         OperationResult::Producers(producers) => query.reply(producers),
         _ => Err(lacks(&source, "producer sequences")),
     }

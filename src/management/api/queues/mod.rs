@@ -38,15 +38,15 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/quorum/replicas/on/{node}/shrink", delete(quorum::reject_placement))
 }
 
-async fn list(scope: ListScope, parameters: Parameters, query: ListQuery) -> ApiResult {
+async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     let (control, vhosts) = (&scope.caller.control, scope.vhosts());
     let mut all = control.statistics().queue_list(scope.vhost.as_deref()).await;
     all.retain(|queue| vhosts.contains(&queue.entry.vhost));
     let now_ms = control.now_ms();
-    if !parameters.is_set("disable_stats") {
+    if !query.parameters.is_set("disable_stats") {
         return query.reply(all.into_iter().map(|queue| Row::new(queue, now_ms)).collect());
     }
-    let with_totals = parameters.is_set("enable_queue_totals");
+    let with_totals = query.parameters.is_set("enable_queue_totals");
     query.reply(all.into_iter().map(|queue| BasicRow { queue, with_totals }).collect())
 }
 
@@ -56,12 +56,7 @@ pub(super) fn require_queue(caller: &Caller, vhost: &str, name: &str) -> Result<
     caller.control.topology().queue(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
 }
 
-async fn show(
-    caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
-    parameters: Parameters,
-    query: ListQuery,
-) -> ApiResult {
+async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let detail = caller
         .control
@@ -70,7 +65,7 @@ async fn show(
         .await
         .ok_or_else(ApiError::object_not_found)?;
     let history_of = HistoryOf::Queue(detail.queue.entry.id.0);
-    let histories = Histories::fetch(&caller.control, history_of, &parameters).await;
+    let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
     Ok(query.reply_one(&Row::with_detail(detail, histories, caller.control.now_ms())))
 }
 
