@@ -8,13 +8,15 @@ use axum::extract::Path;
 use axum::routing::get;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::common::{Table, exchange_name, percent_encode};
 use super::rights::Rights;
 use crate::broker::topology::{BindingEntry, Command, Destination};
-use crate::management::http::{Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, reply};
+use crate::management::http::{
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, reply,
+};
 use crate::management::json::{table_from_json, table_to_json};
 use crate::node::{Control, NO_CONNECTION};
 
@@ -96,67 +98,58 @@ async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
 
 /// A missing exchange has no bindings. This is not an error, because clients use it to check whether a
 /// binding still exists.
-async fn from_exchange(
-    caller: Caller,
-    Path((vhost, exchange)): Path<(String, String)>,
-    query: ListQuery,
-) -> ApiResult {
+async fn from_exchange(caller: Caller, Path((vhost, exchange)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let source = exchange_name(exchange);
     query.reply(bindings(&caller.control, &vhost.into(), |binding| *binding.source == source))
 }
 
-async fn to_exchange(
-    caller: Caller,
-    Path((vhost, exchange)): Path<(String, String)>,
-    query: ListQuery,
-) -> ApiResult {
+async fn to_exchange(caller: Caller, Path((vhost, exchange)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let destination = Destination::Exchange(exchange_name(exchange));
     query.reply(bindings(&caller.control, &vhost.into(), |binding| binding.destination == destination))
 }
 
-async fn to_queue(
-    caller: Caller,
-    Path((vhost, queue)): Path<(String, String)>,
-    query: ListQuery,
-) -> ApiResult {
+async fn to_queue(caller: Caller, Path((vhost, queue)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let destination = Destination::Queue(queue);
     query.reply(bindings(&caller.control, &vhost.into(), |binding| binding.destination == destination))
 }
 
-/// Source and destination of bindings, as in a path: virtual host, source, `q` or `e`, destination.
-struct BindingEnds {
+/// The bindings between two objects, or one of them.
+#[derive(Deserialize)]
+struct BindingPath {
     vhost: String,
     source: String,
-    destination: Destination,
+    /// The type of the destination: `q` or `e`.
+    kind: String,
+    destination: String,
+    /// The [`properties_key`] of one binding, percent-encoded once or twice.
+    #[serde(default)]
+    key: String,
 }
 
-impl BindingEnds {
-    fn new(
-        caller: &Caller,
-        (vhost, source, kind, destination): (String, String, String, String),
-    ) -> Result<Self, ApiError> {
-        caller.require_access(&vhost)?;
-        let destination = match kind.as_str() {
-            "q" => Destination::Queue(destination),
-            "e" => Destination::Exchange(exchange_name(destination)),
+impl BindingPath {
+    /// Returns source and destination if the user may access the virtual host.
+    fn ends(&self, caller: &Caller) -> Result<(String, Destination), ApiError> {
+        caller.require_access(&self.vhost)?;
+        let destination = match self.kind.as_str() {
+            "q" => Destination::Queue(self.destination.clone()),
+            "e" => Destination::Exchange(exchange_name(self.destination.clone())),
             _ => return Err(ApiError::object_not_found()),
         };
-        Ok(Self { vhost, source: exchange_name(source), destination })
+        Ok((exchange_name(self.source.clone()), destination))
     }
 
-    fn matches(&self, binding: &BindingEntry) -> bool {
-        *binding.source == self.source && binding.destination == self.destination
+    fn rows(&self, caller: &Caller) -> Result<Vec<Row>, ApiError> {
+        let (source, destination) = self.ends(caller)?;
+        let matches =
+            |binding: &BindingEntry| *binding.source == source && binding.destination == destination;
+        Ok(bindings(&caller.control, &self.vhost.as_str().into(), matches))
     }
 
-    fn rows(&self, control: &Control) -> Vec<Row> {
-        bindings(control, &self.vhost.as_str().into(), |binding| self.matches(binding))
-    }
-
-    /// Returns the binding with this key. The key may be percent-encoded once or twice.
-    fn find(&self, control: &Control, key: &str) -> Result<Row, ApiError> {
+    /// Returns the binding with the key.
+    fn find(&self, caller: &Caller) -> Result<Row, ApiError> {
         let has_key = |row: &Row| {
             let BindingEntry { routing_key, arguments, .. } = &row.binding;
             let encoded = properties_key(routing_key, arguments);
@@ -166,23 +159,19 @@ impl BindingEnds {
             } else {
                 format!("{routing_key}{hash}")
             };
-            encoded == key || unencoded == key
+            encoded == self.key || unencoded == self.key
         };
-        self.rows(control).into_iter().find(has_key).ok_or_else(ApiError::object_not_found)
+        self.rows(caller)?.into_iter().find(has_key).ok_or_else(ApiError::object_not_found)
     }
 }
 
-async fn between(
-    caller: Caller,
-    Path(ends): Path<(String, String, String, String)>,
-    query: ListQuery,
-) -> ApiResult {
-    let ends = BindingEnds::new(&caller, ends)?;
-    query.reply(ends.rows(&caller.control))
+async fn between(caller: Caller, Path(path): Path<BindingPath>, query: ListQuery) -> ApiResult {
+    query.reply(path.rows(&caller)?)
 }
 
-async fn create(caller: Caller, Path(ends): Path<(String, String, String, String)>, body: Body) -> ApiResult {
-    let BindingEnds { vhost, source, destination } = BindingEnds::new(&caller, ends)?;
+async fn create(caller: Caller, Path(path): Path<BindingPath>, body: Body) -> ApiResult {
+    let (source, destination) = path.ends(&caller)?;
+    let vhost = path.vhost;
     let routing_key = match body.get("routing_key") {
         None => String::new(),
         Some(Value::String(text)) => text.clone(),
@@ -200,27 +189,17 @@ async fn create(caller: Caller, Path(ends): Path<(String, String, String, String
     Ok(reply::created_at(&location))
 }
 
-async fn show(
-    caller: Caller,
-    Path((vhost, source, kind, destination, key)): Path<(String, String, String, String, String)>,
-    query: ListQuery,
-) -> ApiResult {
-    let ends = BindingEnds::new(&caller, (vhost, source, kind, destination))?;
-    Ok(query.reply_one(&ends.find(&caller.control, &key)?))
+async fn show(caller: Caller, Path(path): Path<BindingPath>, query: ListQuery) -> ApiResult {
+    Ok(query.reply_one(&path.find(&caller)?))
 }
 
-async fn delete(
-    caller: Caller,
-    Path((vhost, source, kind, destination, key)): Path<(String, String, String, String, String)>,
-) -> ApiResult {
-    let ends = BindingEnds::new(&caller, (vhost, source, kind, destination))?;
-    let BindingEntry { source, destination, routing_key, arguments } =
-        ends.find(&caller.control, &key)?.binding;
-    Rights::new(&caller, &ends.vhost).bind(&source, &destination, &routing_key)?;
+async fn delete(caller: Caller, Path(path): Path<BindingPath>) -> ApiResult {
+    let BindingEntry { source, destination, routing_key, arguments } = path.find(&caller)?.binding;
+    Rights::new(&caller, &path.vhost).bind(&source, &destination, &routing_key)?;
     if source.is_empty() {
         return Err(ApiError::not_authorised("Access refused."));
     }
-    let (vhost, source) = (ends.vhost, source.to_string());
+    let (vhost, source) = (path.vhost, source.to_string());
     let command =
         Command::Unbind { vhost, source, destination, routing_key, arguments, owner: NO_CONNECTION };
     caller.control.apply(command).await?;

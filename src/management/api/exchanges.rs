@@ -16,7 +16,7 @@ use super::rights::Rights;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::{Command, ExchangeEntry};
 use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, Parameters, reply,
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, Parameters, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::statistics::{ExchangeStats, HistoryOf};
@@ -168,7 +168,7 @@ fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {
     row.ok_or_else(ApiError::object_not_found)
 }
 
-async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>, query: ListQuery) -> ApiResult {
+async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let name = exchange_name(name);
     let row = find(&caller.control, &vhost, &name)?.with_stats(&mut fetch_stats(&caller.control).await);
@@ -213,7 +213,7 @@ async fn add_waiting_messages(control: &Control, vhost: &str, name: &str, shown:
     }
 }
 
-async fn declare(caller: Caller, Path((vhost, name)): Path<(String, String)>, body: Body) -> ApiResult {
+async fn declare(caller: Caller, Path((vhost, name)): ObjectPath, body: Body) -> ApiResult {
     caller.require_access_to_create(&vhost)?;
     let name = exchange_name(name);
     let arguments = Value::Object(body.object("arguments")?);
@@ -227,11 +227,7 @@ async fn declare(caller: Caller, Path((vhost, name)): Path<(String, String)>, bo
     Ok(reply::put(caller.control.apply(command).await?))
 }
 
-async fn delete(
-    caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
-    parameters: Parameters,
-) -> ApiResult {
+async fn delete(caller: Caller, Path((vhost, name)): ObjectPath, parameters: Parameters) -> ApiResult {
     caller.require_access(&vhost)?;
     let name = exchange_name(name);
     find(&caller.control, &vhost, &name)?;

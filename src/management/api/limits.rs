@@ -8,7 +8,9 @@ use serde_json::{Map, Value, json};
 use super::policies::invalid;
 use super::vhosts;
 use crate::broker::topology::{Command, User, UserLimits, VhostLimits};
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, ListQuery, ListScope, reply};
+use crate::management::http::{
+    Administrator, Api, ApiError, ApiResult, Body, ListQuery, ListScope, ObjectPath, reply,
+};
 use crate::node::Control;
 
 pub(super) fn routes() -> Router<Api> {
@@ -43,7 +45,7 @@ async fn list_vhost_limits(ListScope { caller, vhost }: ListScope, query: ListQu
 
 async fn set_vhost_limit(
     Administrator(caller): Administrator,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
     body: Body,
 ) -> ApiResult {
     let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::vhost_not_found)?.limits;
@@ -54,7 +56,7 @@ async fn set_vhost_limit(
 
 async fn clear_vhost_limit(
     Administrator(caller): Administrator,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
 ) -> ApiResult {
     let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
     if let Some(limit) = vhost_limit(&mut limits, &name) {

@@ -9,7 +9,9 @@ use serde_json::json;
 
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
 use crate::broker::topology::{Command, Topology};
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
+use crate::management::http::{
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, reply,
+};
 use crate::node::Control;
 
 pub(super) fn routes() -> Router<Api> {
@@ -117,18 +119,14 @@ async fn list_of_user<T: PermissionRow>(
 
 async fn show(
     Administrator(caller): Administrator,
-    Path((vhost, user)): Path<(String, String)>,
+    Path((vhost, user)): ObjectPath,
     query: ListQuery,
 ) -> ApiResult {
     let row = rows_of::<Row>(&caller, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
 
-async fn put(
-    Administrator(caller): Administrator,
-    Path((vhost, user)): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
+async fn put(Administrator(caller): Administrator, Path((vhost, user)): ObjectPath, body: Body) -> ApiResult {
     body.require(&["configure", "write", "read"])?;
     let pattern = |field| pattern(&body, field);
     let spec =
@@ -144,10 +142,7 @@ fn pattern(body: &Body, field: &str) -> Result<String, ApiError> {
     Regex::new(pattern).map(|_| pattern.to_owned()).map_err(|error| invalid(error.to_string()))
 }
 
-async fn delete(
-    Administrator(caller): Administrator,
-    Path((vhost, user)): Path<(String, String)>,
-) -> ApiResult {
+async fn delete(Administrator(caller): Administrator, Path((vhost, user)): ObjectPath) -> ApiResult {
     rows_of::<Row>(&caller, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     caller.control.apply(Command::ClearPermissions { user, vhost }).await?;
     Ok(reply::no_content())
@@ -155,7 +150,7 @@ async fn delete(
 
 async fn show_topics(
     Administrator(caller): Administrator,
-    Path((vhost, user)): Path<(String, String)>,
+    Path((vhost, user)): ObjectPath,
     query: ListQuery,
 ) -> ApiResult {
     let rows = rows_of::<TopicRow>(&caller, &vhost, &user)?;
@@ -174,7 +169,7 @@ async fn show_topic(
 
 async fn put_topic(
     Administrator(caller): Administrator,
-    Path((vhost, user)): Path<(String, String)>,
+    Path((vhost, user)): ObjectPath,
     body: Body,
 ) -> ApiResult {
     body.require(&["exchange", "write", "read"])?;

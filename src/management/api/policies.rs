@@ -14,7 +14,7 @@ use super::common::Table;
 use crate::broker::policy::{Policy, PolicyScope, PolicySpec};
 use crate::broker::topology::Command;
 use crate::management::http::{
-    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Policymaker, reply,
+    Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, Policymaker, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::{Control, ControlError};
@@ -100,7 +100,7 @@ fn require_policy_access(caller: &Caller, vhost: &str) -> Result<(), ApiError> {
 async fn show(
     Policymaker(caller): Policymaker,
     Extension(scope): Extension<PolicyScope>,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
     query: ListQuery,
 ) -> ApiResult {
     require_policy_access(&caller, &vhost)?;
@@ -112,7 +112,7 @@ async fn show(
 async fn put<Writer: Into<Caller>>(
     writer: Writer,
     Extension(scope): Extension<PolicyScope>,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
     body: Body,
 ) -> ApiResult {
     let caller = writer.into();
@@ -171,7 +171,7 @@ pub(super) fn validation_error(error: ControlError) -> ApiError {
 async fn delete<Writer: Into<Caller>>(
     writer: Writer,
     Extension(scope): Extension<PolicyScope>,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
 ) -> ApiResult {
     let caller = writer.into();
     require_policy_access(&caller, &vhost)?;

@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 
 use super::numbers::time_text;
 use crate::broker::shovel::Shovel;
-use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, Policymaker, reply};
+use crate::management::http::{
+    Api, ApiError, ApiResult, Caller, ListQuery, ListScope, ObjectPath, Policymaker, reply,
+};
 use crate::node::{Control, ShovelState, ShovelStatus};
 
 pub(super) fn routes() -> Router<Api> {
@@ -26,20 +28,20 @@ async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     query.reply(rows(control, shovels).await)
 }
 
-async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+async fn show(caller: Caller, Path((vhost, name)): ObjectPath) -> ApiResult {
     caller.require_visible(&vhost)?;
     let shovel = find(&caller.control, &vhost, &name)?;
     reply::found(rows(&caller.control, vec![shovel]).await.pop())
 }
 
-async fn remove(Policymaker(caller): Policymaker, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+async fn remove(Policymaker(caller): Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
     caller.require_access(&vhost)?;
     find(&caller.control, &vhost, &name)?;
     caller.control.delete_shovel(&vhost, &name).await?;
     Ok(reply::no_content())
 }
 
-async fn restart(Policymaker(caller): Policymaker, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+async fn restart(Policymaker(caller): Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
     caller.require_access(&vhost)?;
     let shovel = find(&caller.control, &vhost, &name)?;
     caller.control.restart_shovel(&shovel).await?;

@@ -41,10 +41,14 @@ pub use user_slots::{CallerCell, UserSlots};
 pub(in crate::management) use websocket::amqp_over_websocket;
 
 use arc_swap::ArcSwap;
+use axum::extract::Path;
 use tokio::runtime::Handle;
 
 use crate::config::{Config, EffectiveConfig};
 use crate::node::{Control, LoginSource};
+
+/// The virtual host and the name of an object in a path.
+pub type ObjectPath = Path<(String, String)>;
 
 /// State that is available to all handlers.
 #[derive(Clone)]

@@ -6,18 +6,14 @@ use serde_json::{Value, json};
 use super::payload::{
     Encoding, JsonMessages, body_of, headers_of, number, properties_of, properties_to_json,
 };
-use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
+use crate::management::http::{ApiError, ApiResult, Body, Caller, ObjectPath, reply};
 
 use crate::broker::channel::unacked::Settlement;
 use crate::management::api::common::exchange_name;
 use crate::management::api::queues::require_queue;
 use crate::node::{FetchedMessage, GET_BYTES_MAX, Publication};
 
-pub(super) async fn publish(
-    caller: Caller,
-    Path((vhost, exchange)): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
+pub(super) async fn publish(caller: Caller, Path((vhost, exchange)): ObjectPath, body: Body) -> ApiResult {
     caller.require_access(&vhost)?;
     let exchange = exchange_name(exchange);
     if !exchange.is_empty() && caller.control.topology().exchange(&vhost, &exchange).is_none() {
@@ -33,11 +29,7 @@ pub(super) async fn publish(
     Ok(reply::json(&json!({ "routed": routed })))
 }
 
-pub(super) async fn get(
-    caller: Caller,
-    Path((vhost, queue)): Path<(String, String)>,
-    body: Body,
-) -> ApiResult {
+pub(super) async fn get(caller: Caller, Path((vhost, queue)): ObjectPath, body: Body) -> ApiResult {
     require_queue(&caller, &vhost, &queue)?;
     body.require(&["ackmode", "count", "encoding"])?;
     let mode = match body.text("ackmode")?.unwrap_or_default() {

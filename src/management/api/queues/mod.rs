@@ -14,7 +14,7 @@ use super::numbers::Histories;
 use super::rights::Rights;
 use crate::broker::topology::QueueEntry;
 use crate::management::http::{
-    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, Parameters, reply,
+    Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, Parameters, reply,
 };
 use crate::management::json::table_from_json;
 use crate::node::QueueSpec;
@@ -56,7 +56,7 @@ pub(super) fn require_queue(caller: &Caller, vhost: &str, name: &str) -> Result<
     caller.control.topology().queue(vhost, name).cloned().ok_or_else(ApiError::object_not_found)
 }
 
-async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>, query: ListQuery) -> ApiResult {
+async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let detail = caller
         .control
@@ -72,7 +72,7 @@ async fn show(caller: Caller, Path((vhost, name)): Path<(String, String)>, query
 async fn declare(
     State(api): State<Api>,
     caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
     body: Body,
 ) -> ApiResult {
     caller.require_access_to_create(&vhost)?;
@@ -90,11 +90,7 @@ async fn declare(
     Ok(reply::put(caller.control.apply(spec.declare(&vhost, &name)).await?))
 }
 
-async fn remove(
-    caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
-    parameters: Parameters,
-) -> ApiResult {
+async fn remove(caller: Caller, Path((vhost, name)): ObjectPath, parameters: Parameters) -> ApiResult {
     require_queue(&caller, &vhost, &name)?;
     Rights::new(&caller, &vhost).configure_queue(&name)?;
     let (if_unused, if_empty) = (parameters.is_set("if-unused"), parameters.is_set("if-empty"));
@@ -102,7 +98,7 @@ async fn remove(
     Ok(reply::no_content())
 }
 
-async fn purge(caller: Caller, Path((vhost, name)): Path<(String, String)>) -> ApiResult {
+async fn purge(caller: Caller, Path((vhost, name)): ObjectPath) -> ApiResult {
     require_queue(&caller, &vhost, &name)?;
     Rights::new(&caller, &vhost).read_queue(&name)?;
     caller.control.purge_queue(&vhost, &name).await?;
@@ -110,7 +106,7 @@ async fn purge(caller: Caller, Path((vhost, name)): Path<(String, String)>) -> A
 }
 
 /// RabbitMQ synchronizes mirrors with this path. Replicas synchronize automatically, so it has no effect.
-async fn mirror_action(caller: Caller, Path((vhost, name)): Path<(String, String)>, body: Body) -> ApiResult {
+async fn mirror_action(caller: Caller, Path((vhost, name)): ObjectPath, body: Body) -> ApiResult {
     require_queue(&caller, &vhost, &name)?;
     body.require(&["action"])?;
     match body.0["action"].as_str() {
@@ -120,10 +116,7 @@ async fn mirror_action(caller: Caller, Path((vhost, name)): Path<(String, String
 }
 
 /// LavinMQ has the same paths for this; RabbitMQ does not have them.
-async fn set_paused<const IS_PAUSED: bool>(
-    caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
-) -> ApiResult {
+async fn set_paused<const IS_PAUSED: bool>(caller: Caller, Path((vhost, name)): ObjectPath) -> ApiResult {
     require_queue(&caller, &vhost, &name)?;
     Rights::new(&caller, &vhost).configure_queue(&name)?;
     caller.control.pause_queue(&vhost, &name, IS_PAUSED).await?;

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::broker::arguments::QueueType;
-use crate::management::http::{Administrator, Api, ApiError, ApiResult, Caller, reply};
+use crate::management::http::{Administrator, Api, ApiError, ApiResult, Caller, ObjectPath, reply};
 use crate::node::{GroupMember, GroupOverview};
 
 /// A replica with RabbitMQ's field names. Unknown values are empty strings.
@@ -72,7 +72,7 @@ impl Row {
 pub(super) async fn status(
     State(api): State<Api>,
     caller: Caller,
-    Path((vhost, name)): Path<(String, String)>,
+    Path((vhost, name)): ObjectPath,
 ) -> ApiResult {
     let queue = super::require_queue(&caller, &vhost, &name)?;
     if queue.settings.queue_type != QueueType::Quorum {
