@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::common::{Table, exchange_name, percent_encode};
+use super::common::{Object, Table, exchange_name, percent_encode};
 use super::rights::Rights;
 use crate::broker::topology::{BindingEntry, Command, Destination};
 use crate::management::http::{
@@ -33,18 +33,6 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/{vhost}/{queue}/bindings", get(to_queue))
 }
 
-/// The JSON fields of a binding.
-#[derive(Serialize)]
-struct BindingFields<'a> {
-    source: &'a str,
-    vhost: &'a str,
-    destination: &'a str,
-    destination_type: &'static str,
-    routing_key: &'a str,
-    arguments: Table<'a>,
-    properties_key: String,
-}
-
 struct Row {
     vhost: Arc<str>,
     binding: BindingEntry,
@@ -53,21 +41,20 @@ struct Row {
 impl Serialize for Row {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let BindingEntry { source, destination, routing_key, arguments } = &self.binding;
-        let fields = BindingFields {
-            source,
-            vhost: &self.vhost,
-            destination: destination.name(),
-            destination_type: destination.type_name(),
-            routing_key,
-            arguments: Table(arguments),
-            properties_key: properties_key(routing_key, arguments),
-        };
-        fields.serialize(serializer)
+        let mut object = Object::new(serializer)?;
+        object.field("source", &**source)?;
+        object.field("vhost", &*self.vhost)?;
+        object.field("destination", destination.name())?;
+        object.field("destination_type", destination.type_name())?;
+        object.field("routing_key", routing_key)?;
+        object.field("arguments", Table(arguments))?;
+        object.field("properties_key", properties_key(routing_key, arguments))?;
+        object.end()
     }
 }
 
 /// Identifies a binding between two objects in a path: the routing key and a hash of the arguments.
-pub(in crate::management) fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
+fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
     let key = percent_encode(routing_key);
     if arguments.inner().is_empty() {
         return if key.is_empty() { "~".to_owned() } else { key };

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 
-use super::common::Table;
+use super::common::{Object, Table};
 use crate::management::http::{Api, ApiResult, ListQuery, ListScope};
 use crate::node::ConsumerInfo;
 
@@ -15,20 +15,6 @@ pub(super) fn routes() -> Router<Api> {
 /// A row in the list of consumers.
 #[derive(Clone, Debug)]
 pub(super) struct ConsumerRow(pub(super) ConsumerInfo);
-
-#[derive(Serialize)]
-struct ConsumerFields<'a> {
-    arguments: Table<'a>,
-    ack_required: bool,
-    active: bool,
-    activity_status: &'static str,
-    channel_details: ChannelDetails<'a>,
-    consumer_tag: &'a str,
-    consumer_timeout: u64,
-    exclusive: bool,
-    prefetch_count: u16,
-    queue: QueueName<'a>,
-}
 
 #[derive(Serialize)]
 struct ChannelDetails<'a> {
@@ -50,27 +36,27 @@ struct QueueName<'a> {
 impl Serialize for ConsumerRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let ConsumerInfo { details, active, timeout_ms } = &self.0;
-        let fields = ConsumerFields {
-            arguments: Table(&details.arguments),
-            ack_required: details.ack_required,
-            active: *active,
-            activity_status: if *active { "up" } else { "waiting" },
-            channel_details: ChannelDetails {
-                connection_name: &details.connection_name,
-                name: format!("{} ({})", details.connection_name, details.channel),
-                node: &details.node,
-                number: details.channel,
-                peer_host: details.peer.ip().to_string(),
-                peer_port: details.peer.port(),
-                user: &details.user,
-            },
-            consumer_tag: &details.tag,
-            consumer_timeout: *timeout_ms,
-            exclusive: details.exclusive,
-            prefetch_count: details.prefetch,
-            queue: QueueName { name: &details.queue, vhost: &details.vhost },
+        let channel = ChannelDetails {
+            connection_name: &details.connection_name,
+            name: format!("{} ({})", details.connection_name, details.channel),
+            node: &details.node,
+            number: details.channel,
+            peer_host: details.peer.ip().to_string(),
+            peer_port: details.peer.port(),
+            user: &details.user,
         };
-        fields.serialize(serializer)
+        let mut object = Object::new(serializer)?;
+        object.field("arguments", Table(&details.arguments))?;
+        object.field("ack_required", details.ack_required)?;
+        object.field("active", active)?;
+        object.field("activity_status", if *active { "up" } else { "waiting" })?;
+        object.field("channel_details", channel)?;
+        object.field("consumer_tag", &details.tag)?;
+        object.field("consumer_timeout", timeout_ms)?;
+        object.field("exclusive", details.exclusive)?;
+        object.field("prefetch_count", details.prefetch)?;
+        object.field("queue", QueueName { name: &details.queue, vhost: &details.vhost })?;
+        object.end()
     }
 }
 

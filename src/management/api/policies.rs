@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::Router;
-use axum::extract::FromRequestParts;
-use axum::extract::Path;
+use axum::extract::{FromRequestParts, Path};
 use axum::routing::{MethodRouter, get};
+use axum::{Extension, Router};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::common::Table;
+use super::common::{Object, Table};
 use crate::broker::policy::{Policy, PolicyScope, PolicySpec};
 use crate::broker::topology::Command;
 use crate::management::http::{
@@ -34,29 +32,16 @@ struct Row {
     policy: Arc<Policy>,
 }
 
-#[derive(Serialize)]
-struct PolicyFields<'a> {
-    vhost: &'a str,
-    name: &'a str,
-    pattern: &'a str,
-    #[serde(rename = "apply-to")]
-    apply_to: &'a str,
-    definition: Table<'a>,
-    priority: i64,
-}
-
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let policy = &self.policy;
-        let fields = PolicyFields {
-            vhost: &self.vhost,
-            name: &policy.name,
-            pattern: policy.pattern.as_str(),
-            apply_to: policy.apply_to.name(),
-            definition: Table(&policy.definition),
-            priority: policy.priority,
-        };
-        fields.serialize(serializer)
+        let mut object = Object::new(serializer)?;
+        object.field("vhost", &*self.vhost)?;
+        object.field("name", &*self.policy.name)?;
+        object.field("pattern", self.policy.pattern.as_str())?;
+        object.field("apply-to", self.policy.apply_to.name())?;
+        object.field("definition", Table(&self.policy.definition))?;
+        object.field("priority", self.policy.priority)?;
+        object.end()
     }
 }
 
@@ -135,7 +120,7 @@ pub(super) async fn set(
 }
 
 /// Parses the policy in a request body.
-pub(in crate::management) fn spec(body: &Body) -> Result<PolicySpec, ApiError> {
+fn spec(body: &Body) -> Result<PolicySpec, ApiError> {
     body.require(&["pattern", "definition"])?;
     let pattern = match &body.0["pattern"] {
         Value::String(pattern) => pattern.clone(),

@@ -3,68 +3,40 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use hyper::StatusCode;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::broker::arguments::QueueType;
+use crate::management::api::common::Object;
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Caller, ObjectPath, reply};
 use crate::node::{GroupMember, GroupOverview};
 
 /// A replica with RabbitMQ's field names. Unknown values are empty strings.
-#[derive(Serialize)]
-struct Row {
-    #[serde(rename = "Node Name")]
+struct Row<'a> {
     node: String,
-    #[serde(rename = "Raft State")]
-    state: &'static str,
-    #[serde(rename = "Membership")]
-    membership: &'static str,
-    #[serde(rename = "Last Log Index")]
-    last: Value,
-    #[serde(rename = "Last Written")]
-    written: Value,
-    #[serde(rename = "Last Applied")]
-    applied: Value,
-    #[serde(rename = "Commit Index")]
-    commit: Value,
-    #[serde(rename = "Snapshot Index")]
-    snapshot: Value,
-    #[serde(rename = "Term")]
-    term: Value,
-    #[serde(rename = "Machine Version")]
-    machine: Value,
+    /// `None` if the queue has a single replica and no group.
+    member: Option<(&'a GroupOverview, &'a GroupMember)>,
 }
 
-impl Row {
-    /// Returns the row of a queue with a single replica.
-    fn single_replica(node: String) -> Self {
-        let none = || Value::from("");
-        Self {
-            node,
-            state: "leader",
-            membership: "voter",
-            last: none(),
-            written: none(),
-            applied: none(),
-            commit: none(),
-            snapshot: none(),
-            term: none(),
-            machine: none(),
-        }
-    }
-
-    fn from_member(group: &GroupOverview, member: &GroupMember, node: String) -> Self {
-        let last_index = Value::from(group.commit_index.saturating_sub(member.lag_entries));
-        Self {
-            state: if member.node == group.leader { "leader" } else { "follower" },
-            membership: if member.is_voter { "voter" } else { "promotable" },
-            last: last_index.clone(),
-            written: last_index.clone(),
-            applied: last_index,
-            commit: group.commit_index.into(),
-            term: group.term.into(),
-            ..Self::single_replica(node)
-        }
+impl Serialize for Row<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let is_leader = self.member.is_none_or(|(group, member)| member.node == group.leader);
+        let is_voter = self.member.is_none_or(|(_, member)| member.is_voter);
+        let last_index =
+            self.member.map(|(group, member)| group.commit_index.saturating_sub(member.lag_entries));
+        let or_empty = |number: Option<u64>| number.map_or_else(|| json!(""), Value::from);
+        let mut object = Object::new(serializer)?;
+        object.field("Node Name", &self.node)?;
+        object.field("Raft State", if is_leader { "leader" } else { "follower" })?;
+        object.field("Membership", if is_voter { "voter" } else { "promotable" })?;
+        object.field("Last Log Index", or_empty(last_index))?;
+        object.field("Last Written", or_empty(last_index))?;
+        object.field("Last Applied", or_empty(last_index))?;
+        object.field("Commit Index", or_empty(self.member.map(|(group, _)| group.commit_index)))?;
+        object.field("Snapshot Index", "")?;
+        object.field("Term", or_empty(self.member.map(|(group, _)| group.term)))?;
+        object.field("Machine Version", "")?;
+        object.end()
     }
 }
 
@@ -81,7 +53,7 @@ pub(super) async fn status(
     }
     let status = api.control.cluster().status(true).await?;
     if status.groups.is_empty() {
-        return Ok(reply::json(&[Row::single_replica(api.config.node.name.clone())]));
+        return Ok(reply::json(&[Row { node: api.config.node.name.clone(), member: None }]));
     }
     let overview = status.queues.iter().find(|queue| queue.vhost == vhost && queue.name == name);
     let group = overview.and_then(|queue| status.groups.iter().find(|group| group.group == queue.group));
@@ -91,7 +63,8 @@ pub(super) async fn status(
         let node = status.nodes.iter().find(|node| node.node == member.node);
         node.map_or_else(|| member.node.to_string(), |node| node.name.clone())
     };
-    let rows = group.members.iter().map(|member| Row::from_member(group, member, name_of(member)));
+    let rows =
+        group.members.iter().map(|member| Row { node: name_of(member), member: Some((group, member)) });
     Ok(reply::json(&rows.collect::<Vec<_>>()))
 }
 
