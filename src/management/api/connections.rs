@@ -8,8 +8,7 @@ use serde::{Serialize, Serializer};
 
 use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};
-use super::numbers::Rate;
-use super::numbers::{Histories, rounded};
+use super::numbers::{Histories, Rate, rounded};
 use crate::management::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, reply};
 use crate::node::ConnectionInfo;
 use crate::node::statistics::{ConnectionDetails, HistoryOf, TlsDetails};

@@ -76,8 +76,9 @@ impl Row {
         }
     }
 
-    fn with_stats(self, all: &mut StatsByExchange) -> Self {
-        Self { stats: all.remove(&(self.vhost.to_string(), self.name.to_string())), ..self }
+    fn with_stats(self, all: &StatsByExchange, histories: &Histories) -> Self {
+        let stats = all.get(&(self.vhost.to_string(), self.name.to_string()));
+        Self { stats: stats.map(|stats| ExchangeMessageStats::of(stats, histories)), ..self }
     }
 }
 
@@ -91,40 +92,23 @@ struct ExchangeMessageStats {
 }
 
 impl ExchangeMessageStats {
-    fn of(stats: &ExchangeStats) -> Self {
+    fn of(stats: &ExchangeStats, histories: &Histories) -> Self {
         let [rate_in, rate_out] = stats.rates.map(rounded);
         Self {
             publish_in: stats.counts.publish_in,
-            publish_in_details: Rate::Current(rate_in),
+            publish_in_details: histories.rate("publish_in", rate_in),
             publish_out: stats.counts.publish_out,
-            publish_out_details: Rate::Current(rate_out),
-        }
-    }
-
-    fn with(self, histories: &Histories) -> Self {
-        let rate = |name, current| match current {
-            Rate::Current(rate) => histories.rate(name, rate),
-            history @ Rate::History(_) => history,
-        };
-        Self {
-            publish_in_details: rate("publish_in", self.publish_in_details),
-            publish_out_details: rate("publish_out", self.publish_out_details),
-            ..self
+            publish_out_details: histories.rate("publish_out", rate_out),
         }
     }
 }
 
 /// Statistics by virtual host and exchange name.
-type StatsByExchange = HashMap<(String, String), ExchangeMessageStats>;
+type StatsByExchange = HashMap<(String, String), ExchangeStats>;
 
 async fn fetch_stats(control: &Control) -> StatsByExchange {
     let all = control.statistics().exchange_stats().await;
-    all.into_iter()
-        .map(|stats| {
-            let message_stats = ExchangeMessageStats::of(&stats);
-            ((stats.vhost, stats.name), message_stats)
-        })
-        .collect()
+    all.into_iter().map(|stats| ((stats.vhost.clone(), stats.name.clone()), stats)).collect()
 }
 
 impl Serialize for Row {
@@ -147,16 +131,16 @@ impl Serialize for Row {
     }
 }
 
-fn rows(control: &Control, vhost: &Arc<str>, all_stats: &mut StatsByExchange) -> Vec<Row> {
+fn rows(control: &Control, vhost: &Arc<str>, all_stats: &StatsByExchange) -> Vec<Row> {
     let mut rows = vec![Row::default_exchange(vhost)];
     rows.extend(control.topology().exchanges(vhost).into_iter().map(|entry| Row::new(vhost, entry)));
-    rows.into_iter().map(|row| row.with_stats(all_stats)).collect()
+    rows.into_iter().map(|row| row.with_stats(all_stats, &Histories::default())).collect()
 }
 
 async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     let (control, vhosts) = (&scope.caller.control, scope.vhosts());
-    let mut all_stats = fetch_stats(control).await;
-    query.reply(vhosts.iter().flat_map(|vhost| rows(control, vhost, &mut all_stats)).collect())
+    let all_stats = fetch_stats(control).await;
+    query.reply(vhosts.iter().flat_map(|vhost| rows(control, vhost, &all_stats)).collect())
 }
 
 fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {
@@ -171,15 +155,11 @@ fn find(control: &Control, vhost: &str, name: &str) -> Result<Row, ApiError> {
 async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
     let name = exchange_name(name);
-    let row = find(&caller.control, &vhost, &name)?.with_stats(&mut fetch_stats(&caller.control).await);
-    let histories = Histories::fetch(
-        &caller.control,
-        HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() },
-        &query.parameters,
-    )
-    .await;
-    let stats = row.stats.map(|stats| stats.with(&histories));
-    let mut shown = json!(Row { is_detail: true, stats, ..row });
+    let row = find(&caller.control, &vhost, &name)?;
+    let all_stats = fetch_stats(&caller.control).await;
+    let history_of = HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() };
+    let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
+    let mut shown = json!(Row { is_detail: true, ..row.with_stats(&all_stats, &histories) });
     add_waiting_messages(&caller.control, &vhost, &name, &mut shown).await;
     Ok(query.reply_one(&shown))
 }

@@ -3,6 +3,7 @@
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
+use super::common::Object;
 use crate::broker::counts::MessageCounts;
 use crate::management::http::Parameters;
 use crate::node::Control;
@@ -30,35 +31,18 @@ const PUBLISHER_COUNTS: [&str; 3] = ["confirm", "return_unroutable", "drop_unrou
 /// The counters that are summed up in `deliver_get`.
 const DELIVERED: [&str; 4] = ["deliver", "deliver_no_ack", "get", "get_no_ack"];
 
-/// A rate, optionally with its history.
-#[derive(Clone, Debug)]
-pub(super) enum Rate {
-    /// The current rate per second.
-    Current(f64),
-    /// The rate with samples.
-    History(MetricDetails),
-}
-
-impl Default for Rate {
-    fn default() -> Self {
-        Self::Current(0.0)
-    }
-}
-
-#[derive(Serialize)]
-struct PlainRate {
-    rate: f64,
-}
+/// A rate per second, with its history if it has samples.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rate(MetricDetails);
 
 impl Serialize for Rate {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Current(rate) => PlainRate { rate: *rate }.serialize(serializer),
-            Self::History(details) if details.samples.is_empty() => {
-                PlainRate { rate: details.rate }.serialize(serializer)
-            }
-            Self::History(details) => details.serialize(serializer),
+        if !self.0.samples.is_empty() {
+            return self.0.serialize(serializer);
         }
+        let mut object = Object::new(serializer)?;
+        object.field("rate", self.0.rate)?;
+        object.end()
     }
 }
 
@@ -78,10 +62,14 @@ impl Histories {
         sum
     }
 
-    /// Returns the rate of a counter with its history, or `otherwise` if there is no history.
+    /// Returns the rate of a counter with its history, or `current` if there is no history.
     pub(super) fn rate(&self, name: &str, current: f64) -> Rate {
-        let found = self.0.iter().find(|(key, _)| key == name);
-        found.map_or(Rate::Current(current), |(_, details)| Rate::History(details.clone()))
+        self.sum(&[name], current)
+    }
+
+    /// Returns the rate and history of the number of all messages in queues.
+    pub(super) fn depth_rate(&self) -> Rate {
+        self.sum(&["messages_ready", "messages_unacknowledged"], 0.0)
     }
 
     /// Adds the histories of another node.
@@ -94,12 +82,15 @@ impl Histories {
         }
     }
 
-    /// Returns the sum of several histories.
-    pub(super) fn sum(&self, names: &[&str]) -> Option<MetricDetails> {
+    /// Like [`Self::rate`], for the sum of several counters.
+    fn sum(&self, names: &[&str], current: f64) -> Rate {
         let mut found = self.0.iter().filter(|(key, _)| names.contains(&key.as_str()));
-        let mut sum = found.next()?.1.clone();
+        let Some((_, first)) = found.next() else {
+            return Rate(MetricDetails { rate: current, ..MetricDetails::default() });
+        };
+        let mut sum = first.clone();
         found.for_each(|(_, details)| add(&mut sum, details));
-        Some(sum)
+        Rate(sum)
     }
 }
 
@@ -174,13 +165,7 @@ impl MessageStats {
     /// Combines counters and rates; missing rates are 0.
     pub(super) fn new(counts: &MessageCounts, rates: &[f32]) -> Self {
         let rate = |at: usize| rates.get(at).copied().map_or(0.0, rounded);
-        Self {
-            counts: counts.to_array(),
-            rates: std::array::from_fn(rate),
-            histories: Histories::default(),
-            is_of_queue: false,
-            disk: None,
-        }
+        Self { counts: counts.to_array(), rates: std::array::from_fn(rate), ..Self::default() }
     }
 
     /// Returns the statistics of a queue; `None` if it has never been used.
@@ -228,9 +213,8 @@ impl Serialize for MessageStats {
             map.serialize_entry(DETAILS[at], &self.histories.rate(name, self.rates[at]))?;
         }
         let (count, rate) = self.delivered();
-        let history = self.histories.sum(&DELIVERED).map_or(Rate::Current(rate), Rate::History);
         map.serialize_entry("deliver_get", &count)?;
-        map.serialize_entry("deliver_get_details", &history)?;
+        map.serialize_entry("deliver_get_details", &self.histories.sum(&DELIVERED, rate))?;
         if let Some([reads, writes]) = self.disk {
             map.serialize_entry("disk_reads", &reads)?;
             map.serialize_entry("disk_reads_details", &Rate::default())?;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::common::Object;
 use super::connections;
-use super::numbers::{Histories, MessageStats, Rate};
+use super::numbers::{Histories, MessageStats};
 use super::parameters::cluster_tags;
 use super::vhosts::fetch_visible_totals;
 use crate::broker::counts::MessageCounts;
@@ -175,10 +175,8 @@ fn churn(nodes: &[NodeStats], histories: &Histories) -> Map<String, Value> {
 fn queue_totals([ready, unacked, messages]: [u64; 3], histories: &Histories) -> Map<String, Value> {
     let counts = [("messages_ready", ready), ("messages_unacknowledged", unacked)];
     let mut totals = with_rates(&counts, histories);
-    let history = histories.sum(&["messages_ready", "messages_unacknowledged"]);
     totals.insert("messages".to_owned(), messages.into());
-    let rate = history.map_or_else(Rate::default, Rate::History);
-    totals.insert("messages_details".to_owned(), json!(rate));
+    totals.insert("messages_details".to_owned(), json!(histories.depth_rate()));
     totals
 }
 

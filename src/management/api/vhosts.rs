@@ -9,7 +9,7 @@ use axum::routing::{get, post};
 use serde::Serialize;
 
 use super::common::{Object, read_tags, split_tags};
-use super::numbers::{Histories, MessageStats, Rate, rounded};
+use super::numbers::{Histories, MessageStats, rounded};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, VhostSettings};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
@@ -99,41 +99,34 @@ impl Serialize for Row {
         let VhostSettings { description, tags, default_queue_type, is_protected, .. } = &self.settings;
         let Self { totals, histories, .. } = self;
         let clients = &totals.clients;
-        let sum = histories.sum(&["messages_ready", "messages_unacknowledged"]);
+        let traffic_rate = |name, current| histories.rate(name, rounded(current));
+        let stats = || MessageStats::new(&clients.counts, &clients.rates).with(histories);
+        let metadata = Metadata {
+            description,
+            tags: split_tags(tags),
+            default_queue_type: default_queue_type.as_deref(),
+            protected_from_deletion: *is_protected,
+        };
         let mut object = Object::new(serializer)?;
         object.field("name", &*self.name)?;
         object.field("description", description)?;
         object.field("tags", split_tags(tags))?;
         object.field("default_queue_type", default_queue_type.as_deref().unwrap_or("undefined"))?;
-        object.field(
-            "metadata",
-            Metadata {
-                description,
-                tags: split_tags(tags),
-                default_queue_type: default_queue_type.as_deref(),
-                protected_from_deletion: *is_protected,
-            },
-        )?;
+        object.field("metadata", metadata)?;
         object.field("protected_from_deletion", *is_protected)?;
         object.field("tracing", self.is_traced)?;
         object.field("cluster_state", &self.nodes)?;
         object.field("messages", totals.messages)?;
-        object.field("messages_details", sum.map_or_else(Rate::default, Rate::History))?;
+        object.field("messages_details", histories.depth_rate())?;
         object.field("messages_ready", totals.ready)?;
         object.field("messages_ready_details", histories.rate("messages_ready", 0.0))?;
         object.field("messages_unacknowledged", totals.unacked)?;
         object.field("messages_unacknowledged_details", histories.rate("messages_unacknowledged", 0.0))?;
         object.field("recv_oct", clients.recv_oct)?;
-        object
-            .field("recv_oct_details", histories.rate("recv_oct", rounded(clients.traffic_rates.recv_oct)))?;
+        object.field("recv_oct_details", traffic_rate("recv_oct", clients.traffic_rates.recv_oct))?;
         object.field("send_oct", clients.send_oct)?;
-        object
-            .field("send_oct_details", histories.rate("send_oct", rounded(clients.traffic_rates.send_oct)))?;
-        object.optional(
-            "message_stats",
-            (!clients.counts.is_zero())
-                .then(|| MessageStats::new(&clients.counts, &clients.rates).with(histories)),
-        )?;
+        object.field("send_oct_details", traffic_rate("send_oct", clients.traffic_rates.send_oct))?;
+        object.optional("message_stats", (!clients.counts.is_zero()).then(stats))?;
         object.end()
     }
 }

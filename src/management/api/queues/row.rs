@@ -18,13 +18,9 @@ const IDLE_MS: u64 = 5_000;
 /// A queue with its statistics.
 pub(super) struct Row {
     queue: QueueInfo,
-    /// Details that are only included when a single queue is requested.
-    detail: Option<RowDetail>,
     now_ms: u64,
-}
-
-struct RowDetail {
-    consumers: Vec<ConsumerRow>,
+    /// Like the owner and the histories, only included when a single queue is requested.
+    consumers: Option<Vec<ConsumerRow>>,
     owner: Option<ConnectionSummary>,
     histories: Histories,
 }
@@ -48,14 +44,14 @@ struct BackingQueueStatus {
 
 impl Row {
     pub(super) fn new(queue: QueueInfo, now_ms: u64) -> Self {
-        Self { queue, detail: None, now_ms }
+        Self { queue, now_ms, consumers: None, owner: None, histories: Histories::default() }
     }
 
     pub(super) fn with_detail(detail: QueueDetail, histories: Histories, now_ms: u64) -> Self {
         let QueueDetail { queue, consumers, owner } = detail;
-        let consumers = consumers.into_iter().map(ConsumerRow).collect();
+        let consumers = Some(consumers.into_iter().map(ConsumerRow).collect());
         let owner = owner.map(|connection| ConnectionSummary::of(&connection));
-        Self { queue, detail: Some(RowDetail { consumers, owner, histories }), now_ms }
+        Self { queue, now_ms, consumers, owner, histories }
     }
 
     /// Writes the fields of message groups, tenants, producers and streams.
@@ -85,11 +81,8 @@ impl Row {
         stats: &QueueStats,
         object: &mut Object<S>,
     ) -> Result<(), S::Error> {
-        let histories = self.detail.as_ref().map(|detail| &detail.histories);
-        let rate = |name: &str| histories.map_or(Rate::Current(0.0), |histories| histories.rate(name, 0.0));
-        let sum = histories.and_then(|all| all.sum(&["messages_ready", "messages_unacknowledged"]));
+        let rate = |name: &str| self.histories.rate(name, 0.0);
         let message_stats = MessageStats::of_queue(&stats.counts, stats.rates.as_deref());
-        let message_stats = message_stats.map(|stats| histories.into_iter().fold(stats, MessageStats::with));
         let (ready, messages) = (stats.ready, stats.messages());
         let unacked_bytes = stats.bytes.saturating_sub(stats.ready_bytes);
         let in_memory = stats.in_memory.min(messages);
@@ -99,10 +92,10 @@ impl Row {
         object.field("message_bytes_ram", stats.in_memory_bytes)?;
         object.field("message_bytes_ready", stats.ready_bytes)?;
         object.field("message_bytes_unacknowledged", unacked_bytes)?;
-        object.optional("message_stats", message_stats)?;
+        object.optional("message_stats", message_stats.map(|stats| stats.with(&self.histories)))?;
         object.field("messages", messages)?;
         object.field("messages_delayed", stats.delayed)?;
-        object.field("messages_details", sum.map_or_else(Rate::default, Rate::History))?;
+        object.field("messages_details", self.histories.depth_rate())?;
         object.field("messages_paged_out", messages - in_memory)?;
         object.field("messages_persistent", stats.persistent)?;
         object.field("messages_ram", in_memory)?;
@@ -123,17 +116,14 @@ impl Serialize for Row {
         let (policy, no_policy) = (entry.effective_policy.as_deref(), FieldTable::default());
         let definition = policy.map_or(&no_policy, |policy| &policy.definition);
         let operator_policy = policy.and_then(|policy| policy.operator_policy.as_ref());
-        let detail = self.detail.as_ref();
         let is_replicated = entry.settings.queue_type != QueueType::Classic;
         let rates = stats.rates.as_deref().copied().unwrap_or_default();
         let [publish, .., ack] = rates;
         let is_idle = self.now_ms.saturating_sub(stats.active_ms) >= IDLE_MS;
-        let consumers = detail.map(|detail| detail.consumers.as_slice());
-        let active = stats.consumers.active;
-        let is_active = |consumer: &&'_ ConsumerRow| Some(consumer.0.details.id) == active;
-        let single_active = consumers.and_then(|consumers| consumers.iter().find(is_active));
-        let exclusive =
-            consumers.and_then(|consumers| consumers.iter().find(|consumer| consumer.0.details.exclusive));
+        let consumers = self.consumers.as_deref();
+        let details = || consumers.into_iter().flatten().map(|consumer| &consumer.0.details);
+        let single_active = details().find(|consumer| Some(consumer.id) == stats.consumers.active);
+        let exclusive = details().find(|consumer| consumer.exclusive);
         let mut object = Object::new(serializer)?;
         object.field("arguments", Table(&entry.arguments))?;
         object.field("auto_delete", entry.auto_delete)?;
@@ -152,15 +142,15 @@ impl Serialize for Row {
         object.optional("consumer_details", consumers)?;
         object.field("consumer_utilisation", f64::from(stats.consumers.capacity))?;
         object.field("consumers", stats.consumers.count)?;
-        object.optional("deliveries", detail.map(|_| EMPTY_LIST))?;
+        object.optional("deliveries", consumers.map(|_| EMPTY_LIST))?;
         object.field("durable", entry.durable)?;
         object.field("effective_policy_definition", Table(definition))?;
         object.field("exclusive", entry.exclusive.is_some())?;
-        object.field("exclusive_consumer_tag", exclusive.map(|consumer| consumer.0.details.tag.as_str()))?;
+        object.field("exclusive_consumer_tag", exclusive.map(|consumer| &consumer.tag))?;
         object.field("garbage_collection", GarbageCollection::default())?;
         object.field("head_message_timestamp", stats.head_timestamp_s)?;
         object.optional("idle_since", is_idle.then(|| time_text(stats.active_ms)))?;
-        object.optional("incoming", detail.map(|_| EMPTY_LIST))?;
+        object.optional("incoming", consumers.map(|_| EMPTY_LIST))?;
         object.optional("leader", is_replicated.then_some(&self.queue.node))?;
         object.optional("members", is_replicated.then_some(&self.queue.members))?;
         object.field("memory", stats.memory_bytes)?;
@@ -171,15 +161,12 @@ impl Serialize for Row {
         object.optional("oldest_message_received_timestamp", stats.oldest_ms)?;
         object.optional("online", is_replicated.then_some(&self.queue.online))?;
         object.field("operator_policy", operator_policy.map(|policy| &*policy.name))?;
-        object.optional("owner_pid_details", detail.and_then(|detail| detail.owner.as_ref()))?;
+        object.optional("owner_pid_details", self.owner.as_ref())?;
         object.field("policy", policy.and_then(|policy| Some(&*policy.policy.as_ref()?.name)))?;
         object.field("recoverable_slaves", NULL)?;
         object.field("reductions", 0)?;
         object.field("reductions_details", Rate::default())?;
-        object.field(
-            "single_active_consumer_tag",
-            single_active.map(|consumer| consumer.0.details.tag.as_str()),
-        )?;
+        object.field("single_active_consumer_tag", single_active.map(|consumer| &consumer.tag))?;
         object.field("state", self.queue.state.as_str())?;
         object.field("type", entry.settings.queue_type.name())?;
         object.field("vhost", &*entry.vhost)?;
