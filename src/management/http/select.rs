@@ -2,8 +2,6 @@
 //!
 //! No tree of values is built: fields that are not selected are skipped.
 
-use std::fmt::Display;
-
 use serde::ser::{
     Error as _, Impossible, Serialize, SerializeMap, SerializeSeq, SerializeStruct, Serializer,
 };
@@ -55,8 +53,12 @@ fn levels(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Writes the selected fields of `value` as a JSON object.
-pub(super) fn write(value: &impl Serialize, fields: &Fields, out: &mut Vec<u8>) -> Result<(), Error> {
-    value.serialize(FieldSelector { fields, out })
+pub(super) fn write(
+    value: &(impl Serialize + ?Sized),
+    fields: &Fields,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    value.serialize(FieldSelector::new(fields, out))
 }
 
 /// Returns the JSON text of one field by its path; `None` if it does not exist.
@@ -77,52 +79,55 @@ pub(super) fn field_json(value: &impl Serialize, path: &str) -> Option<Vec<u8>> 
     Some(text.to_vec())
 }
 
+/// Writes a value. Of its objects, also of those in arrays, only the selected fields are written.
 struct FieldSelector<'a> {
     fields: &'a Fields,
     out: &'a mut Vec<u8>,
-}
-
-/// Writes the selected fields of an object.
-struct ObjectWriter<'a> {
-    fields: &'a Fields,
-    out: &'a mut Vec<u8>,
-    is_first: bool,
+    /// The key of a map whose value comes next.
     key: Option<String>,
 }
 
 impl<'a> FieldSelector<'a> {
-    fn object(self) -> ObjectWriter<'a> {
-        self.out.push(b'{');
-        ObjectWriter { fields: self.fields, out: self.out, is_first: true, key: None }
+    fn new(fields: &'a Fields, out: &'a mut Vec<u8>) -> Self {
+        Self { fields, out, key: None }
     }
 
     /// Writes a value that is not an object completely.
     fn whole(self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
         serde_json::to_writer(self.out, value)
     }
-}
 
-impl ObjectWriter<'_> {
-    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
-        let Some(inner) = self.fields.find(name) else { return Ok(()) };
-        if !self.is_first {
+    fn open(self, bracket: u8) -> Self {
+        self.out.push(bracket);
+        self
+    }
+
+    fn close(self, bracket: u8) -> Result<(), Error> {
+        self.out.push(bracket);
+        Ok(())
+    }
+
+    /// Writes a comma, except at the start of an object or array.
+    fn separate(&mut self) {
+        if !matches!(self.out.last(), Some(b'{' | b'[')) {
             self.out.push(b',');
         }
-        self.is_first = false;
+    }
+
+    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
+        let Some(inner) = self.fields.find(name) else { return Ok(()) };
+        self.separate();
         serde_json::to_writer(&mut *self.out, name)?;
         self.out.push(b':');
         if inner.is_leaf() {
-            return serde_json::to_writer(&mut *self.out, value);
+            serde_json::to_writer(&mut *self.out, value)
+        } else {
+            write(value, inner, self.out)
         }
-        value.serialize(FieldSelector { fields: inner, out: self.out })
-    }
-
-    fn close(self) {
-        self.out.push(b'}');
     }
 }
 
-impl SerializeStruct for ObjectWriter<'_> {
+impl SerializeStruct for FieldSelector<'_> {
     type Ok = ();
     type Error = Error;
 
@@ -131,58 +136,44 @@ impl SerializeStruct for ObjectWriter<'_> {
     }
 
     fn end(self) -> Result<(), Error> {
-        self.close();
-        Ok(())
+        self.close(b'}')
     }
 }
 
-impl SerializeMap for ObjectWriter<'_> {
+impl SerializeMap for FieldSelector<'_> {
     type Ok = ();
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        let text = serde_json::to_value(key)?;
-        self.key = text.as_str().map(str::to_owned);
+        self.key = serde_json::to_value(key)?.as_str().map(str::to_owned);
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        match self.key.take() {
-            Some(key) => self.field(&key, value),
-            None => Err(Error::custom("a key is not a string")),
-        }
+        let key = self.key.take().ok_or_else(|| Error::custom("a key is not a string"))?;
+        self.field(&key, value)
     }
 
     fn end(self) -> Result<(), Error> {
-        self.close();
-        Ok(())
+        self.close(b'}')
     }
 }
 
-/// Writes an array; the fields are selected from its elements.
-struct ArrayWriter<'a> {
-    fields: &'a Fields,
-    out: &'a mut Vec<u8>,
-    is_first: bool,
-}
-
-impl SerializeSeq for ArrayWriter<'_> {
+impl SerializeSeq for FieldSelector<'_> {
     type Ok = ();
     type Error = Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        if !self.is_first {
-            self.out.push(b',');
-        }
-        self.is_first = false;
-        value.serialize(FieldSelector { fields: self.fields, out: self.out })
+        self.separate();
+        write(value, self.fields, self.out)
     }
 
     fn end(self) -> Result<(), Error> {
-        self.out.push(b']');
-        Ok(())
+        self.close(b']')
     }
 }
+
+type Unsupported = Impossible<(), Error>;
 
 macro_rules! whole {
     ($($method:ident($kind:ty),)*) => {
@@ -192,16 +183,16 @@ macro_rules! whole {
     };
 }
 
-impl<'a> Serializer for FieldSelector<'a> {
+impl Serializer for FieldSelector<'_> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = ArrayWriter<'a>;
-    type SerializeTuple = Impossible<(), Error>;
-    type SerializeTupleStruct = Impossible<(), Error>;
-    type SerializeTupleVariant = Impossible<(), Error>;
-    type SerializeMap = ObjectWriter<'a>;
-    type SerializeStruct = ObjectWriter<'a>;
-    type SerializeStructVariant = Impossible<(), Error>;
+    type SerializeSeq = Self;
+    type SerializeTuple = Unsupported;
+    type SerializeTupleStruct = Unsupported;
+    type SerializeTupleVariant = Unsupported;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Unsupported;
 
     whole! {
         serialize_bool(bool), serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64),
@@ -244,22 +235,20 @@ impl<'a> Serializer for FieldSelector<'a> {
         variant: &'static str,
         value: &T,
     ) -> Result<(), Error> {
-        let mut object = self.object();
+        let mut object = self.open(b'{');
         object.field(variant, value)?;
-        object.close();
-        Ok(())
+        object.close(b'}')
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<ArrayWriter<'a>, Error> {
-        self.out.push(b'[');
-        Ok(ArrayWriter { fields: self.fields, out: self.out, is_first: true })
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
+        Ok(self.open(b'['))
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Self::SerializeTuple, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<Unsupported, Error> {
         Err(unsupported("a tuple"))
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self::SerializeTupleStruct, Error> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Unsupported, Error> {
         Err(unsupported("a tuple"))
     }
 
@@ -269,16 +258,16 @@ impl<'a> Serializer for FieldSelector<'a> {
         _: u32,
         _: &'static str,
         _: usize,
-    ) -> Result<Self::SerializeTupleVariant, Error> {
+    ) -> Result<Unsupported, Error> {
         Err(unsupported("a tuple"))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<ObjectWriter<'a>, Error> {
-        Ok(self.object())
+    fn serialize_map(self, _: Option<usize>) -> Result<Self, Error> {
+        Ok(self.open(b'{'))
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<ObjectWriter<'a>, Error> {
-        Ok(self.object())
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Self, Error> {
+        Ok(self.open(b'{'))
     }
 
     fn serialize_struct_variant(
@@ -287,12 +276,12 @@ impl<'a> Serializer for FieldSelector<'a> {
         _: u32,
         _: &'static str,
         _: usize,
-    ) -> Result<Self::SerializeStructVariant, Error> {
+    ) -> Result<Unsupported, Error> {
         Err(unsupported("a variant"))
     }
 }
 
-fn unsupported(kind: impl Display) -> Error {
+fn unsupported(kind: &str) -> Error {
     Error::custom(format!("{kind} is not supported in lists"))
 }
 
