@@ -5,7 +5,6 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::{delete, get, post, put};
-use hyper::StatusCode;
 use serde::Serialize;
 use serde_json::json;
 
@@ -84,7 +83,7 @@ async fn enable(_: Administrator, Path(name): Path<String>) -> ApiResult {
     if name == "all" || FLAGS.iter().any(|(flag, _)| *flag == name) {
         return Ok(reply::no_content());
     }
-    Err(ApiError::new(StatusCode::BAD_REQUEST, "bad_request", "unsupported"))
+    Err(ApiError::bad_request("unsupported"))
 }
 
 /// Leaders are always balanced automatically.

@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::extract::{Path, Request};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -40,13 +40,10 @@ async fn show(
 }
 
 /// Adds a file name if the browser wants to save the response.
-fn as_download(mut response: Response, parameters: &Parameters) -> Response {
+fn as_download(response: Response, parameters: &Parameters) -> Response {
     let name = parameters.get("download").map(|name| name.replace(['"', '\r', '\n'], ""));
     let header = name.and_then(|name| HeaderValue::try_from(format!("attachment; filename=\"{name}\"")).ok());
-    if let Some(header) = header {
-        response.headers_mut().insert(CONTENT_DISPOSITION, header);
-    }
-    response
+    (header.map(|header| [(CONTENT_DISPOSITION, header)]), response).into_response()
 }
 
 /// Imports a file. RabbitMQ responds with 204; the parameter `report=true` requests a report for each object.
@@ -75,9 +72,7 @@ async fn import_file(
         return Ok(failure_response(&report));
     }
     if let Some(location) = redirect.and_then(|location| HeaderValue::try_from(location).ok()) {
-        let mut response = reply::empty(StatusCode::SEE_OTHER);
-        response.headers_mut().insert(LOCATION, location);
-        return Ok(response);
+        return Ok((StatusCode::SEE_OTHER, [(LOCATION, location)]).into_response());
     }
     let has_report = parameters.is_set("report") || mode == Mode::DryRun;
     Ok(if has_report { reply::json(&report) } else { reply::no_content() })

@@ -4,8 +4,7 @@ use axum::body::HttpBody;
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use hyper::StatusCode;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 
@@ -72,7 +71,10 @@ impl Body {
     pub fn boolean(&self, field: &str) -> Result<bool, ApiError> {
         match self.get(field) {
             None => Ok(false),
-            Some(value) => as_boolean(value),
+            Some(Value::Bool(flag)) => Ok(*flag),
+            Some(Value::String(text)) if text == "true" => Ok(true),
+            Some(Value::String(text)) if text == "false" => Ok(false),
+            Some(other) => Err(ApiError::bad_request(json!(["not_boolean", other]))),
         }
     }
 
@@ -84,7 +86,7 @@ impl Body {
         match self.get(field) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(not_a_string(other)),
+            Some(other) => Err(ApiError::bad_request(json!(["not_a_string", other]))),
         }
     }
 
@@ -119,19 +121,6 @@ fn count_values(json: &[u8]) -> usize {
     values
 }
 
-fn as_boolean(value: &Value) -> Result<bool, ApiError> {
-    match value {
-        Value::Bool(flag) => Ok(*flag),
-        Value::String(text) if text == "true" => Ok(true),
-        Value::String(text) if text == "false" => Ok(false),
-        other => Err(ApiError::bad_request(Value::Array(vec!["not_boolean".into(), other.clone()]))),
-    }
-}
-
-fn not_a_string(value: &Value) -> ApiError {
-    ApiError::bad_request(Value::Array(vec!["not_a_string".into(), value.clone()]))
-}
-
 impl<S: Send + Sync> FromRequest<S> for Body {
     type Rejection = ApiError;
 
@@ -151,8 +140,7 @@ pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
         Err(error) if error.is::<http_body_util::LengthLimitError>() => {
             // A client that is still sending would see a broken connection instead of the response.
             let _ = drain(Limited::new(body, DRAINED_BYTES_MAX)).await;
-            let reason = "Exceeded HTTP request body size limit";
-            Err(ApiError::new(StatusCode::BAD_REQUEST, "bad_request", reason))
+            Err(ApiError::bad_request("Exceeded HTTP request body size limit"))
         }
         Err(_) => Err(ApiError::bad_request("the request body is incomplete")),
     }
@@ -205,7 +193,7 @@ mod tests {
         assert_eq!(body.boolean("b"), Ok(true));
         assert_eq!(body.boolean("d"), Ok(false));
         assert_eq!(body.boolean("z"), Ok(false));
-        assert_eq!(body.boolean("c").unwrap_err().reason, serde_json::json!(["not_boolean", "no"]));
+        assert_eq!(body.boolean("c").unwrap_err().reason, json!(["not_boolean", "no"]));
         assert!(body.boolean("e").is_err());
     }
 }

@@ -16,20 +16,15 @@ const REALM: HeaderValue = HeaderValue::from_static("Basic realm=\"RabbitMQ Mana
 pub type ApiResult = Result<Response, ApiError>;
 
 /// An error response.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ApiError {
     /// The HTTP status.
+    #[serde(skip)]
     pub status: StatusCode,
     /// The name of the error; empty for a response without a body.
     pub error: &'static str,
     /// The reason, usually a string.
     pub reason: Value,
-}
-
-#[derive(Serialize)]
-struct ErrorBody<'a> {
-    error: &'a str,
-    reason: &'a Value,
 }
 
 impl ApiError {
@@ -119,9 +114,9 @@ impl From<ControlError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut response = if self.error.is_empty() {
-            reply::empty(self.status)
+            self.status.into_response()
         } else {
-            reply::with_status(self.status, &ErrorBody { error: self.error, reason: &self.reason })
+            reply::with_status(self.status, &self)
         };
         if self.requests_login() {
             response.headers_mut().insert(WWW_AUTHENTICATE, REALM);

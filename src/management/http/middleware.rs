@@ -6,14 +6,14 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use hyper::header::{CACHE_CONTROL, HeaderName, HeaderValue, ORIGIN, VARY};
+use hyper::header::{self, CACHE_CONTROL, HeaderValue, ORIGIN, VARY};
 use hyper::service::Service;
 use hyper::{Method, Request, StatusCode, Uri};
 use hyper_util::service::TowerToHyperService;
 
 use super::error::ApiError;
 use super::web_pages::is_cross_site;
-use super::{CallerCell, Peer, reply};
+use super::{CallerCell, Peer};
 
 /// Maximum time for a response. The largest import of definitions needs a fraction of it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -26,7 +26,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'self'; connect-src 'self' ws
 pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request: Request<Body>) -> Response {
     let method = request.method().clone();
     if !is_supported(&method) {
-        return reply::empty(StatusCode::NOT_IMPLEMENTED);
+        return StatusCode::NOT_IMPLEMENTED.into_response();
     }
     if is_cross_site(&request) {
         let origin = request.headers().get(ORIGIN);
@@ -36,10 +36,8 @@ pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request:
     }
     let mut request = match normalize(request) {
         Ok(request) => request,
-        Err(status) if status == StatusCode::NOT_FOUND => {
-            return ApiError::object_not_found().into_response();
-        }
-        Err(status) => return reply::empty(status),
+        Err(StatusCode::NOT_FOUND) => return ApiError::object_not_found().into_response(),
+        Err(status) => return status.into_response(),
     };
     let is_api = request.uri().path().starts_with("/api/");
     let caller_cell = CallerCell::default();
@@ -47,10 +45,7 @@ pub(crate) async fn handle_request(router: TowerToHyperService<Router>, request:
     let Ok(result) = tokio::time::timeout(RESPONSE_TIMEOUT, router.call(request)).await else {
         return ApiError::unavailable("the request timed out").into_response();
     };
-    let mut response = match result {
-        Ok(response) => response,
-        Err(never) => match never {},
-    };
+    let Ok(mut response) = result;
     if response.status() == StatusCode::METHOD_NOT_ALLOWED && method == Method::OPTIONS {
         *response.status_mut() = StatusCode::OK;
     }
@@ -95,9 +90,9 @@ fn add_headers(response: &mut Response, is_api: bool) {
     }
     // The web UI sets a stricter policy.
     headers
-        .entry(HeaderName::from_static("content-security-policy"))
+        .entry(header::CONTENT_SECURITY_POLICY)
         .or_insert(HeaderValue::from_static(CONTENT_SECURITY_POLICY));
-    headers.insert(HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Successful responses.
 
 use axum::body::Body;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue, LOCATION};
-use hyper::{HeaderMap, StatusCode};
 use serde::Serialize;
 
 use super::error::{ApiError, ApiResult};
@@ -27,41 +27,25 @@ pub fn found(value: Option<impl Serialize>) -> ApiResult {
 /// 201 for a new object, 204 for an updated one.
 #[must_use]
 pub fn put(is_new: bool) -> Response {
-    empty(if is_new { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
+    if is_new { StatusCode::CREATED.into_response() } else { no_content() }
 }
 
 /// 201 with the path of the new object.
 #[must_use]
 pub fn created_at(location: &str) -> Response {
-    let mut response = empty(StatusCode::CREATED);
-    if let Ok(location) = HeaderValue::from_str(location) {
-        response.headers_mut().insert(LOCATION, location);
-    }
-    response
+    let header = HeaderValue::from_str(location).ok().map(|location| [(LOCATION, location)]);
+    (StatusCode::CREATED, header, ()).into_response()
 }
 
 /// 204.
 #[must_use]
 pub fn no_content() -> Response {
-    empty(StatusCode::NO_CONTENT)
-}
-
-/// A status without a body.
-#[must_use]
-pub fn empty(status: StatusCode) -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    response
+    StatusCode::NO_CONTENT.into_response()
 }
 
 /// A response with serialized JSON.
-#[must_use]
-pub fn json_text(status: StatusCode, text: Body) -> Response {
-    let mut response = Response::new(text);
-    *response.status_mut() = status;
-    let headers: &mut HeaderMap = response.headers_mut();
-    headers.insert(CONTENT_TYPE, JSON);
-    response
+pub(super) fn json_text(status: StatusCode, text: Body) -> Response {
+    (status, [(CONTENT_TYPE, JSON)], text).into_response()
 }
 
 /// A response with this status and a JSON value.
@@ -71,7 +55,7 @@ pub fn with_status(status: StatusCode, value: &impl Serialize) -> Response {
         Ok(()) => json_text(status, Body::new(text)),
         Err(error) => {
             tracing::error!(%error, "cannot serialize a response as JSON");
-            empty(StatusCode::INTERNAL_SERVER_ERROR)
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }
 }

@@ -12,7 +12,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::web_pages::is_from_foreign_page;
 use super::websocket_stream::WebSocketStream;
-use super::{Api, ApiError, Peer, reply};
+use super::{Api, ApiError, Peer};
 
 const SUBPROTOCOL: &str = "amqp";
 /// Appended to the key of the client (RFC 6455, section 1.3).
@@ -44,15 +44,13 @@ pub(in crate::management) async fn amqp_over_websocket(
             Err(error) => tracing::debug!(peer = %peer.address, %error, "WebSocket failed"),
         }
     });
-    let mut response = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
     let headers = [
         (header::CONNECTION, HeaderValue::from_static("upgrade")),
         (header::UPGRADE, HeaderValue::from_static("websocket")),
         (header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(SUBPROTOCOL)),
         (header::SEC_WEBSOCKET_ACCEPT, accept),
     ];
-    response.headers_mut().extend(headers);
-    response
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 
 /// Returns whether a request asks for AMQP over WebSocket.
