@@ -6,19 +6,19 @@ use axum::routing::{get, post};
 use serde_json::json;
 
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
-use crate::node::{AdminRequest, Control};
+use crate::node::AdminRequest;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/api/cluster", get(status))
         .route("/api/cluster/status", get(status))
-        .route("/api/cluster/rebalance", post(rebalance))
+        .route("/api/cluster/rebalance", post(|caller| execute(caller, AdminRequest::Rebalance)))
         .route("/api/cluster/transfer", post(transfer))
         .route("/api/cluster/drain", post(drain))
         .route("/api/cluster/leave", post(leave))
         .route("/api/cluster/forget", post(forget))
-        .route("/api/cluster/continue-alone", post(continue_alone))
-        .route("/api/cluster/finalize-upgrade", post(finalize_upgrade))
+        .route("/api/cluster/continue-alone", post(|caller| execute(caller, AdminRequest::ContinueAlone)))
+        .route("/api/cluster/finalize-upgrade", post(|caller| execute(caller, AdminRequest::FinalizeUpgrade)))
 }
 
 async fn status(Monitoring(caller): Monitoring, parameters: Parameters) -> ApiResult {
@@ -26,39 +26,27 @@ async fn status(Monitoring(caller): Monitoring, parameters: Parameters) -> ApiRe
     Ok(reply::json(&status))
 }
 
-async fn rebalance(Administrator(caller): Administrator) -> ApiResult {
-    execute(&caller.control, AdminRequest::Rebalance).await
-}
-
-async fn transfer(Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn transfer(caller: Administrator, body: Body) -> ApiResult {
     body.require(&["group", "node"])?;
     let group = body.0["group"].as_u64().and_then(|group| u16::try_from(group).ok());
     let group = group.ok_or_else(|| ApiError::bad_request("group should be a number"))?;
-    execute(&caller.control, AdminRequest::TransferLeadership { group, node: node(&body)? }).await
+    execute(caller, AdminRequest::TransferLeadership { group, node: node(&body)? }).await
 }
 
-async fn drain(Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn drain(caller: Administrator, body: Body) -> ApiResult {
     let on = body.get("on").is_none() || body.boolean("on")?;
     let node = body.text("node")?.map(str::to_owned);
-    execute(&caller.control, AdminRequest::Drain { node, on }).await
+    execute(caller, AdminRequest::Drain { node, on }).await
 }
 
-async fn leave(State(api): State<Api>, _: Administrator, body: Body) -> ApiResult {
+async fn leave(State(api): State<Api>, caller: Administrator, body: Body) -> ApiResult {
     let node = body.text("node")?.unwrap_or(&api.config.node.name).to_owned();
-    execute(&api.control, AdminRequest::Leave { node, force: body.boolean("force")? }).await
+    execute(caller, AdminRequest::Leave { node, force: body.boolean("force")? }).await
 }
 
-async fn forget(Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn forget(caller: Administrator, body: Body) -> ApiResult {
     body.require(&["node"])?;
-    execute(&caller.control, AdminRequest::Forget { node: node(&body)? }).await
-}
-
-async fn continue_alone(Administrator(caller): Administrator) -> ApiResult {
-    execute(&caller.control, AdminRequest::ContinueAlone).await
-}
-
-async fn finalize_upgrade(Administrator(caller): Administrator) -> ApiResult {
-    execute(&caller.control, AdminRequest::FinalizeUpgrade).await
+    execute(caller, AdminRequest::Forget { node: node(&body)? }).await
 }
 
 fn node(body: &Body) -> Result<String, ApiError> {
@@ -66,7 +54,7 @@ fn node(body: &Body) -> Result<String, ApiError> {
     name.ok_or_else(|| ApiError::bad_request("node should be a string"))
 }
 
-async fn execute(control: &Control, request: AdminRequest) -> ApiResult {
-    let message = control.cluster().run(request).await?;
+async fn execute(Administrator(caller): Administrator, request: AdminRequest) -> ApiResult {
+    let message = caller.control.cluster().run(request).await?;
     Ok(reply::json(&json!({"message": message})))
 }

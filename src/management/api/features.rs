@@ -46,6 +46,7 @@ const FLAGS: [(&str, &str); 9] = [
 pub(super) fn routes() -> Router<Api> {
     let lists = EMPTY.iter().fold(Router::new(), |router, path| router.route(path, get(empty_list)));
     lists
+        .route("/api/extensions", get(extensions))
         .route("/api/feature-flags", get(flags))
         .route("/api/feature-flags/{name}/enable", put(enable))
         .route("/api/rebalance/queues", post(rebalance))
@@ -55,6 +56,11 @@ pub(super) fn routes() -> Router<Api> {
 
 async fn empty_list(_: Caller) -> Response {
     reply::json(&json!([]))
+}
+
+/// Returns the scripts of RabbitMQ's web UI extensions.
+async fn extensions(_: Caller) -> Response {
+    reply::json(&json!([{"javascript": "dispatcher.js"}]))
 }
 
 #[derive(Serialize)]

@@ -1,4 +1,4 @@
-//! Login with a form, and statistics of login attempts.
+//! The current user, login with a form, and statistics of login attempts.
 
 use axum::extract::{DefaultBodyLimit, Form, Path, State};
 use axum::response::Response;
@@ -17,9 +17,22 @@ const FORM_BYTES_MAX: usize = 16 * 1024;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
+        .route("/api/whoami", get(whoami))
+        .route("/api/auth", get(auth))
         .route("/api/login", post(login).delete(log_out).layer(DefaultBodyLimit::max(FORM_BYTES_MAX)))
         .route("/api/auth/attempts/{node}", get(attempts).delete(clear_attempts))
         .route("/api/auth/attempts/{node}/source", get(by_source).delete(clear_attempts))
+}
+
+async fn whoami(caller: Caller) -> Response {
+    reply::json(&json!({"name": caller.name(), "tags": caller.identity.tags}))
+}
+
+/// Returns the OAuth 2.0 settings for web UIs. Needs no login.
+async fn auth() -> Response {
+    reply::json(
+        &json!({"oauth_enabled": false, "enable_uaa": false, "uaa_client_id": "", "uaa_location": ""}),
+    )
 }
 
 #[derive(Deserialize)]

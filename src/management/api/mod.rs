@@ -24,7 +24,6 @@ mod rights;
 mod shovels;
 mod users;
 mod vhosts;
-mod whoami;
 
 pub(super) use common::split_tags;
 pub(super) use limits::limits_object;
@@ -58,5 +57,4 @@ pub(super) fn routes() -> Router<Api> {
         .merge(queues::routes())
         .merge(shovels::routes())
         .merge(vhosts::routes())
-        .merge(whoami::routes())
 }

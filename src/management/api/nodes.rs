@@ -156,19 +156,20 @@ async fn show(
     found.map(|row| query.reply_one(&row)).ok_or_else(ApiError::object_not_found)
 }
 
-/// Returns the memory use of a node: queues and the rest.
-async fn memory_parts(control: &Control, name: &str) -> Result<[(&'static str, u64); 4], ApiError> {
+/// Returns the statistics of a node that responds.
+pub(super) async fn find(control: &Control, name: &str) -> Result<NodeStats, ApiError> {
     let nodes = control.statistics().node_list().await.value;
-    let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
-    let (classic, quorum) =
-        (node.classic.in_memory_bytes, node.quorum.in_memory_bytes + node.stream.in_memory_bytes);
+    nodes.into_iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)
+}
+
+/// Returns the memory use of a node: queues and the rest. `convert` turns bytes into the reported unit.
+fn memory_parts(node: &NodeStats, convert: impl Fn(u64) -> u64) -> Value {
+    let classic = node.classic.in_memory_bytes;
+    let quorum = node.quorum.in_memory_bytes + node.stream.in_memory_bytes;
     let rest = node.resources.memory_bytes.saturating_sub(classic + quorum);
-    Ok([
-        ("total", node.resources.memory_bytes),
-        ("queue_procs", classic),
-        ("quorum_queue_procs", quorum),
-        ("other_system", rest),
-    ])
+    let used = [("queue_procs", classic), ("quorum_queue_procs", quorum), ("other_system", rest)];
+    let unused = UNUSED_MEMORY_PARTS.map(|part| (part, 0));
+    used.into_iter().chain(unused).map(|(part, bytes)| (part, convert(bytes))).collect()
 }
 
 /// Categories of RabbitMQ's memory report that Warren does not have.
@@ -198,24 +199,20 @@ const UNUSED_MEMORY_PARTS: [&str; 22] = [
 ];
 
 async fn memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> ApiResult {
-    let [(_, total), parts @ ..] = memory_parts(&caller.control, &name).await?;
-    let mut memory: Map<_, _> =
-        UNUSED_MEMORY_PARTS.iter().map(|part| ((*part).to_owned(), Value::from(0))).collect();
-    memory.extend(parts.map(|(part, bytes)| (part.to_owned(), Value::from(bytes))));
-    memory.insert("allocated_unused".to_owned(), 0.into());
-    memory.insert("reserved_unallocated".to_owned(), 0.into());
-    memory.insert("strategy".to_owned(), "rss".into());
-    memory.insert("total".to_owned(), json!({"erlang": total, "rss": total, "allocated": total}));
+    let node = find(&caller.control, &name).await?;
+    let total = node.resources.memory_bytes;
+    let mut memory = memory_parts(&node, |bytes| bytes);
+    memory["allocated_unused"] = json!(0);
+    memory["reserved_unallocated"] = json!(0);
+    memory["strategy"] = json!("rss");
+    memory["total"] = json!({"erlang": total, "rss": total, "allocated": total});
     Ok(reply::json(&json!({"memory": memory})))
 }
 
 async fn relative_memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> ApiResult {
-    let [(_, total), parts @ ..] = memory_parts(&caller.control, &name).await?;
-    let mut memory: Map<_, _> =
-        UNUSED_MEMORY_PARTS.iter().map(|part| ((*part).to_owned(), Value::from(0))).collect();
-    let percent = |bytes: u64| bytes * 100 / total.max(1);
-    memory.extend(parts.map(|(part, bytes)| (part.to_owned(), Value::from(percent(bytes)))));
-    memory.insert("total".to_owned(), 100.into());
+    let node = find(&caller.control, &name).await?;
+    let mut memory = memory_parts(&node, |bytes| bytes * 100 / node.resources.memory_bytes.max(1));
+    memory["total"] = json!(100);
     Ok(reply::json(&json!({"memory": memory})))
 }
 

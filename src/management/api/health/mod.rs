@@ -9,8 +9,9 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::get;
 use hyper::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::nodes;
 use super::rights::Rights;
 use crate::broker::arguments::describe_object;
 use crate::broker::channel::unacked::Settlement;
@@ -55,13 +56,10 @@ fn ok() -> Response {
     reply::json(&json!({"status": "ok"}))
 }
 
-fn failed(reason: &str, details: Value) -> Response {
-    let mut body =
-        Map::from_iter([("status".to_owned(), "failed".into()), ("reason".to_owned(), reason.into())]);
-    if let Value::Object(details) = details {
-        body.extend(details);
-    }
-    reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &body)
+fn failed(reason: &str, mut details: Value) -> Response {
+    details["status"] = json!("failed");
+    details["reason"] = json!(reason);
+    reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &details)
 }
 
 /// Fails if there are problems, and lists them in the field `name`.
@@ -98,9 +96,8 @@ async fn local_alarms(caller: Caller) -> Response {
 }
 
 async fn node_by_name(caller: Caller, Path(name): Path<String>) -> ApiResult {
-    let nodes = caller.control.statistics().node_list().await.value;
-    let node = nodes.iter().find(|node| node.name == name).ok_or_else(ApiError::object_not_found)?;
-    Ok(ok_without("alarms", alarms_of(node), "There are alarms in effect on the node"))
+    let node = nodes::find(&caller.control, &name).await?;
+    Ok(ok_without("alarms", alarms_of(&node), "There are alarms in effect on the node"))
 }
 
 async fn certificate_expiration(
@@ -252,13 +249,11 @@ async fn below_connection_limit(caller: Caller) -> Response {
 }
 
 fn connections(node: &NodeStats) -> Response {
-    if node.clients.connections_max == 0 || node.clients.connections < node.clients.connections_max {
-        return reply::json(
-            &json!({"status": "ok", "current": node.clients.connections, "limit": node.clients.connections_max}),
-        );
+    let (current, limit) = (node.clients.connections, node.clients.connections_max);
+    if limit == 0 || current < limit {
+        return reply::json(&json!({"status": "ok", "current": current, "limit": limit}));
     }
-    let counts = json!({"current": node.clients.connections, "limit": node.clients.connections_max});
-    failed("node connection limit is reached", counts)
+    failed("node connection limit is reached", json!({"current": current, "limit": limit}))
 }
 
 /// The seeds are the initial nodes of the cluster, so their number is the target size.
