@@ -3,6 +3,7 @@
 //! Message IDs are strings in JSON: they exceed 2^53, the largest exact integer in JavaScript.
 
 use axum::extract::Query;
+use axum::extract::rejection::QueryRejection;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -22,19 +23,21 @@ const TRUNCATE_BYTES: u64 = 50_000;
 /// Maximum size of all returned headers and bodies. Clients continue with `next`.
 const RESULT_BYTES_MAX: usize = 4 << 20;
 
-/// The query parameters for browsing a queue.
+/// The parameters of a search. Browsing has them in the query.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct BrowseQuery {
+pub(super) struct SearchParameters {
     count: Option<u64>,
     offset: Option<u64>,
     from: Option<u64>,
     truncate: Option<u64>,
+    #[serde(skip)]
+    timeout_ms: Option<u64>,
     encoding: Option<String>,
     tenant: Option<String>,
     state: Option<HalfMessageState>,
 }
 
-#[derive(Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum HalfMessageState {
     Pending,
@@ -43,21 +46,13 @@ enum HalfMessageState {
 
 pub(super) async fn browse(
     source: Source,
-    query: Result<Query<BrowseQuery>, axum::extract::rejection::QueryRejection>,
+    query: Result<Query<SearchParameters>, QueryRejection>,
 ) -> ApiResult {
     let Query(query) = query.map_err(|problem| ApiError::bad_request(problem.body_text()))?;
     let encoding = Encoding::of(query.encoding.as_deref())?;
-    let parameters = SearchParameters {
-        count: query.count,
-        offset: query.offset,
-        from: query.from,
-        truncate: query.truncate,
-        timeout_ms: None,
-    };
     let in_doubt = query.state.map(|state| state == HalfMessageState::InDoubt);
-    let search =
-        parameters.search(MessageFilter { tenant: query.tenant, in_doubt, ..MessageFilter::default() });
-    show(&source, search, encoding).await
+    let filter = MessageFilter { tenant: query.tenant.clone(), in_doubt, ..MessageFilter::default() };
+    show(&source, query.search(filter), encoding).await
 }
 
 pub(super) async fn search(source: Source, body: Body) -> ApiResult {
@@ -112,14 +107,6 @@ fn with_location(mut object: Value, queue: &QueueEntry) -> Value {
     object
 }
 
-struct SearchParameters {
-    count: Option<u64>,
-    offset: Option<u64>,
-    from: Option<u64>,
-    truncate: Option<u64>,
-    timeout_ms: Option<u64>,
-}
-
 impl SearchParameters {
     fn of(body: &Body) -> Result<Self, ApiError> {
         Ok(Self {
@@ -128,6 +115,7 @@ impl SearchParameters {
             from: number(body, "from")?,
             truncate: number(body, "truncate")?,
             timeout_ms: number(body, "timeout_ms")?,
+            ..Self::default()
         })
     }
 
@@ -147,13 +135,8 @@ impl SearchParameters {
 
 /// Parses `filter` and `ids`; `None` if the request contains neither.
 pub(super) fn read_filter(body: &Body) -> Result<Option<MessageFilter>, ApiError> {
-    let filter = match body.get("filter") {
-        None => None,
-        Some(filter) => {
-            let parsed = serde_json::from_value::<MessageFilter>(filter.clone());
-            Some(parsed.map_err(|problem| ApiError::bad_request(format!("invalid filter: {problem}")))?)
-        }
-    };
+    let filter = body.get("filter").cloned().map(serde_json::from_value::<MessageFilter>).transpose();
+    let filter = filter.map_err(|problem| ApiError::bad_request(format!("invalid filter: {problem}")))?;
     let Some(ids) = body.get("ids") else { return Ok(filter) };
     Ok(Some(MessageFilter { ids: Some(read_ids(ids)?), ..filter.unwrap_or_default() }))
 }

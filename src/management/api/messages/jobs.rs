@@ -1,7 +1,6 @@
 //! Message jobs: delete, move, copy or redrive messages of a queue in the background.
 
 use axum::extract::Path;
-use axum::response::Response;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
@@ -12,28 +11,28 @@ use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
 use crate::node::{JobAction, JobSpec, JobStatus, MessageSource, TransferDestination};
 
 pub(super) async fn delete(source: Source, body: Body) -> ApiResult {
-    start_job(&source, &body, |_| Ok(JobAction::Delete)).await
+    start_job(&source, &body, JobAction::Delete).await
 }
 
 pub(super) async fn release(source: Source, body: Body) -> ApiResult {
-    start_job(&source, &body, |_| Ok(JobAction::Release)).await
+    start_job(&source, &body, JobAction::Release).await
 }
 
 pub(super) async fn move_to(source: Source, body: Body) -> ApiResult {
-    start_job(&source, &body, |body| destination(body).map(JobAction::Move)).await
+    start_job(&source, &body, JobAction::Move(destination(&body)?)).await
 }
 
 pub(super) async fn copy_to(source: Source, body: Body) -> ApiResult {
-    start_job(&source, &body, |body| destination(body).map(JobAction::Copy)).await
+    start_job(&source, &body, JobAction::Copy(destination(&body)?)).await
 }
 
 pub(super) async fn redrive(source: Source, body: Body) -> ApiResult {
-    let action = |body: &Body| match body.text("to")?.unwrap_or("queue") {
-        "queue" => Ok(JobAction::Move(TransferDestination::FirstDeathQueue)),
-        "exchange" => Ok(JobAction::Move(TransferDestination::FirstDeathExchange)),
-        other => Err(ApiError::bad_request(format!("'to' must be 'queue' or 'exchange', not '{other}'"))),
+    let destination = match body.text("to")?.unwrap_or("queue") {
+        "queue" => TransferDestination::FirstDeathQueue,
+        "exchange" => TransferDestination::FirstDeathExchange,
+        to => return Err(ApiError::bad_request(format!("'to' must be 'queue' or 'exchange', not '{to}'"))),
     };
-    start_job(&source, &body, action).await
+    start_job(&source, &body, JobAction::Move(destination)).await
 }
 
 pub(super) async fn list(caller: Caller) -> ApiResult {
@@ -44,11 +43,7 @@ pub(super) async fn list(caller: Caller) -> ApiResult {
 
 pub(super) async fn show(caller: Caller, Path(id): Path<String>) -> ApiResult {
     let job = caller.control.messages().job(&id).await?;
-    if is_visible(&caller, &job) {
-        Ok(reply::json(&show_job(&job)))
-    } else {
-        Err(ApiError::object_not_found())
-    }
+    reply::found(is_visible(&caller, &job).then(|| show_job(&job)))
 }
 
 pub(super) async fn cancel(caller: Caller, Path(id): Path<String>) -> ApiResult {
@@ -62,14 +57,9 @@ fn is_visible(caller: &Caller, job: &JobStatus) -> bool {
     caller.require_visible(&job.spec.name.vhost).is_ok()
 }
 
-async fn start_job(
-    source: &Source,
-    body: &Body,
-    action: impl FnOnce(&Body) -> Result<JobAction, ApiError>,
-) -> Result<Response, ApiError> {
-    let (name, action) = (source.name.clone(), action(body)?);
-    let is_stream =
-        name.find(&source.caller.control.topology()).is_ok_and(|queue| queue.settings.is_stream());
+async fn start_job(source: &Source, body: &Body, action: JobAction) -> ApiResult {
+    let (control, name) = (&source.caller.control, source.name.clone());
+    let is_stream = name.find(&control.topology()).is_ok_and(|queue| queue.settings.is_stream());
     if is_stream && !matches!(action, JobAction::Copy(_)) {
         let text = "messages in a stream can only be searched and copied";
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", text));
@@ -85,7 +75,7 @@ async fn start_job(
         dry_run: body.boolean("dry_run")?,
         user: source.caller.name().to_owned(),
     };
-    let job = source.caller.control.messages().start_job(spec).await.map_err(|error| source.error(error))?;
+    let job = control.messages().start_job(spec).await.map_err(|error| source.error(error))?;
     Ok(reply::with_status(StatusCode::CREATED, &show_job(&job)))
 }
 

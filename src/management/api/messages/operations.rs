@@ -50,13 +50,8 @@ async fn operate(
     right: Option<Right>,
     operation: Operation,
 ) -> Result<OperationResult, ApiError> {
-    source
-        .caller
-        .control
-        .messages()
-        .operate(source.name.clone(), right, operation)
-        .await
-        .map_err(|error| source.error(error))
+    let result = source.caller.control.messages().operate(source.name.clone(), right, operation).await;
+    result.map_err(|error| source.error(error))
 }
 
 /// Changes the item in the path.

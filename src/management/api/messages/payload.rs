@@ -5,8 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::super::super::http::{ApiError, Body};
-use super::super::super::json::{table_from_json, table_to_json};
+use crate::management::http::{ApiError, Body};
+use crate::management::json::{table_from_json, table_to_json};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
 
