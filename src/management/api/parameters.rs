@@ -5,13 +5,13 @@ use axum::extract::Path;
 use axum::routing::get;
 use serde_json::{Value, json};
 
-use super::limits::{limits_object, parse_vhost_limits};
+use super::limits::parse_vhost_limits;
 use super::policies::{self, invalid, validation_error};
-use super::{shovels, vhosts};
+use super::shovels;
 use crate::broker::policy::PolicyScope;
 use crate::broker::shovel;
 use crate::broker::topology::{Command, VhostLimits};
-use crate::management::definitions::{policy_parameter, shovel_parameter};
+use crate::management::definitions::{limits_parameter, policy_parameter, shovel_parameter};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, Policymaker, reply,
 };
@@ -63,13 +63,7 @@ impl Component {
     /// Returns the parameters in one virtual host.
     fn rows(self, control: &Control, vhost: &str) -> Vec<Value> {
         match self {
-            Self::VhostLimits => {
-                let limits =
-                    vhosts::settings(control, vhost).map(|settings| limits_object(settings.limits.named()));
-                let row =
-                    |value| json!({"value": value, "vhost": vhost, "component": self.name(), "name": LIMITS});
-                limits.filter(|limits| !limits.is_empty()).map(row).into_iter().collect()
-            }
+            Self::VhostLimits => limits_parameter(&control.topology(), vhost).into_iter().collect(),
             Self::Policy(scope) => {
                 let policies = control.topology().policies(vhost, scope).into_iter();
                 policies.map(|policy| policy_parameter(self.name(), vhost, &policy)).collect()
@@ -198,9 +192,7 @@ fn global_parameter(control: &Control, name: &str) -> Option<String> {
 async fn list_global(Policymaker(caller): Policymaker, query: ListQuery) -> ApiResult {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     let all: Vec<_> = caller.control.topology().parameters().map(owned).collect();
-    query.reply(
-        all.iter().map(|(name, value)| json!({"name": name, "value": value_of(value)})).collect::<Vec<_>>(),
-    )
+    query.reply(all.iter().map(|(name, value)| json!({"name": name, "value": value_of(value)})).collect())
 }
 
 async fn show_global(Policymaker(caller): Policymaker, Path(name): Path<String>) -> ApiResult {

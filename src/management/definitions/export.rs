@@ -2,91 +2,67 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::hashes;
 use crate::broker::policy::{Policy, PolicyScope};
 use crate::broker::shovel::{self, Shovel};
-use crate::broker::topology::{
-    BindingEntry, Destination, ExchangeEntry, QueueEntry, Topology, User, VhostSettings,
-};
+use crate::broker::topology::{BindingEntry, Destination, QueueEntry, Topology, User, VhostSettings};
 use crate::management::api::{PermissionRow, TopicPermission, VhostPermission, limits_object, split_tags};
 use crate::management::json::table_to_json;
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
 /// Exports all definitions.
 #[must_use]
-pub fn export(topology: &Topology) -> Value {
-    let users = topology.users();
+pub(super) fn export(topology: &Topology) -> Value {
     let vhosts = topology.vhosts();
-    let mut file = metadata();
-    insert_section(&mut file, "users", users.iter().map(|user| show_user(user)));
-    insert_section(&mut file, "vhosts", vhosts.iter().map(|vhost| show_vhost(topology, vhost)));
-    file.insert("permissions".to_owned(), json!(VhostPermission::rows(topology, None, None)));
-    file.insert("topic_permissions".to_owned(), json!(TopicPermission::rows(topology, None, None)));
-    insert_section(
-        &mut file,
-        "global_parameters",
-        topology.parameters().map(|(name, value)| global_parameter(name, value)),
-    );
-    insert_vhost_contents(&mut file, topology, &vhosts);
-    Value::Object(file)
+    let mut file = json!({});
+    file["users"] = topology.users().into_iter().map(show_user).collect();
+    file["vhosts"] = vhosts.iter().filter_map(|vhost| show_vhost(topology, vhost)).collect();
+    file["permissions"] = json!(VhostPermission::rows(topology, None, None));
+    file["topic_permissions"] = json!(TopicPermission::rows(topology, None, None));
+    file["global_parameters"] = topology.parameters().map(global_parameter).collect();
+    insert_common_fields(&mut file, topology, &vhosts);
+    file
 }
 
 /// Exports the definitions of one virtual host, without its name in each object; `None` if it does not exist.
 #[must_use]
-pub fn export_vhost(topology: &Topology, vhost: &str) -> Option<Value> {
-    let settings = topology.vhost_settings(vhost)?;
-    let mut file = metadata();
-    file.insert("explanation".to_owned(), format!("Definitions of virtual host '{vhost}'").into());
-    file.insert("original_vhost_name".to_owned(), vhost.into());
-    file.extend(vhost_fields(settings));
-    insert_vhost_contents(&mut file, topology, &[vhost.into()]);
-    for section in file.values_mut().filter_map(Value::as_array_mut) {
+pub(super) fn export_vhost(topology: &Topology, vhost: &str) -> Option<Value> {
+    let mut file = vhost_fields(topology.vhost_settings(vhost)?);
+    file["explanation"] = json!(format!("Definitions of virtual host '{vhost}'"));
+    file["original_vhost_name"] = json!(vhost);
+    insert_common_fields(&mut file, topology, &[vhost.into()]);
+    for section in file.as_object_mut()?.values_mut().filter_map(Value::as_array_mut) {
         for object in section.iter_mut().filter_map(Value::as_object_mut) {
             object.remove("vhost");
         }
     }
-    Some(Value::Object(file))
+    Some(file)
 }
 
-fn metadata() -> Map<String, Value> {
-    let text = |(name, value): (&str, &str)| (name.to_owned(), Value::from(value));
-    let pairs = [
-        ("rabbit_version", COMPATIBLE_VERSION),
-        ("rabbitmq_version", COMPATIBLE_VERSION),
-        ("product_name", "Warren"),
-        ("product_version", env!("CARGO_PKG_VERSION")),
-    ];
-    pairs.into_iter().map(text).collect()
-}
-
-fn insert_section(file: &mut Map<String, Value>, section: &str, objects: impl Iterator<Item = Value>) {
-    file.insert(section.to_owned(), objects.collect());
-}
-
-fn insert_vhost_contents(file: &mut Map<String, Value>, topology: &Topology, vhosts: &[Arc<str>]) {
+/// Inserts the version of the broker and the objects in these virtual hosts.
+fn insert_common_fields(file: &mut Value, topology: &Topology, vhosts: &[Arc<str>]) {
+    file["rabbit_version"] = json!(COMPATIBLE_VERSION);
+    file["rabbitmq_version"] = json!(COMPATIBLE_VERSION);
+    file["product_name"] = json!("Warren");
+    file["product_version"] = json!(env!("CARGO_PKG_VERSION"));
     let policies = |scope| {
-        let policies_of = move |vhost: &Arc<str>| {
-            let policies = topology.policies(vhost, scope).into_iter();
-            policies.map(|policy| (Arc::clone(vhost), policy)).collect::<Vec<_>>()
-        };
-        vhosts.iter().flat_map(policies_of)
+        vhosts.iter().flat_map(move |vhost| {
+            topology.policies(vhost, scope).into_iter().map(move |policy| (vhost, policy))
+        })
     };
-    let limits = vhosts.iter().filter_map(|vhost| vhost_limits(topology, vhost));
+    let limits = vhosts.iter().filter_map(|vhost| limits_parameter(topology, vhost));
     let operator = policies(PolicyScope::Operator)
-        .map(|(vhost, policy)| policy_parameter("operator_policy", &vhost, &policy));
+        .map(|(vhost, policy)| policy_parameter("operator_policy", vhost, &policy));
     let shovels = topology.shovels().filter(|shovel| vhosts.iter().any(|vhost| **vhost == *shovel.vhost()));
-    let shovels = shovels.map(|shovel| shovel_parameter(shovel));
-    insert_section(file, "parameters", limits.chain(operator).chain(shovels));
-    insert_section(
-        file,
-        "policies",
-        policies(PolicyScope::User).map(|(vhost, policy)| show_policy(&vhost, &policy)),
-    );
-    insert_section(file, "queues", vhosts.iter().flat_map(|vhost| queues(topology, vhost)));
-    insert_section(file, "exchanges", vhosts.iter().flat_map(|vhost| exchanges(topology, vhost)));
-    insert_section(file, "bindings", vhosts.iter().flat_map(|vhost| bindings(topology, vhost)));
+    file["parameters"] =
+        limits.chain(operator).chain(shovels.map(|shovel| shovel_parameter(shovel))).collect();
+    file["policies"] =
+        policies(PolicyScope::User).map(|(vhost, policy)| show_policy(vhost, &policy)).collect();
+    file["queues"] = vhosts.iter().flat_map(|vhost| queues(topology, vhost)).collect();
+    file["exchanges"] = vhosts.iter().flat_map(|vhost| exchanges(topology, vhost)).collect();
+    file["bindings"] = vhosts.iter().flat_map(|vhost| bindings(topology, vhost)).collect();
 }
 
 fn show_user(user: &User) -> Value {
@@ -100,35 +76,34 @@ fn show_user(user: &User) -> Value {
     })
 }
 
-fn show_vhost(topology: &Topology, name: &str) -> Value {
-    let mut vhost = Map::from_iter([("name".to_owned(), Value::from(name))]);
-    vhost.extend(topology.vhost_settings(name).map(vhost_fields).into_iter().flatten());
-    Value::Object(vhost)
+fn show_vhost(topology: &Topology, name: &str) -> Option<Value> {
+    let mut vhost = vhost_fields(topology.vhost_settings(name)?);
+    vhost["name"] = json!(name);
+    Some(vhost)
 }
 
-fn vhost_fields(settings: &VhostSettings) -> Map<String, Value> {
-    let mut fields = Map::new();
-    fields.insert("description".to_owned(), settings.description.as_str().into());
-    fields.insert("tags".to_owned(), split_tags(&settings.tags).into());
+fn vhost_fields(settings: &VhostSettings) -> Value {
+    let mut fields = json!({"description": settings.description, "tags": split_tags(&settings.tags)});
     if let Some(name) = &settings.default_queue_type {
-        fields.insert("default_queue_type".to_owned(), name.as_str().into());
+        fields["default_queue_type"] = json!(name);
     }
     if settings.is_protected {
-        fields.insert("protected_from_deletion".to_owned(), true.into());
+        fields["protected_from_deletion"] = json!(true);
     }
-    let metadata = Value::Object(fields.clone());
-    fields.insert("metadata".to_owned(), metadata);
+    fields["metadata"] = fields.clone();
     fields
 }
 
-fn vhost_limits(topology: &Topology, vhost: &str) -> Option<Value> {
+/// Formats the limits of a virtual host as a parameter; `None` if it has none.
+#[must_use]
+pub fn limits_parameter(topology: &Topology, vhost: &str) -> Option<Value> {
     let limits = topology.vhost_settings(vhost)?.limits;
     let value = limits_object(limits.named());
     (!value.is_empty())
         .then(|| json!({"component": "vhost-limits", "vhost": vhost, "name": "limits", "value": value}))
 }
 
-fn global_parameter(name: &str, value: &str) -> Value {
+fn global_parameter((name, value): (&str, &str)) -> Value {
     json!({"name": name, "value": serde_json::from_str(value).unwrap_or(Value::Null)})
 }
 
@@ -142,19 +117,18 @@ pub fn shovel_parameter(shovel: &Shovel) -> Value {
 /// Formats a policy like RabbitMQ: as a parameter of this component.
 #[must_use]
 pub fn policy_parameter(component: &str, vhost: &str, policy: &Policy) -> Value {
-    let value = json!({
-        "pattern": policy.pattern.as_str(),
-        "apply-to": policy.apply_to.name(),
-        "definition": table_to_json(&policy.definition),
-        "priority": policy.priority,
-    });
-    json!({"component": component, "vhost": vhost, "name": *policy.name, "value": value})
+    json!({"component": component, "vhost": vhost, "name": *policy.name, "value": policy_fields(policy)})
 }
 
 fn show_policy(vhost: &str, policy: &Policy) -> Value {
+    let mut fields = policy_fields(policy);
+    fields["vhost"] = json!(vhost);
+    fields["name"] = json!(*policy.name);
+    fields
+}
+
+fn policy_fields(policy: &Policy) -> Value {
     json!({
-        "vhost": vhost,
-        "name": *policy.name,
         "pattern": policy.pattern.as_str(),
         "apply-to": policy.apply_to.name(),
         "definition": table_to_json(&policy.definition),
@@ -184,7 +158,7 @@ fn queues(topology: &Topology, vhost: &str) -> Vec<Value> {
 
 fn exchanges(topology: &Topology, vhost: &str) -> Vec<Value> {
     let exported = topology.exchanges(vhost).into_iter().filter(|exchange| !exchange.predeclared);
-    let objects = exported.map(|exchange: &ExchangeEntry| {
+    let objects = exported.map(|exchange| {
         json!({
             "name": *exchange.name,
             "vhost": vhost,

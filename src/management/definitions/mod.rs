@@ -22,7 +22,7 @@ mod step;
 mod users;
 mod vhosts;
 
-pub use export::{export, export_vhost, policy_parameter, shovel_parameter};
+pub use export::{limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
 pub use import::{Mode, import, read};
 pub use report::{ImportCounts, ImportOutcome, ImportReport, ReportedObject};
