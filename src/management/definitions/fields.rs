@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value};
 
+use super::step::Context;
+
 /// An object of a definitions file.
 pub(super) struct Fields<'a>(&'a Map<String, Value>);
 
@@ -68,8 +70,8 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the virtual host of the object: the import target, if there is one.
-    pub(super) fn vhost(&self, only: Option<&str>) -> Result<String, String> {
-        only.map_or_else(|| self.required("vhost"), Ok).map(str::to_owned)
+    pub(super) fn vhost(&self, context: Context<'_>) -> Result<String, String> {
+        context.target_vhost.map_or_else(|| self.required("vhost"), Ok).map(str::to_owned)
     }
 }
 

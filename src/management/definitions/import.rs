@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
 use super::section::{BINDING, SECTIONS, Section, unknown_keys};
-use super::step::{Context, ImportStep, parse_object};
+use super::step::{Context, ImportStep};
 use crate::broker::ids::MailboxLayout;
 use crate::broker::topology::{Command, Topology};
 use crate::node::{Control, ControlError};
@@ -55,37 +55,43 @@ pub async fn import(
         }
     };
     let mut report = ImportReport { dry_run: mode == Mode::DryRun, ..ImportReport::default() };
-    for (section, name, kind) in SECTIONS {
-        let Some(objects) = file.get(name).and_then(Value::as_array) else { continue };
-        if only.is_some() && !section.is_per_vhost() {
+    let version = ["rabbitmq_version", "rabbit_version"].iter().find_map(|key| file.get(*key)?.as_str());
+    let version = version.unwrap_or_default();
+    for section in SECTIONS {
+        let Some(objects) = file.get(section.key).and_then(Value::as_array) else { continue };
+        if only.is_some() && !section.is_per_vhost {
+            // Like RabbitMQ, the import continues with the other sections.
             if !objects.is_empty() {
-                report.add(skipped_section(name));
+                report.add(report_section(
+                    section.key,
+                    ImportOutcome::Skipped,
+                    "not imported into a single vhost",
+                ));
             }
             continue;
         }
-        import_section(&mut target, file, (section, kind), objects, only, &mut report).await;
+        let typed_vhosts = target.vhosts_with_default_type();
+        let context = Context { target_vhost: only, version, typed_vhosts: &typed_vhosts };
+        for objects in objects.chunks(BATCH_SIZE) {
+            for reported in target.apply(section.steps(objects, context), section.kind).await {
+                report.add(reported);
+            }
+        }
     }
     for key in unknown_keys(file) {
-        report.add(failed("section", key.to_owned(), "unknown section".to_owned()));
+        report.add(report_section(key, ImportOutcome::Failed, "unknown section"));
     }
     Ok(report)
 }
 
 fn sections(file: &Value) -> Result<&Map<String, Value>, String> {
     let file = file.as_object().ok_or("definitions must be a JSON object")?;
-    for (_, name, _) in SECTIONS {
-        if file.get(name).is_some_and(|section| !section.is_array() && !section.is_null()) {
-            return Err(format!("section '{name}' of the definitions is not a list"));
+    for Section { key, .. } in SECTIONS {
+        if file.get(*key).is_some_and(|section| !section.is_array() && !section.is_null()) {
+            return Err(format!("section '{key}' of the definitions is not a list"));
         }
     }
     Ok(file)
-}
-
-/// Reports a section that cannot be imported into a single virtual host. Like RabbitMQ, the import continues
-/// with the others.
-fn skipped_section(section: &str) -> ReportedObject {
-    let reason = "not imported into a single vhost".to_owned();
-    ReportedObject { outcome: ImportOutcome::Skipped, ..failed("section", section.to_owned(), reason) }
 }
 
 /// Reads a local file for [`import`].
@@ -100,34 +106,11 @@ pub fn read(path: &Path) -> Result<Value, String> {
     Ok(file)
 }
 
-/// Imports the objects of a section concurrently; they do not depend on each other.
-async fn import_section(
-    target: &mut Target,
-    file: &Map<String, Value>,
-    (section, kind): (Section, &'static str),
-    objects: &[Value],
-    target_vhost: Option<&str>,
-    report: &mut ImportReport,
-) {
-    let version = ["rabbitmq_version", "rabbit_version"].iter().find_map(|key| file.get(*key)?.as_str());
-    let typed_vhosts = target.vhosts_with_default_type();
-    let context = Context { target_vhost, version: version.unwrap_or_default(), typed_vhosts: &typed_vhosts };
-    for objects in objects.chunks(BATCH_SIZE) {
-        let objects = objects.iter().filter(|object| section.includes(object));
-        let steps: Vec<_> = objects.map(|object| parse_object(section, object, context)).collect();
-        for reported in target.apply(steps, kind).await {
-            report.add(reported);
-        }
-    }
-}
-
 /// The target of an import.
 enum Target {
     Node(Control),
     Copy(Box<Topology>),
 }
-
-type ParsedStep = Result<ImportStep, (String, String)>;
 
 impl Target {
     /// Returns the virtual hosts whose default queue type is not classic.
@@ -146,16 +129,21 @@ impl Target {
         }
     }
 
-    async fn apply(&mut self, steps: Vec<ParsedStep>, kind: &'static str) -> Vec<ReportedObject> {
+    /// Applies the steps of one section. They do not depend on each other, so a node applies them concurrently.
+    async fn apply(&mut self, steps: Vec<ImportStep>, kind: &'static str) -> Vec<ReportedObject> {
         match self {
             Self::Copy(topology) => {
-                steps.into_iter().map(|step| apply_on_copy(topology, step, kind)).collect()
+                let apply =
+                    |mut step: ImportStep| report_step(kind, apply_on_copy(topology, &mut step), step);
+                steps.into_iter().map(apply).collect()
             }
             Self::Node(control) => {
                 let mut running = JoinSet::new();
-                for (index, step) in steps.into_iter().enumerate() {
+                for (index, mut step) in steps.into_iter().enumerate() {
                     let control = control.clone();
-                    running.spawn(async move { (index, apply_on_node(&control, step, kind).await) });
+                    running.spawn(async move {
+                        (index, report_step(kind, apply_on_node(&control, &mut step).await, step))
+                    });
                 }
                 let mut reported = running.join_all().await;
                 reported.sort_unstable_by_key(|(index, _)| *index);
@@ -165,41 +153,27 @@ impl Target {
     }
 }
 
-async fn apply_on_node(control: &Control, step: ParsedStep, kind: &'static str) -> ReportedObject {
-    let mut step = match step {
-        Ok(step) => step,
-        Err((name, reason)) => return failed(kind, name, reason),
-    };
+/// Returns whether the step has created an object.
+async fn apply_on_node(control: &Control, step: &mut ImportStep) -> Result<bool, ControlError> {
     if let Some(password) = step.password.take() {
-        match control.hash_password(password).await {
-            Ok(hash) => step.commands.iter_mut().for_each(|command| set_hash(command, &hash)),
-            Err(error) => return report_step(kind, step, Err(error)),
-        }
+        let hash = control.hash_password(password).await?;
+        step.commands.iter_mut().for_each(|command| set_hash(command, &hash));
     }
     let mut is_new = false;
     for command in std::mem::take(&mut step.commands) {
-        match control.apply(command).await {
-            Ok(created) => is_new |= created,
-            Err(error) => return report_step(kind, step, Err(error)),
-        }
+        is_new |= control.apply(command).await?;
     }
-    report_step(kind, step, Ok(is_new))
+    Ok(is_new)
 }
 
-fn apply_on_copy(topology: &mut Topology, step: ParsedStep, kind: &'static str) -> ReportedObject {
-    let mut step = match step {
-        Ok(step) => step,
-        Err((name, reason)) => return failed(kind, name, reason),
-    };
+fn apply_on_copy(topology: &mut Topology, step: &mut ImportStep) -> Result<bool, ControlError> {
     let mut is_new = false;
     for command in std::mem::take(&mut step.commands) {
         // Only the node knows its limit for the memory.
-        match topology.check_request(&command, usize::MAX).and_then(|()| topology.apply(command)) {
-            Ok(outcome) => is_new |= outcome.created,
-            Err(error) => return report_step(kind, step, Err(error.into())),
-        }
+        topology.check_request(&command, usize::MAX)?;
+        is_new |= topology.apply(command)?.created;
     }
-    report_step(kind, step, Ok(is_new))
+    Ok(is_new)
 }
 
 fn set_hash(command: &mut Command, hash: &str) {
@@ -208,13 +182,20 @@ fn set_hash(command: &mut Command, hash: &str) {
     }
 }
 
-fn failed(kind: &'static str, name: String, reason: String) -> ReportedObject {
-    ReportedObject { kind, vhost: None, name, outcome: ImportOutcome::Failed, reason: Some(reason) }
+fn report_section(key: &str, outcome: ImportOutcome, reason: &str) -> ReportedObject {
+    ReportedObject {
+        kind: "section",
+        vhost: None,
+        name: key.to_owned(),
+        outcome,
+        reason: Some(reason.to_owned()),
+    }
 }
 
-fn report_step(kind: &'static str, step: ImportStep, result: Result<bool, ControlError>) -> ReportedObject {
+fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: ImportStep) -> ReportedObject {
     let notes = (!step.notes.is_empty()).then(|| step.notes.join("; "));
     let (outcome, reason) = match result {
+        _ if step.error.is_some() => (ImportOutcome::Failed, step.error),
         Err(ControlError::Invalid(reason))
             if step.is_declaration && reason.starts_with("inequivalent arg") =>
         {

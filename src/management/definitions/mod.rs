@@ -2,7 +2,7 @@
 //!
 //! - `export`: creates the file; `hashes`: its password hashes
 //! - `section`: the sections of a file in import order
-//! - `step`: converts an object of a file to commands; `fields`: reads its fields
+//! - `step`: the commands for an object of a file; `fields`: reads its fields
 //! - `users`, `vhosts`, `settings`, `objects`: conversions by type of object
 //! - `import`: executes the commands on the node or on a copy, and continues after errors
 //! - `report`: the result for each object

@@ -7,6 +7,7 @@ use super::fields::Fields;
 use super::step::{Context, ImportStep};
 use crate::broker::topology::{Command, Destination};
 use crate::management::json::table_from_json;
+use crate::node::NO_CONNECTION;
 
 const QUEUE_TYPE: &str = "x-queue-type";
 const TYPES: [&str; 3] = ["classic", "quorum", "stream"];
@@ -14,22 +15,15 @@ const RESERVED_PREFIX: &str = "amq.";
 /// Default for hand-written files without this field, as in RabbitMQ for queues (since 3.13) and exchanges
 /// (since 4.3).
 const DURABLE_DEFAULT: bool = true;
-/// No connection has this ID.
-const NO_OWNER: u64 = 0;
 
-pub(super) fn exchange(fields: &Fields<'_>, only: Option<&str>) -> Result<ImportStep, String> {
-    let (vhost, name) = (fields.vhost(only)?, fields.required("name")?.to_owned());
-    let mut step = ImportStep {
-        vhost: Some(vhost.clone()),
-        name: name.clone(),
-        is_declaration: true,
-        ..ImportStep::default()
-    };
+pub(super) fn exchange(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
+    let (vhost, name) = (fields.vhost(context)?, fields.required("name")?.to_owned());
+    let step = ImportStep::declaration(Some(&vhost), &name);
     if name.is_empty() {
         // Every virtual host has the default exchange.
         return Ok(step);
     }
-    step.commands.push(Command::DeclareExchange {
+    Ok(step.with(Command::DeclareExchange {
         vhost,
         name,
         kind: fields.required("type")?.to_owned(),
@@ -38,12 +32,11 @@ pub(super) fn exchange(fields: &Fields<'_>, only: Option<&str>) -> Result<Import
         auto_delete: fields.boolean("auto_delete")?,
         internal: fields.boolean("internal")?,
         arguments: table_from_json(fields.get("arguments").unwrap_or(&Value::Null))?,
-    });
-    Ok(step)
+    }))
 }
 
 pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
-    let (vhost, name) = (fields.vhost(context.target_vhost)?, fields.required("name")?.to_owned());
+    let (vhost, name) = (fields.vhost(context)?, fields.required("name")?.to_owned());
     let mut arguments = table_from_json(fields.get("arguments").unwrap_or(&Value::Null))?;
     // Since 3.13, RabbitMQ writes the type into a separate field. It overrides the default type of the
     // virtual host.
@@ -52,29 +45,22 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
     if let Some(kind) = queue_type.filter(|_| !arguments.contains_key(QUEUE_TYPE)) {
         arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
     }
-    let command = Command::DeclareQueue {
-        vhost: vhost.clone(),
-        name: name.clone(),
+    Ok(ImportStep::declaration(Some(&vhost), &name).with(Command::DeclareQueue {
         // Only the broker itself creates names with the reserved prefix.
         generated: name.starts_with(RESERVED_PREFIX),
+        vhost,
+        name,
         passive: false,
         durable: fields.boolean_or("durable", DURABLE_DEFAULT)?,
         exclusive: false,
         auto_delete: fields.boolean("auto_delete")?,
         arguments,
-        owner: NO_OWNER,
-    };
-    Ok(ImportStep {
-        vhost: Some(vhost),
-        name,
-        commands: vec![command],
-        is_declaration: true,
-        ..ImportStep::default()
-    })
+        owner: NO_CONNECTION,
+    }))
 }
 
-pub(super) fn binding(fields: &Fields<'_>, only: Option<&str>) -> Result<ImportStep, String> {
-    let vhost = fields.vhost(only)?;
+pub(super) fn binding(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
+    let vhost = fields.vhost(context)?;
     let (source, destination_name) =
         (fields.required("source")?.to_owned(), fields.required("destination")?.to_owned());
     let routing_key = fields.text("routing_key")?.unwrap_or_default().to_owned();
@@ -83,15 +69,12 @@ pub(super) fn binding(fields: &Fields<'_>, only: Option<&str>) -> Result<ImportS
         Some("exchange" | "e") => Destination::Exchange(destination_name.clone()),
         Some(other) => return Err(format!("'destination_type' is neither queue nor exchange: {other}")),
     };
-    let name = format!("{source} -> {destination_name} ({routing_key})");
-    let mut step =
-        ImportStep { vhost: Some(vhost.clone()), name, is_declaration: true, ..ImportStep::default() };
+    let step =
+        ImportStep::declaration(Some(&vhost), &format!("{source} -> {destination_name} ({routing_key})"));
     if source.is_empty() {
         // Every queue is bound to the default exchange.
         return Ok(step);
     }
     let arguments = table_from_json(fields.get("arguments").unwrap_or(&Value::Null))?;
-    let command = Command::Bind { vhost, source, destination, routing_key, arguments, owner: NO_OWNER };
-    step.commands.push(command);
-    Ok(step)
+    Ok(step.with(Command::Bind { vhost, source, destination, routing_key, arguments, owner: NO_CONNECTION }))
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::fields::{Fields, limits};
-use super::step::ImportStep;
+use super::step::{Context, ImportStep};
 use super::vhosts::LIMITS;
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::shovel::{self, ShovelSpec};
@@ -15,51 +15,45 @@ const MIRRORING: &str = "ha-mode";
 const MIRRORING_DETAILS: [&str; 5] =
     ["ha-params", "ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown", "ha-promote-on-failure"];
 
-pub(super) fn policy(fields: &Fields<'_>, only: Option<&str>) -> Result<ImportStep, String> {
-    let (vhost, name) = (fields.vhost(only)?, fields.required("name")?.to_owned());
-    policy_step(vhost, name, PolicyScope::User, fields)
+pub(super) fn policy(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
+    let (vhost, name) = (fields.vhost(context)?, fields.required("name")?.to_owned());
+    let step = ImportStep::new(Some(&vhost), &name);
+    with_policy(step, vhost, name, PolicyScope::User, fields)
 }
 
-pub(super) fn parameter(fields: &Fields<'_>, only: Option<&str>) -> Result<ImportStep, String> {
+pub(super) fn parameter(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
     let (component, name) = (fields.required("component")?, fields.required("name")?.to_owned());
-    let vhost = fields.vhost(only)?;
+    let vhost = fields.vhost(context)?;
     let value = fields.get("value").ok_or("'value' is missing")?;
-    let scope = match component {
+    let step = ImportStep::new(Some(&vhost), &format!("{component} {name}"));
+    match component {
         "vhost-limits" => {
             let [max_connections, max_queues] = limits(value, LIMITS)?;
             let limits = VhostLimits { max_connections, max_queues };
-            let commands = vec![Command::SetVhostLimits { name: vhost.clone(), limits }];
-            let name = format!("{component} {name}");
-            return Ok(ImportStep { vhost: Some(vhost), name, commands, ..ImportStep::default() });
+            Ok(step.with(Command::SetVhostLimits { name: vhost, limits }))
         }
-        "operator_policy" => PolicyScope::Operator,
-        "policy" => PolicyScope::User,
+        "operator_policy" => with_policy(step, vhost, name, PolicyScope::Operator, &Fields::new(value)?),
+        "policy" => with_policy(step, vhost, name, PolicyScope::User, &Fields::new(value)?),
         shovel::COMPONENT => {
             // Only administrators import, and they often have no permissions in the vhosts of the file.
             let spec = Some(ShovelSpec { definition: value.to_string(), owner: None });
-            let commands =
-                vec![Command::PutShovel { vhost: vhost.clone(), name: name.clone(), spec, expected: None }];
-            let name = format!("{component} {name}");
-            return Ok(ImportStep { vhost: Some(vhost), name, commands, ..ImportStep::default() });
+            Ok(step.with(Command::PutShovel { vhost, name, spec, expected: None }))
         }
         "federation-upstream" | "federation-upstream-set" => {
-            return Err(format!("component {component} not found: federation is not supported"));
+            Err(format!("component {component} not found: federation is not supported"))
         }
-        other => return Err(format!("component {other} not found")),
-    };
-    let mut step = policy_step(vhost, name, scope, &Fields::new(value)?)?;
-    step.name = format!("{component} {}", step.name);
-    Ok(step)
+        other => Err(format!("component {other} not found")),
+    }
 }
 
-pub(super) fn global_parameter(fields: &Fields<'_>) -> Result<ImportStep, String> {
+pub(super) fn global_parameter(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
     let name = fields.required("name")?.to_owned();
     let value = fields.get("value").unwrap_or(&Value::Null).to_string();
-    let commands = vec![Command::PutParameter { name: name.clone(), value: Some(value) }];
-    Ok(ImportStep { name, commands, ..ImportStep::default() })
+    Ok(ImportStep::new(None, &name).with(Command::PutParameter { name, value: Some(value) }))
 }
 
-fn policy_step(
+fn with_policy(
+    step: ImportStep,
     vhost: String,
     name: String,
     scope: PolicyScope,
@@ -72,9 +66,7 @@ fn policy_step(
         priority: fields.integer("priority")?.unwrap_or(0),
         definition: table_from_json(definition)?,
     };
-    let notes = notes(&spec);
-    let command = Command::SetPolicy { vhost: vhost.clone(), scope, name: name.clone(), spec };
-    Ok(ImportStep { vhost: Some(vhost), name, commands: vec![command], notes, ..ImportStep::default() })
+    Ok(ImportStep { notes: notes(&spec), ..step }.with(Command::SetPolicy { vhost, scope, name, spec }))
 }
 
 /// Returns notes on settings that behave differently in Warren.

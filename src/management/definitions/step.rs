@@ -1,11 +1,9 @@
-//! Converts an object of a definitions file to commands.
+//! The commands for an object of a definitions file.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::section::Section;
-use super::{fields::Fields, objects, settings, users, vhosts};
 use crate::broker::topology::Command;
 
 /// The commands that create one object of a file.
@@ -23,6 +21,32 @@ pub(super) struct ImportStep {
     pub(super) is_declaration: bool,
     /// How the new object will differ from the file.
     pub(super) notes: Vec<String>,
+    /// Why the object is invalid. It has no commands then.
+    pub(super) error: Option<String>,
+}
+
+impl ImportStep {
+    /// Returns a step without commands.
+    pub(super) fn new(vhost: Option<&str>, name: &str) -> Self {
+        Self { vhost: vhost.map(str::to_owned), name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Like [`Self::new`], for an object that is left unchanged if it exists.
+    pub(super) fn declaration(vhost: Option<&str>, name: &str) -> Self {
+        Self { is_declaration: true, ..Self::new(vhost, name) }
+    }
+
+    pub(super) fn invalid(object: &Value, reason: String) -> Self {
+        let text = |field: &str| object.get(field).and_then(Value::as_str);
+        let name = text("name").or_else(|| text("source")).or_else(|| text("user"));
+        let name = name.map_or_else(|| object.to_string().chars().take(80).collect(), str::to_owned);
+        Self { name, error: Some(reason), ..Self::default() }
+    }
+
+    pub(super) fn with(mut self, command: Command) -> Self {
+        self.commands.push(command);
+        self
+    }
 }
 
 /// Information that all objects of a file need.
@@ -34,37 +58,4 @@ pub(super) struct Context<'a> {
     pub(super) version: &'a str,
     /// The virtual hosts whose default queue type is not classic.
     pub(super) typed_vhosts: &'a BTreeSet<String>,
-}
-
-/// Converts an object to commands.
-///
-/// # Errors
-/// The name of the object and the reason why it is invalid.
-pub(super) fn parse_object(
-    section: Section,
-    object: &Value,
-    context: Context<'_>,
-) -> Result<ImportStep, (String, String)> {
-    let with_name = |reason| (name_of(object), reason);
-    let fields = Fields::new(object).map_err(with_name)?;
-    let step = match section {
-        Section::Vhosts => vhosts::vhost(&fields),
-        Section::Users => users::user(&fields, context.version),
-        Section::Permissions => users::permissions(&fields),
-        Section::TopicPermissions => users::topic_permissions(&fields),
-        Section::Parameters | Section::Shovels => settings::parameter(&fields, context.target_vhost),
-        Section::GlobalParameters => settings::global_parameter(&fields),
-        Section::Policies => settings::policy(&fields, context.target_vhost),
-        Section::Exchanges => objects::exchange(&fields, context.target_vhost),
-        Section::Queues => objects::queue(&fields, context),
-        Section::Bindings => objects::binding(&fields, context.target_vhost),
-    };
-    step.map_err(with_name)
-}
-
-/// Returns a name for an invalid object.
-fn name_of(object: &Value) -> String {
-    let text = |field: &str| object.get(field).and_then(Value::as_str);
-    let name = text("name").or_else(|| text("source")).or_else(|| text("user"));
-    name.map_or_else(|| object.to_string().chars().take(80).collect(), str::to_owned)
 }

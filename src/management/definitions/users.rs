@@ -2,18 +2,18 @@
 
 use super::fields::Fields;
 use super::hashes;
-use super::step::ImportStep;
+use super::step::{Context, ImportStep};
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
 use crate::broker::topology::{Command, UserLimits};
 
 const LIMITS: [&str; 2] = ["max-connections", "max-channels"];
 
-pub(super) fn user(fields: &Fields<'_>, version: &str) -> Result<ImportStep, String> {
+pub(super) fn user(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
     let name = fields.required("name")?.to_owned();
-    let mut step = ImportStep { name: name.clone(), ..ImportStep::default() };
+    let mut step = ImportStep::new(None, &name);
     let algorithm = fields.text("hashing_algorithm")?;
     let password_hash = match (fields.text("password_hash")?, fields.text("password")?) {
-        (Some(hash), _) => hashes::to_stored(hash, algorithm, version)?,
+        (Some(hash), _) => hashes::to_stored(hash, algorithm, context.version)?,
         (None, Some(password)) => {
             step.password = Some(password.to_owned());
             String::new()
@@ -32,21 +32,19 @@ pub(super) fn user(fields: &Fields<'_>, version: &str) -> Result<ImportStep, Str
     Ok(step)
 }
 
-pub(super) fn permissions(fields: &Fields<'_>) -> Result<ImportStep, String> {
+pub(super) fn permissions(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
     let (user, vhost) = (fields.required("user")?.to_owned(), fields.required("vhost")?.to_owned());
     let pattern = |field: &str| fields.required(field).map(str::to_owned);
     let spec =
         PermissionSpec { configure: pattern("configure")?, write: pattern("write")?, read: pattern("read")? };
-    let command = Command::SetPermissions { user: user.clone(), vhost: vhost.clone(), spec };
-    Ok(ImportStep { vhost: Some(vhost), name: user, commands: vec![command], ..ImportStep::default() })
+    Ok(ImportStep::new(Some(&vhost), &user).with(Command::SetPermissions { user, vhost, spec }))
 }
 
-pub(super) fn topic_permissions(fields: &Fields<'_>) -> Result<ImportStep, String> {
+pub(super) fn topic_permissions(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
     let (user, vhost) = (fields.required("user")?.to_owned(), fields.required("vhost")?.to_owned());
     let exchange = fields.required("exchange")?.to_owned();
     let pattern = |field: &str| fields.required(field).map(str::to_owned);
     let spec = TopicPermissionSpec { write: pattern("write")?, read: pattern("read")? };
-    let name = format!("{user} on {exchange}");
-    let command = Command::SetTopicPermissions { user, vhost: vhost.clone(), exchange, spec };
-    Ok(ImportStep { vhost: Some(vhost), name, commands: vec![command], ..ImportStep::default() })
+    let step = ImportStep::new(Some(&vhost), &format!("{user} on {exchange}"));
+    Ok(step.with(Command::SetTopicPermissions { user, vhost, exchange, spec }))
 }

@@ -1,27 +1,22 @@
 //! Imports virtual hosts and their settings.
 
 use super::fields::Fields;
-use super::step::ImportStep;
+use super::step::{Context, ImportStep};
 use crate::broker::topology::{Command, VhostLimits};
 
 pub(super) const LIMITS: [&str; 2] = ["max-connections", "max-queues"];
 
 const TYPES: [&str; 2] = ["classic", "quorum"];
 
-pub(super) fn vhost(fields: &Fields<'_>) -> Result<ImportStep, String> {
+pub(super) fn vhost(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
     let name = fields.required("name")?.to_owned();
-    let mut step = ImportStep { name: name.clone(), is_declaration: true, ..ImportStep::default() };
-    step.commands.push(Command::CreateVhost { name: name.clone() });
+    let mut step = ImportStep::declaration(None, &name).with(Command::CreateVhost { name: name.clone() });
     // Since 3.8, RabbitMQ also writes some settings into `metadata`.
     let metadata = fields.get("metadata").map(Fields::new).transpose()?;
     let sources = || [Some(fields), metadata.as_ref()].into_iter().flatten();
     let text = |field: &str| -> Result<Option<&str>, String> {
-        Ok(sources()
-            .map(|fields| fields.text(field))
-            .collect::<Result<Vec<_>, _>>()?
-            .into_iter()
-            .flatten()
-            .next())
+        let texts: Vec<_> = sources().map(|fields| fields.text(field)).collect::<Result<_, _>>()?;
+        Ok(texts.into_iter().flatten().next())
     };
     let description = text("description")?.unwrap_or_default().to_owned();
     let tags: Vec<String> = sources().map(|fields| fields.tags("tags")).collect::<Result<_, _>>()?;
