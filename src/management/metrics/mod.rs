@@ -139,8 +139,12 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
     connections.retain(|connection| query.has_vhost(&connection.details.vhost));
     if query.wants_queues() {
         let queues = fetch_queues(control, control.statistics().declared_queues(), query).await;
-        for at in 0..queues::family_count() {
-            queues::write(&mut text, at, prefix, |group| query.wants(group), &queues);
+        // Each metric is sent separately, because it may be long.
+        for family in queues::FAMILIES {
+            if !query.wants(family.group) {
+                continue;
+            }
+            queues::write(&mut text, prefix, family, &queues);
             writer.write(&mut text).await?;
         }
         if query.wants("queue_metrics") {

@@ -9,9 +9,9 @@ use crate::node::statistics::{NodeStats, QueueStats, QueueTotals};
 use crate::node::{ConnectionInfo, Control};
 
 /// A metric of queues.
-struct Family {
+pub(super) struct Family {
     /// Name of the metric's group in requests to `/metrics/detailed`.
-    group: &'static str,
+    pub(super) group: &'static str,
     name: &'static str,
     kind: Kind,
     help: &'static str,
@@ -44,7 +44,7 @@ macro_rules! family {
 }
 
 #[rustfmt::skip]
-const FAMILIES: &[Family] = &[
+pub(super) const FAMILIES: &[Family] = &[
     family!(COARSE, "queue_messages_ready", Gauge, "Messages ready to be delivered to consumers",
         |queue| queue.ready),
     family!(COARSE, "queue_messages_unacked", Gauge, "Messages delivered to consumers but not yet acknowledged",
@@ -112,20 +112,13 @@ pub(super) fn write_totals(text: &mut Text, node: &NodeStats) {
     }
 }
 
-/// Returns the number of metrics. Each is written separately, because it may be long.
-pub(super) fn family_count() -> usize {
-    FAMILIES.len()
-}
-
-/// Writes the metric at a position for each queue, if its group was requested.
+/// Writes a metric for each queue.
 pub(super) fn write(
     text: &mut Text,
-    at: usize,
     prefix: &str,
-    is_requested: impl Fn(&str) -> bool,
+    family: &Family,
     queues: &[(Arc<QueueEntry>, QueueStats)],
 ) {
-    let Some(family) = FAMILIES.get(at).filter(|family| is_requested(family.group)) else { return };
     text.family(prefix, family.name, family.kind, family.help);
     for (entry, stats) in queues {
         text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], (family.each)(stats));
