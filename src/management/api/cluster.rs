@@ -21,7 +21,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/cluster/finalize-upgrade", post(|caller| execute(caller, AdminRequest::FinalizeUpgrade)))
 }
 
-async fn status(Monitoring(caller): Monitoring, parameters: Parameters) -> ApiResult {
+async fn status(caller: Monitoring, parameters: Parameters) -> ApiResult {
     let status = caller.control.cluster().status(parameters.is_set("queues")).await?;
     Ok(reply::json(&status))
 }
@@ -54,7 +54,7 @@ fn node(body: &Body) -> Result<String, ApiError> {
     name.ok_or_else(|| ApiError::bad_request("node should be a string"))
 }
 
-async fn execute(Administrator(caller): Administrator, request: AdminRequest) -> ApiResult {
+async fn execute(caller: Administrator, request: AdminRequest) -> ApiResult {
     let message = caller.control.cluster().run(request).await?;
     Ok(reply::json(&json!({"message": message})))
 }

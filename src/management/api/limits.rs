@@ -43,21 +43,14 @@ async fn list_vhost_limits(ListScope { caller, vhost }: ListScope, query: ListQu
     query.reply(names.iter().filter_map(|name| row(name)).collect())
 }
 
-async fn set_vhost_limit(
-    Administrator(caller): Administrator,
-    Path((vhost, name)): ObjectPath,
-    body: Body,
-) -> ApiResult {
+async fn set_vhost_limit(caller: Administrator, Path((vhost, name)): ObjectPath, body: Body) -> ApiResult {
     let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::vhost_not_found)?.limits;
     *vhost_limit(&mut limits, &name).ok_or_else(|| unknown(&name))? = value(&name, &body)?;
     caller.control.apply(Command::SetVhostLimits { name: vhost, limits }).await?;
     Ok(reply::no_content())
 }
 
-async fn clear_vhost_limit(
-    Administrator(caller): Administrator,
-    Path((vhost, name)): ObjectPath,
-) -> ApiResult {
+async fn clear_vhost_limit(caller: Administrator, Path((vhost, name)): ObjectPath) -> ApiResult {
     let mut limits = vhosts::settings(&caller.control, &vhost).ok_or_else(ApiError::object_not_found)?.limits;
     if let Some(limit) = vhost_limit(&mut limits, &name) {
         *limit = None;
@@ -70,23 +63,19 @@ fn limits_of(control: &Control, user: &str) -> Option<UserLimits> {
     control.topology().user(user).map(|user| user.limits)
 }
 
-async fn list_user_limits(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
+async fn list_user_limits(caller: Administrator, query: ListQuery) -> ApiResult {
     let row = |user: &User| row("user", &user.name, user.limits.named());
     let rows: Vec<_> = caller.control.topology().users().into_iter().filter_map(row).collect();
     query.reply(rows)
 }
 
-async fn show_user_limits(
-    Administrator(caller): Administrator,
-    Path(user): Path<String>,
-    query: ListQuery,
-) -> ApiResult {
+async fn show_user_limits(caller: Administrator, Path(user): Path<String>, query: ListQuery) -> ApiResult {
     let limits = limits_of(&caller.control, &user).ok_or_else(ApiError::object_not_found)?;
     query.reply(row("user", &user, limits.named()).into_iter().collect::<Vec<_>>())
 }
 
 async fn set_user_limit(
-    Administrator(caller): Administrator,
+    caller: Administrator,
     Path((user, name)): Path<(String, String)>,
     body: Body,
 ) -> ApiResult {
@@ -97,10 +86,7 @@ async fn set_user_limit(
     Ok(reply::no_content())
 }
 
-async fn clear_user_limit(
-    Administrator(caller): Administrator,
-    Path((user, name)): Path<(String, String)>,
-) -> ApiResult {
+async fn clear_user_limit(caller: Administrator, Path((user, name)): Path<(String, String)>) -> ApiResult {
     let mut limits = limits_of(&caller.control, &user).ok_or_else(ApiError::object_not_found)?;
     if let Some(limit) = user_limit(&mut limits, &name) {
         *limit = None;

@@ -25,7 +25,7 @@ async fn show(State(api): State<Api>, _: Monitoring) -> ApiResult {
 }
 
 /// Changes the given filters until the next restart or reload of the configuration.
-async fn put(State(api): State<Api>, Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn put(State(api): State<Api>, caller: Administrator, body: Body) -> ApiResult {
     let logging = logging(&api)?;
     let (filter, exchange) = (body.text("filter")?, body.text("exchange")?);
     if filter.or(exchange).is_none() {

@@ -198,7 +198,7 @@ const UNUSED_MEMORY_PARTS: [&str; 22] = [
     "atom",
 ];
 
-async fn memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> ApiResult {
+async fn memory(caller: Monitoring, Path(name): Path<String>) -> ApiResult {
     let node = find(&caller.control, &name).await?;
     let total = node.resources.memory_bytes;
     let mut memory = memory_parts(&node, |bytes| bytes);
@@ -209,7 +209,7 @@ async fn memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> Api
     Ok(reply::json(&json!({"memory": memory})))
 }
 
-async fn relative_memory(Monitoring(caller): Monitoring, Path(name): Path<String>) -> ApiResult {
+async fn relative_memory(caller: Monitoring, Path(name): Path<String>) -> ApiResult {
     let node = find(&caller.control, &name).await?;
     let mut memory = memory_parts(&node, |bytes| bytes * 100 / node.resources.memory_bytes.max(1));
     memory["total"] = json!(100);

@@ -83,12 +83,12 @@ fn rows(caller: &Caller, components: &[Component]) -> Vec<Value> {
     components.iter().copied().flat_map(of).collect()
 }
 
-async fn list_all(Policymaker(caller): Policymaker, query: ListQuery) -> ApiResult {
+async fn list_all(caller: Policymaker, query: ListQuery) -> ApiResult {
     query.reply(rows(&caller, &Component::LISTED))
 }
 
 async fn list_of_component(
-    Policymaker(caller): Policymaker,
+    caller: Policymaker,
     Path(component): Path<String>,
     query: ListQuery,
 ) -> ApiResult {
@@ -96,7 +96,7 @@ async fn list_of_component(
 }
 
 async fn list_of_vhost(
-    Policymaker(caller): Policymaker,
+    caller: Policymaker,
     Path((component, vhost)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
@@ -106,7 +106,7 @@ async fn list_of_vhost(
 }
 
 async fn show(
-    Policymaker(caller): Policymaker,
+    caller: Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> ApiResult {
     caller.require_access(&vhost)?;
@@ -115,7 +115,7 @@ async fn show(
 }
 
 async fn put(
-    Policymaker(caller): Policymaker,
+    caller: Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
     body: Body,
 ) -> ApiResult {
@@ -147,7 +147,7 @@ async fn put(
 }
 
 async fn delete(
-    Policymaker(caller): Policymaker,
+    caller: Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> ApiResult {
     caller.require_access(&vhost)?;
@@ -189,26 +189,26 @@ fn global_parameter(control: &Control, name: &str) -> Option<String> {
     control.topology().parameter(name).map(str::to_owned)
 }
 
-async fn list_global(Policymaker(caller): Policymaker, query: ListQuery) -> ApiResult {
+async fn list_global(caller: Policymaker, query: ListQuery) -> ApiResult {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     let all: Vec<_> = caller.control.topology().parameters().map(owned).collect();
     query.reply(all.iter().map(|(name, value)| json!({"name": name, "value": value_of(value)})).collect())
 }
 
-async fn show_global(Policymaker(caller): Policymaker, Path(name): Path<String>) -> ApiResult {
+async fn show_global(caller: Policymaker, Path(name): Path<String>) -> ApiResult {
     reply::found(
         global_parameter(&caller.control, &name)
             .map(|value| json!({"name": name, "value": value_of(&value)})),
     )
 }
 
-async fn put_global(Policymaker(caller): Policymaker, Path(name): Path<String>, body: Body) -> ApiResult {
+async fn put_global(caller: Policymaker, Path(name): Path<String>, body: Body) -> ApiResult {
     body.require(&["value"])?;
     let value = Some(body.0["value"].to_string());
     Ok(reply::put(caller.control.apply(Command::PutParameter { name, value }).await?))
 }
 
-async fn delete_global(Policymaker(caller): Policymaker, Path(name): Path<String>) -> ApiResult {
+async fn delete_global(caller: Policymaker, Path(name): Path<String>) -> ApiResult {
     if global_parameter(&caller.control, &name).is_none() {
         return Err(ApiError::object_not_found());
     }
@@ -225,7 +225,7 @@ async fn show_cluster_name(caller: Caller) -> axum::response::Response {
     reply::json(&json!({"name": caller.control.cluster_name()}))
 }
 
-async fn put_cluster_name(Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn put_cluster_name(caller: Administrator, body: Body) -> ApiResult {
     body.require(&["name"])?;
     let name = body.text("name")?.ok_or_else(|| ApiError::bad_request("name should be a string"))?;
     let value = Some(Value::from(name).to_string());

@@ -95,7 +95,7 @@ fn require_both(caller: &Caller, vhost: &str, user: &str) -> Result<(), ApiError
 }
 
 async fn list<T: PermissionRow>(
-    Administrator(caller): Administrator,
+    caller: Administrator,
     vhost: Option<Path<String>>,
     query: ListQuery,
 ) -> ApiResult {
@@ -117,16 +117,12 @@ async fn list_of_user<T: PermissionRow>(
     query.reply(rows)
 }
 
-async fn show(
-    Administrator(caller): Administrator,
-    Path((vhost, user)): ObjectPath,
-    query: ListQuery,
-) -> ApiResult {
+async fn show(caller: Administrator, Path((vhost, user)): ObjectPath, query: ListQuery) -> ApiResult {
     let row = rows_of::<Row>(&caller, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     Ok(query.reply_one(&row))
 }
 
-async fn put(Administrator(caller): Administrator, Path((vhost, user)): ObjectPath, body: Body) -> ApiResult {
+async fn put(caller: Administrator, Path((vhost, user)): ObjectPath, body: Body) -> ApiResult {
     body.require(&["configure", "write", "read"])?;
     let pattern = |field| pattern(&body, field);
     let spec =
@@ -142,23 +138,19 @@ fn pattern(body: &Body, field: &str) -> Result<String, ApiError> {
     Regex::new(pattern).map(|_| pattern.to_owned()).map_err(|error| invalid(error.to_string()))
 }
 
-async fn delete(Administrator(caller): Administrator, Path((vhost, user)): ObjectPath) -> ApiResult {
+async fn delete(caller: Administrator, Path((vhost, user)): ObjectPath) -> ApiResult {
     rows_of::<Row>(&caller, &vhost, &user)?.pop().ok_or_else(ApiError::object_not_found)?;
     caller.control.apply(Command::ClearPermissions { user, vhost }).await?;
     Ok(reply::no_content())
 }
 
-async fn show_topics(
-    Administrator(caller): Administrator,
-    Path((vhost, user)): ObjectPath,
-    query: ListQuery,
-) -> ApiResult {
+async fn show_topics(caller: Administrator, Path((vhost, user)): ObjectPath, query: ListQuery) -> ApiResult {
     let rows = rows_of::<TopicRow>(&caller, &vhost, &user)?;
     if rows.is_empty() { Err(ApiError::object_not_found()) } else { query.reply(rows) }
 }
 
 async fn show_topic(
-    Administrator(caller): Administrator,
+    caller: Administrator,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
     query: ListQuery,
 ) -> ApiResult {
@@ -167,11 +159,7 @@ async fn show_topic(
     Ok(query.reply_one(&row))
 }
 
-async fn put_topic(
-    Administrator(caller): Administrator,
-    Path((vhost, user)): ObjectPath,
-    body: Body,
-) -> ApiResult {
+async fn put_topic(caller: Administrator, Path((vhost, user)): ObjectPath, body: Body) -> ApiResult {
     body.require(&["exchange", "write", "read"])?;
     let exchange = body.text("exchange")?.unwrap_or_default().to_owned();
     let spec = TopicPermissionSpec { write: pattern(&body, "write")?, read: pattern(&body, "read")? };
@@ -188,7 +176,7 @@ struct TopicPath {
     exchange: Option<String>,
 }
 
-async fn delete_topics(Administrator(caller): Administrator, Path(path): Path<TopicPath>) -> ApiResult {
+async fn delete_topics(caller: Administrator, Path(path): Path<TopicPath>) -> ApiResult {
     let TopicPath { vhost, user, exchange } = path;
     let rows = rows_of::<TopicRow>(&caller, &vhost, &user)?;
     if !rows.iter().any(|row| exchange.as_ref().is_none_or(|exchange| *exchange == row.exchange)) {

@@ -1,5 +1,6 @@
 //! Policies and operator policies.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path};
@@ -70,7 +71,7 @@ async fn list(
 }
 
 /// Returns the handlers for one policy. Only a `Writer` may change it.
-fn one<Writer: FromRequestParts<Api> + Into<Caller> + Send + 'static>(
+fn one<Writer: FromRequestParts<Api> + Deref<Target = Caller> + Send + Sync + 'static>(
     scope: PolicyScope,
 ) -> MethodRouter<Api> {
     get(show).put(put::<Writer>).delete(delete::<Writer>).layer(Extension(scope))
@@ -83,7 +84,7 @@ fn require_policy_access(caller: &Caller, vhost: &str) -> Result<(), ApiError> {
 }
 
 async fn show(
-    Policymaker(caller): Policymaker,
+    caller: Policymaker,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): ObjectPath,
     query: ListQuery,
@@ -94,13 +95,12 @@ async fn show(
     Ok(query.reply_one(&Row { vhost: vhost.into(), policy }))
 }
 
-async fn put<Writer: Into<Caller>>(
-    writer: Writer,
+async fn put<Writer: Deref<Target = Caller>>(
+    caller: Writer,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): ObjectPath,
     body: Body,
 ) -> ApiResult {
-    let caller = writer.into();
     caller.require_vhost(&vhost).map_err(|_| ApiError::vhost_not_found())?;
     require_policy_access(&caller, &vhost)?;
     set(&caller.control, &vhost, scope, &name, &body).await
@@ -153,12 +153,11 @@ pub(super) fn validation_error(error: ControlError) -> ApiError {
     }
 }
 
-async fn delete<Writer: Into<Caller>>(
-    writer: Writer,
+async fn delete<Writer: Deref<Target = Caller>>(
+    caller: Writer,
     Extension(scope): Extension<PolicyScope>,
     Path((vhost, name)): ObjectPath,
 ) -> ApiResult {
-    let caller = writer.into();
     require_policy_access(&caller, &vhost)?;
     clear(&caller.control, &vhost, scope, &name).await
 }

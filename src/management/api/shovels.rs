@@ -34,14 +34,14 @@ async fn show(caller: Caller, Path((vhost, name)): ObjectPath) -> ApiResult {
     reply::found(rows(&caller.control, vec![shovel]).await.pop())
 }
 
-async fn remove(Policymaker(caller): Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
+async fn remove(caller: Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
     caller.require_access(&vhost)?;
     find(&caller.control, &vhost, &name)?;
     caller.control.delete_shovel(&vhost, &name).await?;
     Ok(reply::no_content())
 }
 
-async fn restart(Policymaker(caller): Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
+async fn restart(caller: Policymaker, Path((vhost, name)): ObjectPath) -> ApiResult {
     caller.require_access(&vhost)?;
     let shovel = find(&caller.control, &vhost, &name)?;
     caller.control.restart_shovel(&shovel).await?;

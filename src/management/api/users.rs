@@ -50,11 +50,11 @@ fn rows(control: &Control, filter: impl Fn(&User) -> bool) -> Vec<Row> {
     control.topology().users().into_iter().filter(|user| filter(user)).map(Row::from).collect()
 }
 
-async fn list(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
+async fn list(caller: Administrator, query: ListQuery) -> ApiResult {
     query.reply(rows(&caller.control, |_| true))
 }
 
-async fn list_without_permissions(Administrator(caller): Administrator, query: ListQuery) -> ApiResult {
+async fn list_without_permissions(caller: Administrator, query: ListQuery) -> ApiResult {
     query.reply(rows(&caller.control, |user| {
         user.permissions.values().all(|rights| rights.permission.is_none())
     }))
@@ -71,7 +71,7 @@ async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> Api
     Ok(query.reply_one(&row))
 }
 
-async fn put(Administrator(caller): Administrator, Path(name): Path<String>, body: Body) -> ApiResult {
+async fn put(caller: Administrator, Path(name): Path<String>, body: Body) -> ApiResult {
     let tags = read_tags(&body)?.ok_or_else(|| ApiError::bad_request("tags_not_present"))?;
     let password = password(&body)?;
     Ok(reply::put(caller.control.put_user(&name, password, &tags).await?))
@@ -92,7 +92,7 @@ fn password(body: &Body) -> Result<NewPassword<'_>, ApiError> {
     }
 }
 
-async fn delete(Administrator(caller): Administrator, Path(name): Path<String>) -> ApiResult {
+async fn delete(caller: Administrator, Path(name): Path<String>) -> ApiResult {
     if caller.control.topology().user(&name).is_none() {
         return Err(ApiError::object_not_found());
     }
@@ -100,7 +100,7 @@ async fn delete(Administrator(caller): Administrator, Path(name): Path<String>) 
     Ok(reply::no_content())
 }
 
-async fn delete_many(Administrator(caller): Administrator, body: Body) -> ApiResult {
+async fn delete_many(caller: Administrator, body: Body) -> ApiResult {
     body.require(&["users"])?;
     let names = body.0["users"].as_array().map(|names| names.iter().map(Value::as_str).collect());
     let names: Option<Option<Vec<_>>> = names;

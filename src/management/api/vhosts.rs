@@ -173,7 +173,7 @@ async fn show(
     Ok(query.reply_one(&Row { name, settings, is_traced, nodes, totals, histories }))
 }
 
-async fn put(Administrator(caller): Administrator, Path(vhost): Path<String>, body: Body) -> ApiResult {
+async fn put(caller: Administrator, Path(vhost): Path<String>, body: Body) -> ApiResult {
     let tracing = body.get("tracing").map(|_| body.boolean("tracing")).transpose()?;
     let description = body.text("description")?.map(str::to_owned);
     let tags = read_tags(&body)?;
@@ -212,7 +212,7 @@ async fn put(Administrator(caller): Administrator, Path(vhost): Path<String>, bo
     Ok(reply::put(is_new))
 }
 
-async fn delete(Administrator(caller): Administrator, Path(vhost): Path<String>) -> ApiResult {
+async fn delete(caller: Administrator, Path(vhost): Path<String>) -> ApiResult {
     caller.require_vhost(&vhost)?;
     caller.control.apply(Command::DeleteVhost { name: vhost }).await.map_err(|error| match error {
         ControlError::Invalid(reason) => ApiError::precondition_failed(reason),
@@ -222,7 +222,7 @@ async fn delete(Administrator(caller): Administrator, Path(vhost): Path<String>)
 }
 
 async fn set_protected<const IS_PROTECTED: bool>(
-    Administrator(caller): Administrator,
+    caller: Administrator,
     Path(name): Path<String>,
 ) -> ApiResult {
     caller.require_vhost(&name)?;
@@ -231,9 +231,6 @@ async fn set_protected<const IS_PROTECTED: bool>(
 }
 
 /// Virtual hosts always run on all nodes, so there is nothing to start.
-async fn start(
-    Administrator(caller): Administrator,
-    Path((vhost, _node)): Path<(String, String)>,
-) -> ApiResult {
+async fn start(caller: Administrator, Path((vhost, _node)): Path<(String, String)>) -> ApiResult {
     caller.require_vhost(&vhost).map(|()| reply::no_content())
 }

@@ -27,11 +27,7 @@ pub fn routes() -> Router<Api> {
         .route("/api/all-configuration", get(show).post(import_file))
 }
 
-async fn show(
-    Administrator(caller): Administrator,
-    vhost: Option<Path<String>>,
-    parameters: Parameters,
-) -> ApiResult {
+async fn show(caller: Administrator, vhost: Option<Path<String>>, parameters: Parameters) -> ApiResult {
     let file = match vhost {
         Some(Path(vhost)) => export_vhost(&caller.control.topology(), &vhost),
         None => Some(export(&caller.control.topology())),
@@ -48,7 +44,7 @@ fn as_download(response: Response, parameters: &Parameters) -> Response {
 
 /// Imports a file. RabbitMQ responds with 204; the parameter `report=true` requests a report for each object.
 async fn import_file(
-    Administrator(caller): Administrator,
+    caller: Administrator,
     vhost: Option<Path<String>>,
     parameters: Parameters,
     request: Request,

@@ -2,6 +2,7 @@
 //!
 //! A handler declares the required tag by the type of its argument. Extractors run before the body is read.
 
+use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
 use axum::extract::{FromRequestParts, Path};
@@ -25,11 +26,11 @@ pub struct Caller {
 }
 
 /// Requires the tag `monitoring`: connections, channels and nodes of all users are visible.
-pub struct Monitoring(pub Caller);
+pub struct Monitoring(Caller);
 /// Requires the tag `policymaker`: policies and parameters may be changed.
-pub struct Policymaker(pub Caller);
+pub struct Policymaker(Caller);
 /// Requires the tag `administrator`.
-pub struct Administrator(pub Caller);
+pub struct Administrator(Caller);
 
 /// The virtual hosts of a list: the one in the path, which the user must be able to see, or else all.
 pub struct ListScope {
@@ -196,15 +197,27 @@ fn basic(header: &str) -> Option<(String, String)> {
     Some((name.to_owned(), password.to_owned()))
 }
 
-impl From<Policymaker> for Caller {
-    fn from(Policymaker(caller): Policymaker) -> Self {
-        caller
+impl Deref for Monitoring {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        &self.0
     }
 }
 
-impl From<Administrator> for Caller {
-    fn from(Administrator(caller): Administrator) -> Self {
-        caller
+impl Deref for Policymaker {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        &self.0
+    }
+}
+
+impl Deref for Administrator {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        &self.0
     }
 }
 

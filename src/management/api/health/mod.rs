@@ -196,7 +196,7 @@ fn queue_fields(queue: &QueueOverview) -> Value {
     json!({"name": name, "readable_name": readable_name, "virtual_host": vhost, "type": "quorum"})
 }
 
-async fn without_leaders(Monitoring(caller): Monitoring, pattern: Option<Path<String>>) -> ApiResult {
+async fn without_leaders(caller: Monitoring, pattern: Option<Path<String>>) -> ApiResult {
     leaderless(&caller.control, None, pattern.as_ref().map(|Path(pattern)| pattern.as_str())).await
 }
 
