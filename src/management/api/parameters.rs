@@ -25,8 +25,8 @@ const LIMITS: &str = "limits";
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
-        .route("/api/parameters", get(list_all))
-        .route("/api/parameters/{component}", get(list_of_component))
+        .route("/api/parameters", get(list))
+        .route("/api/parameters/{component}", get(list))
         .route("/api/parameters/{component}/{vhost}", get(list_of_vhost))
         .route("/api/parameters/{component}/{vhost}/{name}", get(show).put(put).delete(delete))
         .route("/api/global-parameters", get(list_global))
@@ -75,24 +75,21 @@ impl Component {
     }
 }
 
-/// Returns the parameters of components in all virtual hosts that the user can see.
-fn rows(caller: &Caller, components: &[Component]) -> Vec<Value> {
-    let vhosts = caller.vhosts();
-    let of =
-        |component: Component| vhosts.iter().flat_map(move |vhost| component.rows(&caller.control, vhost));
-    components.iter().copied().flat_map(of).collect()
+/// Lists the parameters of one or all components in all virtual hosts that the user can see.
+async fn list(caller: Policymaker, component: Option<Path<String>>, query: ListQuery) -> ApiResult {
+    let components = match component {
+        Some(Path(name)) => Vec::from_iter(Component::of(&name)),
+        None => Component::LISTED.to_vec(),
+    };
+    let (control, vhosts) = (&caller.control, caller.vhosts());
+    let rows = |component: Component| vhosts.iter().flat_map(move |vhost| component.rows(control, vhost));
+    query.reply(components.into_iter().flat_map(rows).collect())
 }
 
-async fn list_all(caller: Policymaker, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller, &Component::LISTED))
-}
-
-async fn list_of_component(
-    caller: Policymaker,
-    Path(component): Path<String>,
-    query: ListQuery,
-) -> ApiResult {
-    query.reply(rows(&caller, Component::of(&component).as_slice()))
+/// Returns the parameters of a component in a virtual host that the user may access.
+fn rows(caller: &Caller, component: &str, vhost: &str) -> Result<Vec<Value>, ApiError> {
+    caller.require_access(vhost)?;
+    Ok(Component::of(component).map(|found| found.rows(&caller.control, vhost)).unwrap_or_default())
 }
 
 async fn list_of_vhost(
@@ -100,18 +97,14 @@ async fn list_of_vhost(
     Path((component, vhost)): Path<(String, String)>,
     query: ListQuery,
 ) -> ApiResult {
-    caller.require_access(&vhost)?;
-    query
-        .reply(Component::of(&component).map(|found| found.rows(&caller.control, &vhost)).unwrap_or_default())
+    query.reply(rows(&caller, &component, &vhost)?)
 }
 
 async fn show(
     caller: Policymaker,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> ApiResult {
-    caller.require_access(&vhost)?;
-    let rows = Component::of(&component).map(|found| found.rows(&caller.control, &vhost)).unwrap_or_default();
-    reply::found(rows.into_iter().find(|row| row["name"] == *name))
+    reply::found(rows(&caller, &component, &vhost)?.into_iter().find(|row| row["name"] == *name))
 }
 
 async fn put(
@@ -196,10 +189,8 @@ async fn list_global(caller: Policymaker, query: ListQuery) -> ApiResult {
 }
 
 async fn show_global(caller: Policymaker, Path(name): Path<String>) -> ApiResult {
-    reply::found(
-        global_parameter(&caller.control, &name)
-            .map(|value| json!({"name": name, "value": value_of(&value)})),
-    )
+    let value = global_parameter(&caller.control, &name);
+    reply::found(value.map(|value| json!({"name": name, "value": value_of(&value)})))
 }
 
 async fn put_global(caller: Policymaker, Path(name): Path<String>, body: Body) -> ApiResult {
@@ -209,9 +200,7 @@ async fn put_global(caller: Policymaker, Path(name): Path<String>, body: Body) -
 }
 
 async fn delete_global(caller: Policymaker, Path(name): Path<String>) -> ApiResult {
-    if global_parameter(&caller.control, &name).is_none() {
-        return Err(ApiError::object_not_found());
-    }
+    global_parameter(&caller.control, &name).ok_or_else(ApiError::object_not_found)?;
     caller.control.apply(Command::PutParameter { name, value: None }).await?;
     Ok(reply::no_content())
 }
