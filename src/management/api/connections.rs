@@ -118,9 +118,8 @@ pub(super) async fn find(caller: &Caller, name: &str) -> Result<ConnectionInfo, 
 
 async fn show(caller: Caller, Path(name): Path<String>, query: ListQuery) -> ApiResult {
     let connection = find(&caller, &name).await?;
-    let histories =
-        Histories::fetch(&caller.control, HistoryOf::Connection(connection.details.id), &query.parameters)
-            .await;
+    let history_of = HistoryOf::Connection(connection.details.id);
+    let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
     Ok(query.reply_one(&Row { connection, histories }))
 }
 

@@ -130,16 +130,13 @@ async fn visible_totals(caller: &Caller) -> Totals {
         connections += 1;
         channels += connection.stats.channels.len() as u64;
     }
-    let vhosts = caller.vhosts();
+    // The default exchange has no entry.
+    let exchanges = |vhost: &str| caller.control.topology().exchanges(vhost).len() as u64 + 1;
     let object_totals = ObjectTotals {
         channels,
         connections,
         consumers: totals.consumers,
-        // The default exchange has no entry.
-        exchanges: vhosts
-            .iter()
-            .map(|vhost| caller.control.topology().exchanges(vhost).len() as u64 + 1)
-            .sum(),
+        exchanges: caller.vhosts().iter().map(|vhost| exchanges(vhost)).sum(),
         queues: totals.queues,
     };
     let histories = Histories::default();
@@ -191,7 +188,7 @@ pub(super) fn with_rates(counts: &[(&str, u64)], histories: &Histories) -> Map<S
 }
 
 /// Returns the listeners of this node.
-pub(super) fn listeners(control: &Control, node: &str) -> Vec<Value> {
+fn listeners(control: &Control, node: &str) -> Vec<Value> {
     let listener = |protocol: &str, address: std::net::SocketAddr| {
         json!({
             "node": node,

@@ -2,6 +2,7 @@
 
 use axum::Router;
 use axum::extract::Path;
+use axum::response::Response;
 use axum::routing::get;
 use serde_json::{Value, json};
 
@@ -210,7 +211,7 @@ pub(super) fn cluster_tags(control: &Control) -> Value {
     global_parameter(control, CLUSTER_TAGS).as_deref().map_or_else(|| json!({}), value_of)
 }
 
-async fn show_cluster_name(caller: Caller) -> axum::response::Response {
+async fn show_cluster_name(caller: Caller) -> Response {
     reply::json(&json!({"name": caller.control.cluster_name()}))
 }
 

@@ -55,9 +55,8 @@ async fn list(caller: Administrator, query: ListQuery) -> ApiResult {
 }
 
 async fn list_without_permissions(caller: Administrator, query: ListQuery) -> ApiResult {
-    query.reply(rows(&caller.control, |user| {
-        user.permissions.values().all(|rights| rights.permission.is_none())
-    }))
+    let has_none = |user: &User| user.permissions.values().all(|rights| rights.permission.is_none());
+    query.reply(rows(&caller.control, has_none))
 }
 
 /// Users can see themselves. A user with a token may have the same name as an internal user, but is a

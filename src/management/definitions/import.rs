@@ -62,11 +62,8 @@ pub async fn import(
         if only.is_some() && !section.is_per_vhost {
             // Like RabbitMQ, the import continues with the other sections.
             if !objects.is_empty() {
-                report.add(report_section(
-                    section.key,
-                    ImportOutcome::Skipped,
-                    "not imported into a single vhost",
-                ));
+                let reason = "not imported into a single vhost";
+                report.add(report_section(section.key, ImportOutcome::Skipped, reason));
             }
             continue;
         }
@@ -183,13 +180,8 @@ fn set_hash(command: &mut Command, hash: &str) {
 }
 
 fn report_section(key: &str, outcome: ImportOutcome, reason: &str) -> ReportedObject {
-    ReportedObject {
-        kind: "section",
-        vhost: None,
-        name: key.to_owned(),
-        outcome,
-        reason: Some(reason.to_owned()),
-    }
+    let (name, reason) = (key.to_owned(), Some(reason.to_owned()));
+    ReportedObject { kind: "section", vhost: None, name, outcome, reason }
 }
 
 fn report_step(kind: &'static str, result: Result<bool, ControlError>, step: ImportStep) -> ReportedObject {

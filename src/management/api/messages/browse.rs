@@ -80,10 +80,8 @@ pub(super) async fn search_vhost(caller: Caller, body: Body) -> ApiResult {
     caller.reserve_memory(bytes).await;
     Ok(reply::json(&ShownVhostResult {
         messages: JsonMessages(&result.messages, |(queue, message)| {
-            with_location(
-                show_in(QueueName::of(queue).source, message, encoding, caller.control.now_ms()),
-                queue,
-            )
+            let source = QueueName::of(queue).source;
+            with_location(show_in(source, message, encoding, caller.control.now_ms()), queue)
         }),
         scanned: result.scanned,
         timed_out: result.timed_out,
@@ -148,13 +146,8 @@ fn read_ids(ids: &Value) -> Result<Vec<u64>, ApiError> {
 
 /// Searches, and responds when the user's other responses leave enough memory.
 async fn show(source: &Source, search: MessageSearch, encoding: Encoding) -> ApiResult {
-    let mut result = source
-        .caller
-        .control
-        .messages()
-        .search(&source.name, search)
-        .await
-        .map_err(|error| source.error(error))?;
+    let result = source.caller.control.messages().search(&source.name, search).await;
+    let mut result = result.map_err(|error| source.error(error))?;
     let now_ms = source.caller.control.now_ms();
     if source.name.source == MessageSource::Delayed {
         result.messages.sort_by_key(|message| message.expires_at_ms);

@@ -6,11 +6,10 @@ use serde_json::{Value, json};
 use super::payload::{
     Encoding, JsonMessages, body_of, headers_of, number, properties_of, properties_to_json,
 };
-use crate::management::http::{ApiError, ApiResult, Body, Caller, ObjectPath, reply};
-
 use crate::broker::channel::unacked::Settlement;
 use crate::management::api::common::exchange_name;
 use crate::management::api::queues::require_queue;
+use crate::management::http::{ApiError, ApiResult, Body, Caller, ObjectPath, reply};
 use crate::node::{FetchedMessage, GET_BYTES_MAX, Publication};
 
 pub(super) async fn publish(caller: Caller, Path((vhost, exchange)): ObjectPath, body: Body) -> ApiResult {

@@ -58,12 +58,8 @@ pub(super) fn require_queue(caller: &Caller, vhost: &str, name: &str) -> Result<
 
 async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery) -> ApiResult {
     caller.require_visible(&vhost)?;
-    let detail = caller
-        .control
-        .statistics()
-        .queue_detail(&vhost, &name)
-        .await
-        .ok_or_else(ApiError::object_not_found)?;
+    let detail = caller.control.statistics().queue_detail(&vhost, &name).await;
+    let detail = detail.ok_or_else(ApiError::object_not_found)?;
     let history_of = HistoryOf::Queue(detail.queue.entry.id.0);
     let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
     Ok(query.reply_one(&Row::with_detail(detail, histories, caller.control.now_ms())))
