@@ -79,7 +79,7 @@ impl ResourceMonitor {
             (true, false) => tracing::warn!(used_bytes, limit_bytes, "memory alarm cleared"),
             _ => return,
         }
-        self.set_alarm(Resource::Memory, "memory", !was_on);
+        self.set_alarm(Resource::Memory, !was_on);
     }
 
     /// Limits incomplete messages and open transactions to half of the memory that nothing else uses. A commit copies
@@ -138,7 +138,7 @@ impl ResourceMonitor {
             (true, false) => tracing::warn!(free_bytes, free_bytes_min, "disk alarm cleared"),
             _ => return,
         }
-        self.set_alarm(Resource::Disk, "disk", !was_on);
+        self.set_alarm(Resource::Disk, !was_on);
     }
 
     /// Returns the value, or warns. The alarm does not change without a value.
@@ -151,9 +151,10 @@ impl ResourceMonitor {
         measured.map_err(warn).ok()
     }
 
-    fn set_alarm(&self, resource: Resource, name: &str, on: bool) {
+    fn set_alarm(&self, resource: Resource, on: bool) {
         let event = if on { "alarm.set" } else { "alarm.cleared" };
         self.shared.emit_event(event, || {
+            let name = if resource == Resource::Memory { "memory" } else { "disk" };
             vec![("resource", text(name)), ("node", text(&self.shared.config.node.name))]
         });
         if self.shared.resources.alarms.set(resource, on) {

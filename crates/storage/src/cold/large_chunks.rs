@@ -29,7 +29,7 @@ use crc32c::{crc32c, crc32c_append};
 
 use super::batch::ALL_SEQS;
 use crate::{
-    directory::{create_dir, list, sync_dir},
+    directory::{create_dir, sync_dir},
     error::StorageError,
     lock,
     shared_buffers::{Sharing, sharing_of},
@@ -168,7 +168,9 @@ impl LargeChunks {
     ) -> Result<Self, StorageError> {
         create_dir(&dir)?;
         let mut keys = BTreeSet::new();
-        for path in list(&dir)? {
+        // There may be millions of files, so their paths are not collected.
+        for file in fs::read_dir(&dir).map_err(StorageError::io("list", &dir))? {
+            let path = file.map_err(StorageError::io("list", &dir))?.path();
             match key_of(&path) {
                 Some(key) if has_descriptor(key.0, key.1)? => drop(keys.insert(key)),
                 Some(_) | None => remove(&path)?,

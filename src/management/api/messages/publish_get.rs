@@ -32,6 +32,7 @@ pub(super) async fn get(caller: Caller, Path((vhost, queue)): ObjectPath, body: 
     require_queue(&caller, &vhost, &queue)?;
     body.require(&["ackmode", "count", "encoding"])?;
     let mode = match body.text("ackmode")?.unwrap_or_default() {
+        // Requeues as when a channel closes.
         "ack_requeue_true" => Settlement::Requeue,
         "ack_requeue_false" => Settlement::Ack,
         "reject_requeue_true" => Settlement::Fail,

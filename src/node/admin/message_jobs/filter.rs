@@ -137,12 +137,23 @@ impl MessageFilter {
 
 /// Returns a property as text. The outer `None` means that AMQP has no such property.
 fn property<'a>(properties: &Properties<'a>, name: &str) -> Option<Option<Cow<'a, [u8]>>> {
+    let bytes = |value: Option<&'a [u8]>| value.map(Cow::Borrowed);
     let number = |value: Option<u64>| value.map(|value| Cow::Owned(value.to_string().into_bytes()));
     Some(match name {
+        "content_type" => bytes(properties.content_type),
+        "content_encoding" => bytes(properties.content_encoding),
         "delivery_mode" => number(properties.delivery_mode.map(u64::from)),
         "priority" => number(properties.priority.map(u64::from)),
+        "correlation_id" => bytes(properties.correlation_id),
+        "reply_to" => bytes(properties.reply_to),
+        "expiration" => bytes(properties.expiration),
+        "message_id" => bytes(properties.message_id),
         "timestamp" => number(properties.timestamp),
-        _ => properties.short_strings().into_iter().find(|(known, _)| *known == name)?.1.map(Cow::Borrowed),
+        "type" => bytes(properties.kind),
+        "user_id" => bytes(properties.user_id),
+        "app_id" => bytes(properties.app_id),
+        "cluster_id" => bytes(properties.cluster_id),
+        _ => return None,
     })
 }
 
