@@ -123,5 +123,7 @@ fn the_log_level_can_be_changed_at_runtime() {
     assert_eq!(shown["exchange"], "error");
     let wrong = run(&["log-level", "verbose"]);
     assert!(wrong.code == 2 && wrong.err.contains("'verbose' is not a level"), "{}", wrong.err);
+    let half_wrong = serde_json::json!({"filter": "debug", "exchange": "verbose"});
+    assert_eq!(HttpApi::of(&broker).put("/log-level", &half_wrong).0, 400);
     assert_eq!(run(&["log-level", "--output", "json"]).json()["filter"], "info,warren::storage=debug");
 }
