@@ -1,6 +1,7 @@
 //! Exchanges.
 
 use std::collections::HashMap;
+use std::mem::take;
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
@@ -108,7 +109,7 @@ type StatsByExchange = HashMap<(String, String), ExchangeStats>;
 
 async fn fetch_stats(control: &Control) -> StatsByExchange {
     let all = control.statistics().exchange_stats().await;
-    all.into_iter().map(|stats| ((stats.vhost.clone(), stats.name.clone()), stats)).collect()
+    all.into_iter().map(|mut stats| ((take(&mut stats.vhost), take(&mut stats.name)), stats)).collect()
 }
 
 impl Serialize for Row {
@@ -156,10 +157,10 @@ async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery)
     caller.require_visible(&vhost)?;
     let name = exchange_name(name);
     let row = find(&caller.control, &vhost, &name)?;
-    let all_stats = fetch_stats(&caller.control).await;
     let history_of = HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() };
     let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
-    let mut shown = json!(Row { is_detail: true, ..row.with_stats(&all_stats, &histories) });
+    let row = row.with_stats(&fetch_stats(&caller.control).await, &histories);
+    let mut shown = json!(Row { is_detail: true, ..row });
     add_waiting_messages(&caller.control, &vhost, &name, &mut shown).await;
     Ok(query.reply_one(&shown))
 }
