@@ -3,8 +3,7 @@
 //! A release supports its own version and the one before, so that nodes can be upgraded one at a time. A feature that
 //! changes a format stays off until the cluster version has been raised. See `docs/internals/formats.md`.
 
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Counts from 1.
 pub type ClusterVersion = u16;
@@ -68,5 +67,5 @@ pub fn require(version: ClusterVersion, needed: ClusterVersion, feature: &str) -
     }
     let text =
         format!("{feature} needs cluster version {needed}: upgrade all nodes and finalize the upgrade");
-    Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
+    Err(precondition_failed(text))
 }

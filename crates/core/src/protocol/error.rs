@@ -61,6 +61,16 @@ impl AmqpError {
     }
 }
 
+/// 406 on the channel.
+pub fn precondition_failed(text: impl Into<String>) -> AmqpError {
+    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+}
+
+/// 404 on the channel.
+pub fn not_found(text: impl Into<String>) -> AmqpError {
+    AmqpError::channel(ReplyCode::NotFound, text)
+}
+
 impl fmt::Display for AmqpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} - {}", self.code.id(), self.code.name(), self.text)

@@ -2,8 +2,7 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::validate::QUEUE_ARGUMENTS;
 use super::value::{integer, plain_text, type_name};
@@ -66,7 +65,7 @@ impl Comparison<'_> {
             "inequivalent arg '{name}' for {}: received {received} but current is {current}",
             self.object
         );
-        AmqpError::channel(ReplyCode::PreconditionFailed, text)
+        precondition_failed(text)
     }
 }
 

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use amq_protocol::types::FieldTable;
 
-use super::settings::{MergedArguments, precondition_failed, text};
+use super::settings::{MergedArguments, text};
 use super::validate::invalid_argument;
 use crate::broker::batch::Message;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::{self, Properties};
 use crate::protocol::table;
 

@@ -3,8 +3,7 @@
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::deduplication::Deduplication;
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::retry::{RetrySettings, RetryType};
 use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
@@ -250,10 +249,6 @@ fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError
             queue_type.name()
         ))),
     }
-}
-
-pub(super) fn precondition_failed(text: String) -> AmqpError {
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
 }
 
 pub(super) fn number(arguments: &FieldTable, name: &str) -> Option<u64> {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 
-use super::settings::{MergedArguments, flag, number, precondition_failed, text};
+use super::settings::{MergedArguments, flag, number, text};
 use super::validate::invalid_argument;
 use super::{ArgumentCheck, erlang_term, integer, type_name, unacceptable};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::{properties, table};
 
 /// The consumer argument for the start, and the header with the offset of a delivery.
@@ -46,10 +46,10 @@ impl StreamSettings {
 /// Checks the arguments that have no effect here, so that a declaration that works here works on RabbitMQ too.
 pub(super) fn check(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
     if number(arguments, "x-stream-max-segment-size-bytes").is_some_and(|bytes| bytes > 3_000_000_000) {
-        return Err(precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes".to_owned()));
+        return Err(precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes"));
     }
     if number(arguments, "x-stream-filter-size-bytes").is_some_and(|bytes| !(16..=255).contains(&bytes)) {
-        return Err(precondition_failed("Invalid value for x-stream-filter-size-bytes".to_owned()));
+        return Err(precondition_failed("Invalid value for x-stream-filter-size-bytes"));
     }
     let locators = &["client-local", "balanced", "random", "least-leaders"];
     ArgumentCheck::OneOf(locators, "invalid_queue_locator_arg").require(

@@ -9,8 +9,7 @@ use super::retry::{jitter_percent, multiplier_milli};
 use super::value::{integer, number_or_digits, type_name};
 use super::{KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms};
 use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Maximum time to live and queue expiry, as in RabbitMQ: ten years.
 const EXPIRY_MAX_MS: i64 = 315_360_000_000;
@@ -180,7 +179,7 @@ pub(crate) fn known_arguments(arguments: &FieldTable, version: ClusterVersion) -
 
 /// Returns RabbitMQ's error for an invalid argument of this object.
 pub(super) fn invalid_argument(name: &str, object: &str, reason: &str) -> AmqpError {
-    AmqpError::channel(ReplyCode::PreconditionFailed, format!("invalid arg '{name}' for {object}: {reason}"))
+    precondition_failed(format!("invalid arg '{name}' for {object}: {reason}"))
 }
 
 impl ArgumentCheck {

@@ -9,9 +9,8 @@
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::{erlang_term, type_name};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
-use crate::protocol::reply_code::ReplyCode;
 use crate::protocol::table;
 
 use super::destinations::{Destinations, WeightedDestination};
@@ -106,7 +105,7 @@ impl HashInput {
             (None, None) => Ok(Self::RoutingKey),
             (Some(header), None) => Ok(Self::Header(header.into())),
             (Some(_), Some(_)) => {
-                Err(precondition_failed("hash-header and hash-property are mutually exclusive".to_owned()))
+                Err(precondition_failed("hash-header and hash-property are mutually exclusive"))
             }
             (None, Some(b"message_id")) => Ok(Self::MessageId),
             (None, Some(b"correlation_id")) => Ok(Self::CorrelationId),
@@ -155,7 +154,7 @@ fn weight(key: &str) -> Result<u32, AmqpError> {
         return Err(precondition_failed(format!("The binding key must be an integer: {term}")));
     }
     if key.starts_with('-') || digits.bytes().all(|digit| digit == b'0') {
-        return Err(precondition_failed("The binding key must be greater than 0".to_owned()));
+        return Err(precondition_failed("The binding key must be greater than 0"));
     }
     Ok(digits.parse().unwrap_or(u32::MAX))
 }
@@ -169,10 +168,6 @@ fn name<'a>(arguments: &'a FieldTable, argument: &str, object: &str) -> Result<O
             type_name(other)
         ))),
     }
-}
-
-fn precondition_failed(text: String) -> AmqpError {
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::{erlang_term, type_name};
 use crate::broker::maps::Map;
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::table::{self, Field};
 
 use super::{BindingRef, HopSet, Steps};
@@ -53,7 +52,7 @@ pub(crate) fn validate(arguments: &FieldTable) -> Result<(), AmqpError> {
             erlang_term(value)
         ),
     };
-    Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
+    Err(precondition_failed(text))
 }
 
 impl Headers {

@@ -3,8 +3,7 @@
 //! <https://www.rabbitmq.com/docs/local-random-exchange>. All queues of a node are local.
 
 use crate::broker::arguments::QueueType;
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::destinations::Destinations;
 use super::hash::{SplitMix64, hash, pick_index};
@@ -28,7 +27,7 @@ pub(crate) fn validate_local_binding(key: &str, queue: Option<QueueType>) -> Res
         Some(QueueType::Classic) => return Ok(()),
         Some(other) => format!("Queue type rabbit_{}_queue not valid for this exchange type", other.name()),
     };
-    Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
+    Err(precondition_failed(text))
 }
 
 impl Random {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use crate::broker::arguments::describe_object;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 /// Removes carriage returns and line feeds, as RabbitMQ does. Permissions are checked for the resulting name.
@@ -26,15 +26,15 @@ pub(super) fn no_vhost(name: &str) -> AmqpError {
 }
 
 pub(super) fn no_user(name: &str) -> AmqpError {
-    AmqpError::channel(ReplyCode::NotFound, format!("no user '{name}'"))
+    not_found(format!("no user '{name}'"))
 }
 
 pub(super) fn no_exchange(name: &str, vhost: &str) -> AmqpError {
-    AmqpError::channel(ReplyCode::NotFound, format!("no {}", describe_object("exchange", name, vhost)))
+    not_found(format!("no {}", describe_object("exchange", name, vhost)))
 }
 
 pub(super) fn no_queue(name: &str, vhost: &str) -> AmqpError {
-    AmqpError::channel(ReplyCode::NotFound, format!("no {}", describe_object("queue", name, vhost)))
+    not_found(format!("no {}", describe_object("queue", name, vhost)))
 }
 
 pub(super) fn node_is_leaving(name: &str, vhost: &str) -> AmqpError {
@@ -42,7 +42,7 @@ pub(super) fn node_is_leaving(name: &str, vhost: &str) -> AmqpError {
     let text = format!(
         "{queue} cannot be declared on a node that is leaving the cluster: declare it through another node"
     );
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+    precondition_failed(text)
 }
 
 pub(super) fn queue_is_locked(name: &str, vhost: &str) -> AmqpError {
@@ -52,8 +52,4 @@ pub(super) fn queue_is_locked(name: &str, vhost: &str) -> AmqpError {
          the exclusive property value does not match that of the original declaration."
     );
     AmqpError::channel(ReplyCode::ResourceLocked, text)
-}
-
-pub(super) fn precondition_failed(text: impl Into<String>) -> AmqpError {
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
 }

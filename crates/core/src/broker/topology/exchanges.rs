@@ -14,10 +14,10 @@ use crate::broker::ids::NodeId;
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::broker::versions::{self, ClusterVersion};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
-use super::errors::{self, precondition_failed, without_line_breaks};
+use super::errors::{self, without_line_breaks};
 use super::internal_queues::{HISTORY_LENGTH, check_cluster_support, check_history_length, is_deduplicating};
 use super::memory::exchange_bytes;
 use super::queues::Queues;

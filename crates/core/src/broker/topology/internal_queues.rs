@@ -14,11 +14,10 @@ use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
 use crate::broker::versions;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
 
-use super::errors::precondition_failed;
 use super::exchanges::ExchangeEntry;
 use super::queues::Queues;
 use super::{QueueEntry, Row};

@@ -5,10 +5,9 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::CHECK_QUEUE;
 use crate::broker::exchange::ExchangeKind;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::Binding;
-use super::errors::precondition_failed;
 use super::{Command, ExchangeEntry, QueueEntry, Topology};
 
 /// Memory for an empty queue, with its state in the shard and its statistics.

@@ -50,7 +50,7 @@ use crate::broker::maps::Map;
 use crate::broker::policy::{Pattern, check_version};
 use crate::broker::rights::{Permission, TopicPermission};
 use crate::broker::versions::{self, ClusterVersion};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 pub use change::Change;
 pub use command::{Command, Destination};
@@ -72,7 +72,6 @@ pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSet
 
 use bindings::BindingRequest;
 use cluster_version::VersionHistory;
-use errors::precondition_failed;
 use exchanges::ExchangeDeclaration;
 use parameters::Parameters;
 use queues::{DeleteConflicts, QueueDeclaration, Queues};

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, not_found};
 
 use super::{Change, Outcome, Row};
 
@@ -16,7 +15,7 @@ impl Parameters {
     /// Sets a parameter; `None` deletes it.
     pub(super) fn put(&mut self, name: String, value: Option<String>) -> Result<Outcome, AmqpError> {
         let Some(value) = value else {
-            let missing = || AmqpError::channel(ReplyCode::NotFound, format!("no global parameter '{name}'"));
+            let missing = || not_found(format!("no global parameter '{name}'"));
             let value = self.0.remove(&name).ok_or_else(missing)?;
             return Ok(Outcome::of([Change::delete(&Row::Parameter { name, value })]));
         };

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use crate::broker::rights::{Permission, PermissionSpec, TopicPermission, VhostRights};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, not_found};
 
 use super::users::User;
 use super::{Change, Outcome, Row};
@@ -78,10 +77,7 @@ impl User {
     }
 
     fn not_found(&self, kind: &str, vhost: &str) -> AmqpError {
-        AmqpError::channel(
-            ReplyCode::NotFound,
-            format!("no {kind} for user '{}' in vhost '{vhost}'", self.name),
-        )
+        not_found(format!("no {kind} for user '{}' in vhost '{vhost}'", self.name))
     }
 
     /// Changes the user's permissions in a vhost.

@@ -7,10 +7,8 @@ use amq_protocol::types::FieldTable;
 use crate::broker::arguments::known_arguments;
 use crate::broker::ids::NodeId;
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
-use super::errors::precondition_failed;
 use super::memory::table_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
@@ -143,7 +141,8 @@ impl Vhost {
     /// Deletes a policy, without applying that yet.
     pub(super) fn clear_policy(&mut self, scope: PolicyScope, name: &str) -> Result<Outcome, AmqpError> {
         let policy = self.policies.in_scope_mut(scope).remove(name);
-        let policy = policy.ok_or_else(|| no_policy(name, &self.name))?;
+        let policy =
+            policy.ok_or_else(|| not_found(format!("no policy '{name}' in vhost '{}'", self.name)))?;
         Ok(Outcome::of([Change::delete(&row(&self.name, scope, &policy))]))
     }
 
@@ -231,10 +230,6 @@ fn check_size(policy: &Policy, existing: &RankedPolicies, vhost: &str) -> Result
         )));
     }
     Ok(())
-}
-
-fn no_policy(name: &str, vhost: &str) -> AmqpError {
-    AmqpError::channel(ReplyCode::NotFound, format!("no policy '{name}' in vhost '{vhost}'"))
 }
 
 fn row(vhost: &str, scope: PolicyScope, policy: &Policy) -> Row {

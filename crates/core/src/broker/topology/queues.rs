@@ -13,10 +13,10 @@ use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, 
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::broker::versions::{self, ClusterVersion};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
-use super::errors::{self, precondition_failed, without_line_breaks};
+use super::errors::{self, without_line_breaks};
 use super::memory::queue_bytes;
 use super::vhost::Vhost;
 use super::{Change, MigrationState, Outcome, Row};

@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::errors::precondition_failed;
 use super::{Change, Outcome, Row};
 use crate::broker::shovel::{Shovel, ShovelSpec};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
 /// Shovels by vhost and name.
 #[derive(Debug, Default)]
@@ -30,8 +28,7 @@ impl Shovels {
         spec: Option<ShovelSpec>,
         expected: Option<&ShovelSpec>,
     ) -> Result<Outcome, AmqpError> {
-        let missing =
-            || AmqpError::channel(ReplyCode::NotFound, format!("no shovel '{name}' in vhost '{vhost}'"));
+        let missing = || not_found(format!("no shovel '{name}' in vhost '{vhost}'"));
         let key = (vhost.to_owned(), name.to_owned());
         let previous = self.0.get(&key).map(Arc::as_ref);
         if expected.is_some() && previous.map(Shovel::spec) != expected {

@@ -9,10 +9,10 @@ use crate::broker::arguments::QueueType;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::maps::Map;
 use crate::broker::versions::{self, ClusterVersion};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::{Binding, BindingRequest};
-use super::errors::{precondition_failed, without_line_breaks};
+use super::errors::without_line_breaks;
 use super::exchanges::{ExchangeEntry, Exchanges};
 use super::policies::Policies;
 use super::queues::Queues;
