@@ -1,29 +1,32 @@
 //! Deduplication arguments of queues and exchanges.
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::FieldTable;
 
 use crate::broker::deduplication::{DEFAULT_HEADER, DEFAULT_SIZE, Deduplication};
 use crate::protocol::error::AmqpError;
 
 use super::validate::{CACHE_SIZE_MAX, QUEUE_ARGUMENTS};
-use super::value::number_or_digits;
+use super::value::{flag, number_or_digits, text};
 
-pub(crate) const ARGUMENTS: [&str; 4] =
+pub(crate) const DEDUPLICATION_ARGUMENTS: [&str; 4] =
     ["x-message-deduplication", "x-cache-size", "x-cache-ttl", "x-deduplication-header"];
 
 /// Checks the deduplication arguments of an exchange. A queue checks them together with its other arguments.
 ///
 /// # Errors
 /// 406 for the first invalid argument.
-pub(crate) fn check(arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
-    let mut specs = QUEUE_ARGUMENTS.iter().filter(|spec| ARGUMENTS.contains(&spec.name));
+pub(crate) fn check_deduplication(arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
+    let mut specs = QUEUE_ARGUMENTS.iter().filter(|spec| DEDUPLICATION_ARGUMENTS.contains(&spec.name));
     specs.try_for_each(|spec| spec.check.require(spec.name, arguments, object))
 }
 
-/// Reads the checked arguments of a queue. Returns `None` unless `x-message-deduplication` is true.
-pub(crate) fn read(arguments: &FieldTable) -> Option<Deduplication> {
-    let is_enabled = arguments.inner().get("x-message-deduplication") == Some(&AMQPValue::Boolean(true));
-    let settings = is_enabled.then(|| cache_settings(arguments))?;
+pub(crate) fn has_deduplication(arguments: &FieldTable) -> bool {
+    flag(arguments, "x-message-deduplication")
+}
+
+/// Reads the checked arguments of a queue.
+pub(super) fn read(arguments: &FieldTable) -> Option<Deduplication> {
+    let settings = has_deduplication(arguments).then(|| deduplication_cache(arguments))?;
     if ["x-cache-size", "x-cache-ttl"].iter().any(|name| arguments.inner().contains_key(*name)) {
         return Some(settings);
     }
@@ -33,14 +36,12 @@ pub(crate) fn read(arguments: &FieldTable) -> Option<Deduplication> {
 }
 
 /// Reads the cache settings even if `x-message-deduplication` is absent.
-pub(crate) fn cache_settings(arguments: &FieldTable) -> Deduplication {
-    let value = |name: &str| arguments.inner().get(name);
-    let header = match value("x-deduplication-header") {
-        Some(AMQPValue::LongString(name)) => name.to_string().into(),
-        _ => DEFAULT_HEADER.into(),
-    };
-    let size = value("x-cache-size").and_then(number_or_digits).and_then(|size| usize::try_from(size).ok());
-    let ttl_ms =
-        value("x-cache-ttl").and_then(number_or_digits).and_then(|ttl_ms| u64::try_from(ttl_ms).ok());
-    Deduplication { header, size: size.unwrap_or(DEFAULT_SIZE), ttl_ms, while_queued: false }
+pub(crate) fn deduplication_cache(arguments: &FieldTable) -> Deduplication {
+    let number = |name: &str| arguments.inner().get(name).and_then(number_or_digits);
+    Deduplication {
+        header: text(arguments, "x-deduplication-header").as_deref().unwrap_or(DEFAULT_HEADER).into(),
+        size: number("x-cache-size").and_then(|size| usize::try_from(size).ok()).unwrap_or(DEFAULT_SIZE),
+        ttl_ms: number("x-cache-ttl").and_then(|ttl_ms| u64::try_from(ttl_ms).ok()),
+        while_queued: false,
+    }
 }

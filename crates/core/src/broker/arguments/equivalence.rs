@@ -5,7 +5,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::validate::QUEUE_ARGUMENTS;
-use super::value::{integer, plain_text, type_name};
+use super::value::{integer, plain_text, text, type_name};
 
 /// Compares a redeclaration with an existing object.
 #[derive(Clone, Copy, Debug)]
@@ -87,12 +87,7 @@ pub fn check_equivalence(
 }
 
 fn same_type(current: &FieldTable, requested: &FieldTable) -> bool {
-    fn type_of(arguments: &FieldTable) -> &[u8] {
-        match arguments.inner().get("x-queue-type") {
-            Some(AMQPValue::LongString(name)) => name.as_bytes(),
-            _ => b"classic",
-        }
-    }
+    let type_of = |arguments| text(arguments, "x-queue-type").unwrap_or_else(|| "classic".to_owned());
     type_of(current) == type_of(requested)
 }
 

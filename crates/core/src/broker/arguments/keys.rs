@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use amq_protocol::types::FieldTable;
 
-use super::settings::{MergedArguments, text};
+use super::settings::MergedArguments;
+use super::text;
 use super::validate::invalid_argument;
 use crate::broker::batch::Message;
 use crate::protocol::error::{AmqpError, precondition_failed};

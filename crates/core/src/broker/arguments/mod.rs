@@ -12,8 +12,7 @@ mod validate;
 mod value;
 
 pub(crate) use deduplication::{
-    ARGUMENTS as DEDUPLICATION_ARGUMENTS, cache_settings as deduplication_cache,
-    check as check_deduplication, read as read_deduplication,
+    DEDUPLICATION_ARGUMENTS, check_deduplication, deduplication_cache, has_deduplication,
 };
 pub use equivalence::{Comparison, check_equivalence};
 pub(crate) use keys::PROPERTIES as KEY_PROPERTIES;
@@ -28,7 +27,7 @@ pub use stream::{FILTER_VALUE, OFFSET, StreamConsumer, StreamSettings, StreamSta
 pub(crate) use transactions::ARGUMENTS as TRANSACTION_ARGUMENTS;
 pub use transactions::{CHECK_QUEUE, TransactionSettings};
 pub(crate) use validate::{ArgumentCheck, known_arguments, newer_argument, unacceptable};
-pub(crate) use value::erlang_term;
+pub(crate) use value::{erlang_term, flag, number, string_argument, text};
 pub use value::{integer, type_name};
 
 /// Describes an object for error texts as RabbitMQ does, for example `queue 'q' in vhost '/'`.

@@ -1,16 +1,16 @@
 //! Typed settings of a queue, read from its checked arguments and its policy.
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::FieldTable;
 
 use crate::broker::deduplication::Deduplication;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::retry::{RetrySettings, RetryType};
 use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
-use super::value::{integer, type_name};
+use super::value::{flag, integer, number, string_argument, text};
 use super::{
-    KeySettings, ProducerSettings, StreamSettings, TransactionSettings, describe_object, keys,
-    read_deduplication, stream,
+    KeySettings, ProducerSettings, StreamSettings, TransactionSettings, deduplication, describe_object, keys,
+    stream,
 };
 
 /// Default `x-delivery-limit` of quorum queues.
@@ -125,6 +125,10 @@ pub enum QueueType {
 impl QueueType {
     pub const ALL: [Self; 3] = [Self::Classic, Self::Quorum, Self::Stream];
 
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|queue_type| queue_type.name() == name)
+    }
+
     /// Returns the value of `x-queue-type`.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -177,7 +181,7 @@ impl QueueSettings {
             delivery_limit: delivery_limit(&merged, queue_type),
             retry: merged.retry(),
             consumer_timeout_ms: merged.minimum("x-consumer-timeout"),
-            deduplication: read_deduplication(arguments),
+            deduplication: deduplication::read(arguments),
             id_cache_size: None,
             features: Features::read(&merged, queue_type),
             queue_type,
@@ -217,23 +221,13 @@ impl QueueSettings {
 
 fn check(arguments: &FieldTable, name: &str, vhost: &str) -> Result<(), AmqpError> {
     let queue = describe_object("queue", name, vhost);
-    check_dead_letter_exchange(arguments, &queue)?;
+    // RabbitMQ checks this argument before all others and uses a different text.
+    string_argument(arguments, "x-dead-letter-exchange", &queue)?;
     QUEUE_ARGUMENTS.iter().try_for_each(|spec| spec.check.require(spec.name, arguments, &queue))?;
     check_applicable(arguments, &queue)?;
     match queue_type(arguments) {
         QueueType::Stream => stream::check(arguments, &queue),
         QueueType::Classic | QueueType::Quorum => keys::check(arguments, &queue),
-    }
-}
-
-/// RabbitMQ checks this argument before all others and uses a different text.
-fn check_dead_letter_exchange(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError> {
-    match arguments.inner().get("x-dead-letter-exchange") {
-        None | Some(AMQPValue::LongString(_)) => Ok(()),
-        Some(other) => Err(precondition_failed(format!(
-            "invalid type '{}' for arg 'x-dead-letter-exchange' in {queue}",
-            type_name(other)
-        ))),
     }
 }
 
@@ -249,21 +243,6 @@ fn check_applicable(arguments: &FieldTable, queue: &str) -> Result<(), AmqpError
             queue_type.name()
         ))),
     }
-}
-
-pub(super) fn number(arguments: &FieldTable, name: &str) -> Option<u64> {
-    arguments.inner().get(name).and_then(integer).and_then(|number| u64::try_from(number).ok())
-}
-
-pub(super) fn text(arguments: &FieldTable, name: &str) -> Option<String> {
-    match arguments.inner().get(name)? {
-        AMQPValue::LongString(text) => Some(text.to_string()),
-        _ => None,
-    }
-}
-
-pub(super) fn flag(arguments: &FieldTable, name: &str) -> bool {
-    matches!(arguments.inner().get(name), Some(AMQPValue::Boolean(true)))
 }
 
 /// In RabbitMQ the policy takes precedence for quorum queues, the argument for classic queues.
@@ -282,11 +261,7 @@ fn overflow(merged: &MergedArguments<'_>, queue_type: QueueType) -> Overflow {
 }
 
 fn queue_type(arguments: &FieldTable) -> QueueType {
-    match text(arguments, "x-queue-type").as_deref() {
-        Some("quorum") => QueueType::Quorum,
-        Some("stream") => QueueType::Stream,
-        _ => QueueType::Classic,
-    }
+    text(arguments, "x-queue-type").and_then(|name| QueueType::from_name(&name)).unwrap_or_default()
 }
 
 /// A negative limit counts requeues without limiting them.
@@ -343,7 +318,7 @@ impl MergedArguments<'_> {
 
 #[cfg(test)]
 mod tests {
-    use amq_protocol::types::LongString;
+    use amq_protocol::types::{AMQPValue, LongString};
 
     use super::*;
     use crate::broker::arguments::RetryType;

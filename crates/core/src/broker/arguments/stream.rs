@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 
-use super::settings::{MergedArguments, flag, number, text};
+use super::settings::MergedArguments;
 use super::validate::invalid_argument;
-use super::{ArgumentCheck, erlang_term, integer, type_name, unacceptable};
+use super::{ArgumentCheck, erlang_term, flag, integer, number, text, type_name, unacceptable};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::{properties, table};
 

@@ -294,11 +294,9 @@ fn not_empty(text: &[u8]) -> Result<(), String> {
     if text.is_empty() { Err("empty_string".to_owned()) } else { Ok(()) }
 }
 
-fn queue_type(name: &[u8]) -> Result<(), String> {
-    match name {
-        b"classic" | b"quorum" | b"stream" => Ok(()),
-        other => Err(format!("\"unsupported queue type '{}'\"", String::from_utf8_lossy(other))),
-    }
+fn queue_type(name: &[u8]) -> Result<QueueType, String> {
+    let name = String::from_utf8_lossy(name);
+    QueueType::from_name(&name).ok_or_else(|| format!("\"unsupported queue type '{name}'\""))
 }
 
 fn queue_version(number: i64) -> Result<(), String> {

@@ -1,8 +1,38 @@
-//! Formats field values as RabbitMQ's error texts do, with its type names and as Erlang terms.
+//! Reads field values, and formats them as RabbitMQ's error texts do: with its type names and as Erlang terms.
 
 use std::fmt::Write as _;
 
-use amq_protocol::types::AMQPValue;
+use amq_protocol::types::{AMQPValue, FieldTable};
+
+use crate::protocol::error::{AmqpError, precondition_failed};
+
+pub(crate) fn number(table: &FieldTable, name: &str) -> Option<u64> {
+    table.inner().get(name).and_then(integer).and_then(|number| u64::try_from(number).ok())
+}
+
+pub(crate) fn text(table: &FieldTable, name: &str) -> Option<String> {
+    Some(table.inner().get(name)?.as_long_string()?.to_string())
+}
+
+pub(crate) fn flag(table: &FieldTable, name: &str) -> bool {
+    table.inner().get(name) == Some(&AMQPValue::Boolean(true))
+}
+
+/// Returns an optional argument of `object`. Fails with 406 if it is not a string.
+pub(crate) fn string_argument<'a>(
+    arguments: &'a FieldTable,
+    name: &str,
+    object: &str,
+) -> Result<Option<&'a [u8]>, AmqpError> {
+    match arguments.inner().get(name) {
+        None => Ok(None),
+        Some(AMQPValue::LongString(text)) => Ok(Some(text.as_bytes())),
+        Some(other) => Err(precondition_failed(format!(
+            "invalid type '{}' for arg '{name}' in {object}",
+            type_name(other)
+        ))),
+    }
+}
 
 /// Returns RabbitMQ's name for the type of a value.
 pub fn type_name(value: &AMQPValue) -> &'static str {

@@ -8,7 +8,7 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
-use crate::broker::arguments::{erlang_term, type_name};
+use crate::broker::arguments::{erlang_term, string_argument};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
@@ -99,8 +99,8 @@ impl ConsistentHash {
 
 impl HashInput {
     fn new(arguments: &FieldTable, object: &str) -> Result<Self, AmqpError> {
-        let header = name(arguments, HASH_HEADER, object)?;
-        let property = name(arguments, HASH_PROPERTY, object)?;
+        let header = string_argument(arguments, HASH_HEADER, object)?;
+        let property = string_argument(arguments, HASH_PROPERTY, object)?;
         match (header, property) {
             (None, None) => Ok(Self::RoutingKey),
             (Some(header), None) => Ok(Self::Header(header.into())),
@@ -157,17 +157,6 @@ fn weight(key: &str) -> Result<u32, AmqpError> {
         return Err(precondition_failed("The binding key must be greater than 0"));
     }
     Ok(digits.parse().unwrap_or(u32::MAX))
-}
-
-fn name<'a>(arguments: &'a FieldTable, argument: &str, object: &str) -> Result<Option<&'a [u8]>, AmqpError> {
-    match arguments.inner().get(argument) {
-        None => Ok(None),
-        Some(AMQPValue::LongString(name)) => Ok(Some(name.as_bytes())),
-        Some(other) => Err(precondition_failed(format!(
-            "invalid type '{}' for arg '{argument}' in {object}",
-            type_name(other)
-        ))),
-    }
 }
 
 #[cfg(test)]

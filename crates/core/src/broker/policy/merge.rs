@@ -5,7 +5,7 @@ use std::sync::Arc;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{Policy, PolicyScope};
-use crate::broker::arguments::{integer, merge_delivery_limits};
+use crate::broker::arguments::{flag, integer, merge_delivery_limits};
 
 /// The policies that apply to one queue or exchange.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +27,7 @@ impl EffectivePolicy {
     /// Whether the key `trace` is set.
     #[must_use]
     pub fn is_traced(&self) -> bool {
-        self.definition.inner().get("trace") == Some(&AMQPValue::Boolean(true))
+        flag(&self.definition, "trace")
     }
 
     /// Merges the policies. Returns `None` if there are none.

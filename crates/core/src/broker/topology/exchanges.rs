@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::FieldTable;
 
 use crate::broker::arguments::{
     Comparison, DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, deduplication_cache,
-    describe_object, type_name,
+    describe_object, string_argument, text,
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
@@ -73,7 +73,6 @@ impl ExchangeEntry {
     }
 
     pub(super) fn new(name: &str, kind: ExchangeKind, arguments: FieldTable) -> Self {
-        let alternate = alternate_exchange_in(&arguments);
         Self {
             name: name.into(),
             kind,
@@ -87,8 +86,8 @@ impl ExchangeEntry {
             deduplication: is_deduplicating(kind, &arguments)
                 .then(|| Arc::new(deduplication_cache(&arguments))),
             internal_queue: None,
+            alternate: text(&arguments, ALTERNATE).map(Arc::from),
             arguments,
-            alternate,
             effective_policy: None,
             predeclared: false,
             bindings_from: 0,
@@ -107,9 +106,8 @@ impl ExchangeEntry {
 
     /// Applies other policies. Returns whether cached routes have become invalid.
     pub(super) fn set_effective_policy(&mut self, effective_policy: Option<Arc<EffectivePolicy>>) -> bool {
-        let from_policy =
-            || effective_policy.as_ref().and_then(|policy| alternate_exchange_in(&policy.definition));
-        let alternate = alternate_exchange_in(&self.arguments).or_else(from_policy);
+        let from_policy = || effective_policy.as_ref().and_then(|policy| text(&policy.definition, ALTERNATE));
+        let alternate = text(&self.arguments, ALTERNATE).or_else(from_policy).map(Arc::from);
         let is_traced = effective_policy.as_ref().is_some_and(|policy| policy.is_traced());
         let was_traced = std::mem::replace(&mut self.is_traced, is_traced);
         self.effective_policy = effective_policy;
@@ -193,7 +191,7 @@ impl Vhost {
         if errors::is_reserved(name) {
             return Err(errors::reserved_name("exchange", name));
         }
-        check_alternate(&declaration.arguments, &object)?;
+        string_argument(&declaration.arguments, ALTERNATE, &object)?;
         let kind = if delayed {
             parse_delayed_kind(&declaration.arguments)?
         } else {
@@ -332,32 +330,12 @@ fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {
 
 /// Returns the routing type of a delayed exchange.
 fn parse_delayed_kind(arguments: &FieldTable) -> Result<ExchangeKind, AmqpError> {
-    match arguments.inner().get(DELAYED_TYPE) {
-        Some(AMQPValue::LongString(name)) if name.as_bytes() == DELAYED.as_bytes() => Err(
-            precondition_failed(format!("Invalid argument, '{DELAYED}' can't be used for '{DELAYED_TYPE}'")),
-        ),
-        Some(AMQPValue::LongString(name)) => parse_kind(&String::from_utf8_lossy(name.as_bytes())),
-        _ => Err(precondition_failed(format!(
-            "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
-        ))),
-    }
-}
-
-fn alternate_exchange_in(table: &FieldTable) -> Option<Arc<str>> {
-    match table.inner().get(ALTERNATE) {
-        Some(AMQPValue::LongString(name)) => Some(name.to_string().into()),
-        _ => None,
-    }
-}
-
-fn check_alternate(arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
-    match arguments.inner().get(ALTERNATE) {
-        None | Some(AMQPValue::LongString(_)) => Ok(()),
-        Some(other) => Err(precondition_failed(format!(
-            "invalid type '{}' for arg '{ALTERNATE}' in {object}",
-            type_name(other)
-        ))),
-    }
+    let reason = match text(arguments, DELAYED_TYPE).as_deref() {
+        Some(DELAYED) => format!("'{DELAYED}' can't be used for '{DELAYED_TYPE}'"),
+        Some(name) => return parse_kind(name),
+        None => format!("'{DELAYED_TYPE}' must be an existing exchange type"),
+    };
+    Err(precondition_failed(format!("Invalid argument, {reason}")))
 }
 
 /// The exchanges of a vhost, by name and by slot.

@@ -7,9 +7,9 @@
 
 use std::sync::Arc;
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::FieldTable;
 
-use crate::broker::arguments::{QueueSettings, erlang_term, integer};
+use crate::broker::arguments::{QueueSettings, erlang_term, has_deduplication, integer, number};
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
@@ -121,10 +121,9 @@ impl ExchangeEntry {
     }
 
     fn internal_queue_settings(&self) -> QueueSettings {
-        let length = self.arguments.inner().get(HISTORY_LENGTH);
-        let length = length.and_then(integer).and_then(|length| u64::try_from(length).ok());
+        let length = number(&self.arguments, HISTORY_LENGTH).unwrap_or(HISTORY_LENGTH_DEFAULT);
         QueueSettings {
-            max_length: self.keeps_history().then_some(length.unwrap_or(HISTORY_LENGTH_DEFAULT)),
+            max_length: self.keeps_history().then_some(length),
             max_length_bytes: self.keeps_history().then_some(HISTORY_BYTES_MAX),
             id_cache_size: self.deduplication.as_ref().map(|deduplication| deduplication.size),
             ..QueueSettings::default()
@@ -155,6 +154,5 @@ impl Queues {
 
 /// Returns whether the exchange drops duplicates. Exchanges of the type `x-message-deduplication` always do.
 pub(super) fn is_deduplicating(kind: ExchangeKind, arguments: &FieldTable) -> bool {
-    let is_enabled = arguments.inner().get("x-message-deduplication") == Some(&AMQPValue::Boolean(true));
-    is_enabled || kind == ExchangeKind::Deduplication
+    has_deduplication(arguments) || kind == ExchangeKind::Deduplication
 }

@@ -69,7 +69,7 @@ impl VhostLimits {
 
 /// Checks that a vhost can have this default queue type.
 pub(super) fn check_default_queue_type(name: &str, version: ClusterVersion) -> Result<(), AmqpError> {
-    match QueueType::ALL.iter().find(|supported| supported.name() == name) {
+    match QueueType::from_name(name) {
         None => Err(precondition_failed(format!("unsupported queue type '{name}'"))),
         Some(QueueType::Stream) => versions::require(version, versions::QUEUE_TABLES, "a stream"),
         Some(_) => Ok(()),
