@@ -1,9 +1,10 @@
 //! Delayed retry: the delay before a requeued message is delivered again (RabbitMQ: Quorum Queues, Delayed
 //! Retry).
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::AMQPValue;
 
-use super::value::integer;
+use super::settings::MergedArguments;
+use super::value::{integer, text};
 
 /// Multipliers are stored in thousandths.
 const MILLI: u64 = 1000;
@@ -57,12 +58,11 @@ pub struct RetrySchedule {
 
 impl RetryType {
     /// Returns the type for a name. `disabled` and unknown names give `None`, as in RabbitMQ.
-    #[must_use]
-    pub fn from_name(name: &[u8]) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         match name {
-            b"all" => Some(Self::All),
-            b"failed" => Some(Self::Failed),
-            b"returned" => Some(Self::Returned),
+            "all" => Some(Self::All),
+            "failed" => Some(Self::Failed),
+            "returned" => Some(Self::Returned),
             _ => None,
         }
     }
@@ -77,22 +77,16 @@ impl RetryType {
 }
 
 impl RetrySettings {
-    /// Reads checked arguments.
-    pub(super) fn from_arguments(arguments: &FieldTable) -> Self {
-        let get = |name: &str| arguments.inner().get(name);
-        let above_0 = |name: &str| {
-            get(name).and_then(integer).and_then(|n| u64::try_from(n).ok()).filter(|number| *number > 0)
-        };
-        let kind = match get("x-delayed-retry-type") {
-            Some(AMQPValue::LongString(name)) => RetryType::from_name(name.as_bytes()),
-            _ => None,
-        };
+    /// In RabbitMQ the policy takes precedence for the retry type.
+    pub(super) fn read(merged: &MergedArguments<'_>) -> Self {
+        let kind = text(merged.policy, "delayed-retry-type").or_else(|| merged.text("x-delayed-retry-type"));
+        let arguments = merged.arguments.inner();
         Self {
-            kind,
-            min_ms: above_0("x-delayed-retry-min"),
-            max_ms: above_0("x-delayed-retry-max"),
-            multiplier_milli: get("x-delayed-retry-multiplier").and_then(multiplier_milli),
-            jitter_percent: get("x-delayed-retry-jitter").and_then(jitter_percent),
+            kind: kind.as_deref().and_then(RetryType::from_name),
+            min_ms: merged.minimum("x-delayed-retry-min"),
+            max_ms: merged.minimum("x-delayed-retry-max"),
+            multiplier_milli: arguments.get("x-delayed-retry-multiplier").and_then(multiplier_milli),
+            jitter_percent: arguments.get("x-delayed-retry-jitter").and_then(jitter_percent),
         }
     }
 

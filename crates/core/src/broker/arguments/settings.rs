@@ -5,7 +5,7 @@ use amq_protocol::types::FieldTable;
 use crate::broker::deduplication::Deduplication;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
-use super::retry::{RetrySettings, RetryType};
+use super::retry::RetrySettings;
 use super::validate::{ArgumentSpec, QUEUE_ARGUMENTS};
 use super::value::{flag, integer, number, string_argument, text};
 use super::{
@@ -179,7 +179,7 @@ impl QueueSettings {
             max_priority: number(arguments, "x-max-priority").and_then(|n| u8::try_from(n).ok()),
             single_active_consumer: flag(arguments, "x-single-active-consumer"),
             delivery_limit: delivery_limit(&merged, queue_type),
-            retry: merged.retry(),
+            retry: RetrySettings::read(&merged),
             consumer_timeout_ms: merged.minimum("x-consumer-timeout"),
             deduplication: deduplication::read(arguments),
             id_cache_size: None,
@@ -297,18 +297,6 @@ impl MergedArguments<'_> {
         let (argument, policy) = self.integers(name);
         let minimum = argument.into_iter().chain(policy).min()?;
         u64::try_from(minimum).ok()
-    }
-
-    /// In RabbitMQ the policy takes precedence for the retry type.
-    fn retry(&self) -> RetrySettings {
-        let argument = RetrySettings::from_arguments(self.arguments);
-        let policy = text(self.policy, "delayed-retry-type");
-        RetrySettings {
-            kind: policy.map_or(argument.kind, |name| RetryType::from_name(name.as_bytes())),
-            min_ms: self.minimum("x-delayed-retry-min"),
-            max_ms: self.minimum("x-delayed-retry-max"),
-            ..argument
-        }
     }
 
     pub(super) fn text(&self, name: &str) -> Option<String> {
