@@ -1,5 +1,7 @@
 //! Checks that a redeclaration is equivalent to the existing object.
 
+use std::fmt::Display;
+
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::protocol::error::{AmqpError, precondition_failed};
@@ -7,66 +9,41 @@ use crate::protocol::error::{AmqpError, precondition_failed};
 use super::validate::QUEUE_ARGUMENTS;
 use super::value::{integer, plain_text, text, type_name};
 
-/// Compares a redeclaration with an existing object.
-#[derive(Clone, Copy, Debug)]
-pub struct Comparison<'a> {
-    /// Description for error texts, such as `queue 'q' in vhost '/'`; see
-    /// [`describe_object`](super::describe_object).
-    pub object: &'a str,
+/// Compares a property, such as `durable`. `object` is the result of [`describe_object`](super::describe_object).
+pub(crate) fn compare_property<T: PartialEq + Display>(
+    name: &str,
+    current: T,
+    requested: T,
+    object: &str,
+) -> Result<(), AmqpError> {
+    if current == requested {
+        return Ok(());
+    }
+    Err(inequivalent(name, object, &format!("'{requested}'"), &format!("'{current}'")))
 }
 
-impl Comparison<'_> {
-    /// Compares a boolean property, such as `durable`.
-    ///
-    /// # Errors
-    /// 406 if the values differ.
-    pub fn check_flag(&self, property: &str, current: bool, requested: bool) -> Result<(), AmqpError> {
-        if current == requested {
-            return Ok(());
+/// Compares one argument. Integers of different widths can be equal.
+pub(crate) fn compare_argument(
+    name: &str,
+    current: &FieldTable,
+    requested: &FieldTable,
+    object: &str,
+) -> Result<(), AmqpError> {
+    let (received, is) = match (current.inner().get(name), requested.inner().get(name)) {
+        (None, None) => return Ok(()),
+        (Some(current), Some(requested)) if is_equal(current, requested) => return Ok(()),
+        (Some(current), Some(requested)) => {
+            (format!("'{}'", plain_text(requested)), format!("'{}'", plain_text(current)))
         }
-        Err(self.inequivalent(property, &format!("'{requested}'"), &format!("'{current}'")))
-    }
+        (current, requested) => (describe(requested), describe(current)),
+    };
+    Err(inequivalent(name, object, &received, &is))
+}
 
-    /// Compares a text property, such as the type of an exchange.
-    ///
-    /// # Errors
-    /// 406 if the values differ.
-    pub fn check_text(&self, property: &str, current: &str, requested: &str) -> Result<(), AmqpError> {
-        if current == requested {
-            return Ok(());
-        }
-        Err(self.inequivalent(property, &format!("'{requested}'"), &format!("'{current}'")))
-    }
-
-    /// Compares one argument. Integers of different widths can be equal.
-    ///
-    /// # Errors
-    /// 406 if the values differ.
-    pub fn check_argument(
-        &self,
-        name: &str,
-        current: &FieldTable,
-        requested: &FieldTable,
-    ) -> Result<(), AmqpError> {
-        let (current, requested) = (current.inner().get(name), requested.inner().get(name));
-        let (received, is) = match (current, requested) {
-            (None, None) => return Ok(()),
-            (Some(current), Some(requested)) if is_equal(current, requested) => return Ok(()),
-            (Some(current), Some(requested)) => {
-                (format!("'{}'", plain_text(requested)), format!("'{}'", plain_text(current)))
-            }
-            (current, requested) => (describe(requested), describe(current)),
-        };
-        Err(self.inequivalent(name, &received, &is))
-    }
-
-    fn inequivalent(&self, name: &str, received: &str, current: &str) -> AmqpError {
-        let text = format!(
-            "inequivalent arg '{name}' for {}: received {received} but current is {current}",
-            self.object
-        );
-        precondition_failed(text)
-    }
+fn inequivalent(name: &str, object: &str, received: &str, current: &str) -> AmqpError {
+    precondition_failed(format!(
+        "inequivalent arg '{name}' for {object}: received {received} but current is {current}"
+    ))
 }
 
 /// Compares the known arguments of a redeclared queue. Unknown arguments are ignored, and the queue type
@@ -74,21 +51,16 @@ impl Comparison<'_> {
 ///
 /// # Errors
 /// 406 "inequivalent arg" for the first argument that differs.
-pub fn check_equivalence(
+pub(crate) fn check_equivalence(
     current: &FieldTable,
     requested: &FieldTable,
     object: &str,
 ) -> Result<(), AmqpError> {
-    let comparison = Comparison { object };
+    let type_of = |arguments| text(arguments, "x-queue-type").unwrap_or_else(|| "classic".to_owned());
     QUEUE_ARGUMENTS
         .iter()
-        .filter(|spec| spec.name != "x-queue-type" || !same_type(current, requested))
-        .try_for_each(|spec| comparison.check_argument(spec.name, current, requested))
-}
-
-fn same_type(current: &FieldTable, requested: &FieldTable) -> bool {
-    let type_of = |arguments| text(arguments, "x-queue-type").unwrap_or_else(|| "classic".to_owned());
-    type_of(current) == type_of(requested)
+        .filter(|spec| spec.name != "x-queue-type" || type_of(current) != type_of(requested))
+        .try_for_each(|spec| compare_argument(spec.name, current, requested, object))
 }
 
 fn is_equal(current: &AMQPValue, requested: &AMQPValue) -> bool {

@@ -14,7 +14,7 @@ mod value;
 pub(crate) use deduplication::{
     DEDUPLICATION_ARGUMENTS, check_deduplication, deduplication_cache, has_deduplication,
 };
-pub use equivalence::{Comparison, check_equivalence};
+pub(crate) use equivalence::{check_equivalence, compare_argument, compare_property};
 pub(crate) use keys::PROPERTIES as KEY_PROPERTIES;
 pub use keys::{KeySettings, MessageKey};
 pub use producers::ProducerSettings;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use crate::broker::arguments::{
-    Comparison, DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, deduplication_cache,
-    describe_object, string_argument, text,
+    DEDUPLICATION_ARGUMENTS, TRANSACTION_ARGUMENTS, check_deduplication, compare_argument, compare_property,
+    deduplication_cache, describe_object, string_argument, text,
 };
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
@@ -307,20 +307,20 @@ fn check_equivalence(
     declaration: &ExchangeDeclaration,
     object: &str,
 ) -> Result<(), AmqpError> {
-    let comparison = Comparison { object };
-    comparison.check_text("type", current.type_name(), &declaration.kind)?;
-    comparison.check_flag("durable", current.durable, declaration.durable)?;
-    comparison.check_flag("auto_delete", current.auto_delete, declaration.auto_delete)?;
-    comparison.check_flag("internal", current.internal, declaration.internal)?;
-    comparison.check_argument(ALTERNATE, &current.arguments, &declaration.arguments)?;
+    compare_property("type", current.type_name(), declaration.kind.as_str(), object)?;
+    compare_property("durable", current.durable, declaration.durable, object)?;
+    compare_property("auto_delete", current.auto_delete, declaration.auto_delete, object)?;
+    compare_property("internal", current.internal, declaration.internal, object)?;
+    let compare = |name: &str| compare_argument(name, &current.arguments, &declaration.arguments, object);
+    compare(ALTERNATE)?;
     if current.delay_queue.is_some() && declaration.arguments.contains_key(DELAYED_TYPE) {
-        comparison.check_argument(DELAYED_TYPE, &current.arguments, &declaration.arguments)?;
+        compare(DELAYED_TYPE)?;
     }
-    let compared = DEDUPLICATION_ARGUMENTS.iter().chain(current.keeps_history().then_some(&HISTORY_LENGTH));
-    compared
-        .copied()
-        .chain(TRANSACTION_ARGUMENTS.map(|(name, _)| name))
-        .try_for_each(|name| comparison.check_argument(name, &current.arguments, &declaration.arguments))
+    DEDUPLICATION_ARGUMENTS.into_iter().try_for_each(compare)?;
+    if current.keeps_history() {
+        compare(HISTORY_LENGTH)?;
+    }
+    TRANSACTION_ARGUMENTS.into_iter().try_for_each(|(name, _)| compare(name))
 }
 
 fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::{
-    Comparison, QueueSettings, QueueType, check_equivalence, describe_object, known_arguments,
+    QueueSettings, QueueType, check_equivalence, compare_property, describe_object, known_arguments,
 };
 use crate::broker::exchange::Hop;
 use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue};
@@ -132,9 +132,8 @@ impl QueueEntry {
             return Err(errors::queue_is_locked(&self.name, &self.vhost));
         }
         let object = describe_object("queue", &self.name, &self.vhost);
-        let comparison = Comparison { object: &object };
-        comparison.check_flag("durable", self.durable, declaration.is_durable())?;
-        comparison.check_flag("auto_delete", self.auto_delete, declaration.auto_delete)?;
+        compare_property("durable", self.durable, declaration.is_durable(), &object)?;
+        compare_property("auto_delete", self.auto_delete, declaration.auto_delete, &object)?;
         let [current, requested] =
             [&self.arguments, &declaration.arguments].map(|arguments| known_arguments(arguments, version));
         check_equivalence(&current, &requested, &object)
