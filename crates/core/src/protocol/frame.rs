@@ -1,8 +1,6 @@
 //! Frames: type, channel, size, payload and end octet (AMQP 0-9-1, section 2.3.5), and errors for malformed
 //! ones.
 
-use std::fmt::Write as _;
-
 use super::error::{AmqpError, MethodId};
 use super::reply_code::ReplyCode;
 
@@ -91,14 +89,13 @@ fn erlang_binary(octets: &[u8]) -> String {
     format!("<<\"{}\">>", String::from_utf8_lossy(octets))
 }
 
-fn numbers(octets: &[u8]) -> String {
-    let mut text = String::from("<<");
-    for (n, octet) in octets.iter().enumerate() {
-        let comma = if n == 0 { "" } else { "," };
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{comma}{octet}");
-    }
-    text + ">>"
+/// Formats octets as an Erlang binary of numbers, such as `<<1,2>>`.
+pub(crate) fn numbers(octets: &[u8]) -> String {
+    format!("<<{}>>", comma_separated(octets.iter().map(u8::to_string)))
+}
+
+pub(crate) fn comma_separated(terms: impl Iterator<Item = String>) -> String {
+    terms.reduce(|list, term| list + "," + &term).unwrap_or_default()
 }
 
 #[cfg(test)]

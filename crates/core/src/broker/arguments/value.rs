@@ -1,10 +1,9 @@
 //! Reads field values, and formats them as RabbitMQ's error texts do: with its type names and as Erlang terms.
 
-use std::fmt::Write as _;
-
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::frame::{comma_separated, numbers};
 
 pub(crate) fn number(table: &FieldTable, name: &str) -> Option<u64> {
     table.inner().get(name).and_then(integer).and_then(|number| u64::try_from(number).ok())
@@ -92,66 +91,41 @@ pub(crate) fn plain_text(value: &AMQPValue) -> String {
 /// Formats a value as an Erlang term, such as `<<"text">>`, `5` or `[{longstr,<<"a">>}]`. Deeply nested
 /// tables and arrays are shown as `...`.
 pub(crate) fn erlang_term(value: &AMQPValue) -> String {
-    let mut out = String::new();
-    put_term(&mut out, value, 4);
-    out
+    term(value, 4)
 }
 
-fn put_term(out: &mut String, value: &AMQPValue, depth: usize) {
+fn term(value: &AMQPValue, depth: usize) -> String {
+    let typed = |item: &AMQPValue| format!("{},{}", type_name(item), term(item, depth - 1));
     match value {
-        AMQPValue::LongString(text) => put_binary(out, text.as_bytes()),
-        AMQPValue::ShortString(text) => put_binary(out, text.as_str().as_bytes()),
-        AMQPValue::ByteArray(bytes) => put_binary(out, bytes.as_slice()),
-        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) if depth == 0 => out.push_str("..."),
-        AMQPValue::FieldArray(items) => put_list(out, items.as_slice().iter(), |out, item| {
-            let _ = write!(out, "{{{},", type_name(item));
-            put_term(out, item, depth - 1);
-            out.push('}');
-        }),
-        AMQPValue::FieldTable(table) => put_list(out, table.inner().iter(), |out, (name, item)| {
-            out.push('{');
-            put_binary(out, name.as_str().as_bytes());
-            let _ = write!(out, ",{},", type_name(item));
-            put_term(out, item, depth - 1);
-            out.push('}');
-        }),
-        scalar => put_scalar(out, scalar),
-    }
-}
-
-fn put_list<T>(out: &mut String, items: impl Iterator<Item = T>, put: impl Fn(&mut String, T)) {
-    out.push('[');
-    for (index, item) in items.enumerate() {
-        if index > 0 {
-            out.push(',');
+        AMQPValue::LongString(text) => binary(text.as_bytes()),
+        AMQPValue::ShortString(text) => binary(text.as_str().as_bytes()),
+        AMQPValue::ByteArray(bytes) => binary(bytes.as_slice()),
+        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) if depth == 0 => "...".to_owned(),
+        AMQPValue::FieldArray(items) => {
+            let items = items.as_slice().iter().map(|item| format!("{{{}}}", typed(item)));
+            format!("[{}]", comma_separated(items))
         }
-        put(out, item);
+        AMQPValue::FieldTable(table) => {
+            let fields = table
+                .inner()
+                .iter()
+                .map(|(name, item)| format!("{{{},{}}}", binary(name.as_str().as_bytes()), typed(item)));
+            format!("[{}]", comma_separated(fields))
+        }
+        AMQPValue::Boolean(flag) => flag.to_string(),
+        AMQPValue::Float(number) => format!("{number:?}"),
+        AMQPValue::Double(number) => format!("{number:?}"),
+        AMQPValue::DecimalValue(number) => format!("{{{},{}}}", number.scale, number.value),
+        AMQPValue::Timestamp(time) => time.to_string(),
+        AMQPValue::Void => "undefined".to_owned(),
+        other => integer(other).unwrap_or_default().to_string(),
     }
-    out.push(']');
 }
 
-fn put_scalar(out: &mut String, value: &AMQPValue) {
-    let _ = match value {
-        AMQPValue::Boolean(flag) => write!(out, "{flag}"),
-        AMQPValue::Float(number) => write!(out, "{number:?}"),
-        AMQPValue::Double(number) => write!(out, "{number:?}"),
-        AMQPValue::DecimalValue(number) => write!(out, "{{{},{}}}", number.scale, number.value),
-        AMQPValue::Timestamp(time) => write!(out, "{time}"),
-        AMQPValue::Void => out.write_str("undefined"),
-        other => write!(out, "{}", integer(other).unwrap_or_default()),
-    };
-}
-
-fn put_binary(out: &mut String, bytes: &[u8]) {
+fn binary(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
-        Ok("") => out.push_str("<<>>"),
-        Ok(text) => {
-            let _ = write!(out, "<<\"{text}\">>");
-        }
-        Err(_) => {
-            let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
-            let _ = write!(out, "<<{}>>", numbers.join(","));
-        }
+        Ok("") | Err(_) => numbers(bytes),
+        Ok(text) => format!("<<\"{text}\">>"),
     }
 }
 

@@ -1,8 +1,6 @@
 //! The keys of policy definitions, their valid values and RabbitMQ's error texts (rabbit_policies,
 //! rabbit_quorum_queue).
 
-use std::fmt::Write as _;
-
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{ApplyTo, Pattern, PolicyScope};
@@ -11,6 +9,7 @@ use crate::broker::arguments::{
 };
 use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
 use crate::protocol::error::AmqpError;
+use crate::protocol::frame::comma_separated;
 
 /// Maximum segment size of a stream.
 const STREAM_SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
@@ -298,12 +297,7 @@ fn check_retries(definition: &FieldTable) -> Result<(), String> {
 /// Formats a value that was given as JSON as an Erlang term. Lists from JSON have no item types.
 fn json_term(value: &AMQPValue) -> String {
     let AMQPValue::FieldArray(items) = value else { return erlang_term(value) };
-    let mut out = "[".to_owned();
-    for (at, item) in items.as_slice().iter().enumerate() {
-        let _ = write!(out, "{}{}", if at == 0 { "" } else { "," }, erlang_term(item));
-    }
-    out.push(']');
-    out
+    format!("[{}]", comma_separated(items.as_slice().iter().map(erlang_term)))
 }
 
 #[cfg(test)]
