@@ -3,7 +3,11 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 
+use self::ValueCheck::{
+    Any, AtLeast, Between, Bool, Identifier, Integer, MaxAge, NotEmpty, OneOf, Regex, Text,
+};
 use super::{ApplyTo, Pattern, PolicyScope};
+use crate::broker::arguments::QueueType::{Classic, Quorum};
 use crate::broker::arguments::{
     KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms, erlang_term, integer,
 };
@@ -21,20 +25,10 @@ struct PolicyKey {
     reason: &'static str,
     /// Also allowed in operator policies.
     operator: bool,
-    /// A policy with this key does not apply to queues of this type.
-    unsupported_by: Option<UnsupportedBy>,
+    /// A policy with this key does not apply to queues of these types. For streams see [`STREAM_KEYS`].
+    unsupported_by: &'static [QueueType],
     /// Nodes with an older cluster version refuse the key.
     since: ClusterVersion,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum UnsupportedBy {
-    Classic,
-    /// Classic queues, unless the policy applies to classic queues only. RabbitMQ's classic queues do not
-    /// support the key, ours do.
-    ClassicUnlessTargeted,
-    Quorum,
-    Both,
 }
 
 #[derive(Clone, Copy)]
@@ -49,106 +43,80 @@ enum ValueCheck {
     MaxAge,
     Identifier,
     Bool,
-    Pattern,
+    Regex,
 }
 
 const EXCHANGE_NAME: &str = "is not a valid alternate exchange name";
 const MEMORY: &str = "is not a valid maximum memory in bytes";
-const LOCATORS: ValueCheck =
-    ValueCheck::OneOf(&["client-local", "balanced", "random", "least-leaders", "min-masters"]);
+const LOCATORS: ValueCheck = OneOf(&["client-local", "balanced", "random", "least-leaders", "min-masters"]);
 
 const POLICY_KEYS: &[PolicyKey] = &[
-    key("alternate-exchange", ValueCheck::Text, EXCHANGE_NAME),
-    key(
-        "consumer-disconnected-timeout",
-        ValueCheck::AtLeast(0),
-        "is not a valid consumer disconnected timeout",
-    ),
-    key("consumer-timeout", ValueCheck::AtLeast(0), "is not a valid consumer timeout"),
-    key("dead-letter-exchange", ValueCheck::Text, "is not a valid dead letter exchange name"),
-    key("dead-letter-routing-key", ValueCheck::Text, "is not a valid dead letter routing key"),
+    key("alternate-exchange", Text, EXCHANGE_NAME),
+    key("consumer-disconnected-timeout", AtLeast(0), "is not a valid consumer disconnected timeout"),
+    key("consumer-timeout", AtLeast(0), "is not a valid consumer timeout"),
+    key("dead-letter-exchange", Text, "is not a valid dead letter exchange name"),
+    key("dead-letter-routing-key", Text, "is not a valid dead letter routing key"),
     key(
         "dead-letter-strategy",
-        ValueCheck::OneOf(&["at-most-once", "at-least-once"]),
+        OneOf(&["at-most-once", "at-least-once"]),
         "is not a valid dead letter strategy",
     )
-    .unsupported_by(UnsupportedBy::Classic),
-    operator_key("delayed-retry-max", ValueCheck::AtLeast(1), DELAY_MAX),
-    operator_key("delayed-retry-min", ValueCheck::AtLeast(1), DELAY_MIN),
-    operator_key(
-        "delayed-retry-type",
-        ValueCheck::OneOf(&["all", "failed", "returned", "disabled"]),
-        DELAY_TYPE,
-    ),
-    operator_key("delivery-limit", ValueCheck::Integer, "is not a valid delivery limit")
-        .unsupported_by(UnsupportedBy::ClassicUnlessTargeted),
-    operator_key("expires", ValueCheck::AtLeast(1), "is not a valid queue expiry"),
-    key("federation-upstream", ValueCheck::Text, "is not a valid federation upstream name"),
-    key(
-        "federation-upstream-pattern",
-        ValueCheck::Pattern,
-        "is not a valid federation upstream pattern name",
-    ),
-    key("federation-upstream-set", ValueCheck::Text, "is not a valid federation upstream set name"),
-    operator_key("ha-mode", ValueCheck::OneOf(&["all", "exactly", "nodes"]), "is not a valid ha-mode value")
-        .unsupported_by(UnsupportedBy::Quorum),
-    operator_key("ha-params", ValueCheck::Any, "").unsupported_by(UnsupportedBy::Quorum),
-    operator_key("ha-promote-on-failure", ValueCheck::Any, "").unsupported_by(UnsupportedBy::Quorum),
-    operator_key("ha-promote-on-shutdown", ValueCheck::Any, "").unsupported_by(UnsupportedBy::Quorum),
-    operator_key("ha-sync-batch-size", ValueCheck::Any, "").unsupported_by(UnsupportedBy::Quorum),
-    operator_key("ha-sync-mode", ValueCheck::Any, "").unsupported_by(UnsupportedBy::Quorum),
-    key("initial-cluster-size", ValueCheck::AtLeast(0), "is not a valid cluster size")
-        .unsupported_by(UnsupportedBy::Both),
-    key("max-age", ValueCheck::MaxAge, "is not a valid max age").unsupported_by(UnsupportedBy::Both),
-    operator_key("max-in-memory-bytes", ValueCheck::AtLeast(0), MEMORY)
-        .unsupported_by(UnsupportedBy::Classic),
-    operator_key("max-in-memory-length", ValueCheck::AtLeast(0), MEMORY)
-        .unsupported_by(UnsupportedBy::Classic),
-    operator_key("max-length", ValueCheck::AtLeast(0), "is not a valid maximum length"),
-    operator_key("max-length-bytes", ValueCheck::AtLeast(0), "is not a valid maximum length in bytes"),
-    key("max-producers", ValueCheck::Between(1, PRODUCERS_MAX), "is not a valid number of producers")
+    .unsupported_by(&[Classic]),
+    operator_key("delayed-retry-max", AtLeast(1), DELAY_MAX),
+    operator_key("delayed-retry-min", AtLeast(1), DELAY_MIN),
+    operator_key("delayed-retry-type", OneOf(&["all", "failed", "returned", "disabled"]), DELAY_TYPE),
+    operator_key("delivery-limit", Integer, "is not a valid delivery limit").unsupported_by(&[Classic]),
+    operator_key("expires", AtLeast(1), "is not a valid queue expiry"),
+    key("federation-upstream", Text, "is not a valid federation upstream name"),
+    key("federation-upstream-pattern", Regex, "is not a valid federation upstream pattern name"),
+    key("federation-upstream-set", Text, "is not a valid federation upstream set name"),
+    operator_key("ha-mode", OneOf(&["all", "exactly", "nodes"]), "is not a valid ha-mode value")
+        .unsupported_by(&[Quorum]),
+    operator_key("ha-params", Any, "").unsupported_by(&[Quorum]),
+    operator_key("ha-promote-on-failure", Any, "").unsupported_by(&[Quorum]),
+    operator_key("ha-promote-on-shutdown", Any, "").unsupported_by(&[Quorum]),
+    operator_key("ha-sync-batch-size", Any, "").unsupported_by(&[Quorum]),
+    operator_key("ha-sync-mode", Any, "").unsupported_by(&[Quorum]),
+    key("initial-cluster-size", AtLeast(0), "is not a valid cluster size").unsupported_by(&[Classic, Quorum]),
+    key("max-age", MaxAge, "is not a valid max age").unsupported_by(&[Classic, Quorum]),
+    operator_key("max-in-memory-bytes", AtLeast(0), MEMORY).unsupported_by(&[Classic]),
+    operator_key("max-in-memory-length", AtLeast(0), MEMORY).unsupported_by(&[Classic]),
+    operator_key("max-length", AtLeast(0), "is not a valid maximum length"),
+    operator_key("max-length-bytes", AtLeast(0), "is not a valid maximum length in bytes"),
+    key("max-producers", Between(1, PRODUCERS_MAX), "is not a valid number of producers").since(QUEUE_TABLES),
+    operator_key("member-placement-tag", NotEmpty, PLACEMENT_TAG),
+    key("message-group-header", Identifier, "is not a valid header name").since(QUEUE_TABLES),
+    key("message-group-max-unacked", Between(1, 65_535), "is not a valid number of messages")
         .since(QUEUE_TABLES),
-    operator_key("member-placement-tag", ValueCheck::NotEmpty, PLACEMENT_TAG),
-    key("message-group-header", ValueCheck::Identifier, "is not a valid header name").since(QUEUE_TABLES),
-    key("message-group-max-unacked", ValueCheck::Between(1, 65_535), "is not a valid number of messages")
-        .since(QUEUE_TABLES),
-    key("message-group-property", ValueCheck::OneOf(KEY_PROPERTIES), "is not a valid property")
-        .since(QUEUE_TABLES),
-    operator_key("message-ttl", ValueCheck::AtLeast(0), "is not a valid message TTL"),
+    key("message-group-property", OneOf(KEY_PROPERTIES), "is not a valid property").since(QUEUE_TABLES),
+    operator_key("message-ttl", AtLeast(0), "is not a valid message TTL"),
     operator_key(
         "overflow",
-        ValueCheck::OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"]),
+        OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"]),
         "is not a valid overflow value",
     ),
-    key("producer-sequences", ValueCheck::OneOf(PRODUCER_MODES), "is not a valid producer-sequences value")
+    key("producer-sequences", OneOf(PRODUCER_MODES), "is not a valid producer-sequences value")
         .since(QUEUE_TABLES),
     key("queue-leader-locator", LOCATORS, "is not a valid queue leader locator value"),
-    operator_key("queue-master-locator", LOCATORS, "is not a valid master locator")
-        .unsupported_by(UnsupportedBy::Quorum),
-    key("queue-mode", ValueCheck::OneOf(&["default", "lazy"]), "is not a valid queue-mode value")
-        .unsupported_by(UnsupportedBy::Quorum),
-    operator_key("queue-version", ValueCheck::Between(1, 2), "is not a valid queue-version value"),
-    key("routing-key", ValueCheck::Text, "is not a valid routing key"),
-    key("shards-per-node", ValueCheck::AtLeast(0), "is not a valid number of shards"),
-    key("stream-filter-size-bytes", ValueCheck::Between(16, 255), FILTER_SIZE),
-    key(
-        "stream-max-segment-size-bytes",
-        ValueCheck::Between(0, STREAM_SEGMENT_BYTES_MAX),
-        "is not a valid segment size",
-    )
-    .unsupported_by(UnsupportedBy::Both),
-    operator_key("target-group-size", ValueCheck::AtLeast(1), "is not a valid qq target count value")
-        .unsupported_by(UnsupportedBy::Classic),
-    key("tenant-header", ValueCheck::Identifier, "is not a valid header name").since(QUEUE_TABLES),
-    key("tenant-max-unacked", ValueCheck::Between(0, 65_535), "is not a valid number of messages")
-        .since(QUEUE_TABLES),
-    key("tenant-property", ValueCheck::OneOf(KEY_PROPERTIES), "is not a valid property").since(QUEUE_TABLES),
-    key("trace", ValueCheck::Bool, "is not a valid boolean").since(QUEUE_TABLES),
-    key("transaction-check-interval", ValueCheck::AtLeast(1), "is not a valid interval").since(QUEUE_TABLES),
-    key("transaction-check-max", ValueCheck::Between(1, 1000), "is not a valid number of checks")
-        .since(QUEUE_TABLES),
-    key("transaction-check-queue", ValueCheck::Identifier, "is not a valid queue name").since(QUEUE_TABLES),
-    key("transaction-timeout", ValueCheck::AtLeast(1), "is not a valid timeout").since(QUEUE_TABLES),
+    operator_key("queue-master-locator", LOCATORS, "is not a valid master locator").unsupported_by(&[Quorum]),
+    key("queue-mode", OneOf(&["default", "lazy"]), "is not a valid queue-mode value")
+        .unsupported_by(&[Quorum]),
+    operator_key("queue-version", Between(1, 2), "is not a valid queue-version value"),
+    key("routing-key", Text, "is not a valid routing key"),
+    key("shards-per-node", AtLeast(0), "is not a valid number of shards"),
+    key("stream-filter-size-bytes", Between(16, 255), FILTER_SIZE),
+    key("stream-max-segment-size-bytes", Between(0, STREAM_SEGMENT_BYTES_MAX), "is not a valid segment size")
+        .unsupported_by(&[Classic, Quorum]),
+    operator_key("target-group-size", AtLeast(1), "is not a valid qq target count value")
+        .unsupported_by(&[Classic]),
+    key("tenant-header", Identifier, "is not a valid header name").since(QUEUE_TABLES),
+    key("tenant-max-unacked", Between(0, 65_535), "is not a valid number of messages").since(QUEUE_TABLES),
+    key("tenant-property", OneOf(KEY_PROPERTIES), "is not a valid property").since(QUEUE_TABLES),
+    key("trace", Bool, "is not a valid boolean").since(QUEUE_TABLES),
+    key("transaction-check-interval", AtLeast(1), "is not a valid interval").since(QUEUE_TABLES),
+    key("transaction-check-max", Between(1, 1000), "is not a valid number of checks").since(QUEUE_TABLES),
+    key("transaction-check-queue", Identifier, "is not a valid queue name").since(QUEUE_TABLES),
+    key("transaction-timeout", AtLeast(1), "is not a valid timeout").since(QUEUE_TABLES),
 ];
 
 /// A policy with another key does not apply to streams.
@@ -172,12 +140,12 @@ const PLACEMENT_TAG: &str = "is not a valid member-placement-tag value. Must be 
 const FILTER_SIZE: &str = "is not a valid filter size. Valid range is 16-255";
 
 const fn key(name: &'static str, check: ValueCheck, reason: &'static str) -> PolicyKey {
-    PolicyKey { name, check, reason, operator: false, unsupported_by: None, since: versions::FIRST }
+    PolicyKey { name, check, reason, operator: false, unsupported_by: &[], since: versions::FIRST }
 }
 
 /// Defines a key that is also allowed in operator policies.
 const fn operator_key(name: &'static str, check: ValueCheck, reason: &'static str) -> PolicyKey {
-    PolicyKey { name, check, reason, operator: true, unsupported_by: None, since: versions::FIRST }
+    PolicyKey { name, check, reason, operator: true, unsupported_by: &[], since: versions::FIRST }
 }
 
 impl PolicyKey {
@@ -185,8 +153,8 @@ impl PolicyKey {
         Self { since, ..self }
     }
 
-    const fn unsupported_by(self, unsupported_by: UnsupportedBy) -> Self {
-        Self { unsupported_by: Some(unsupported_by), ..self }
+    const fn unsupported_by(self, unsupported_by: &'static [QueueType]) -> Self {
+        Self { unsupported_by, ..self }
     }
 }
 
@@ -204,7 +172,7 @@ impl ValueCheck {
             Self::Identifier => text(value).is_some_and(|text| (1..=255).contains(&text.len())),
             Self::Bool => matches!(value, AMQPValue::Boolean(_)),
             // The value is never matched, so a large one is not compiled to validate it.
-            Self::Pattern => text(value).is_some_and(|text| {
+            Self::Regex => text(value).is_some_and(|text| {
                 Pattern::check_size(text).is_err() || Pattern::new(text.to_owned()).is_ok()
             }),
         }
@@ -223,15 +191,11 @@ pub(super) fn is_unsupported(name: &str, queue_type: QueueType, apply_to: ApplyT
     if queue_type == QueueType::Stream {
         return !STREAM_KEYS.contains(&name);
     }
-    let Some(unsupported_by) = find(name).and_then(|key| key.unsupported_by) else { return false };
-    match unsupported_by {
-        UnsupportedBy::Classic => queue_type == QueueType::Classic,
-        UnsupportedBy::ClassicUnlessTargeted => {
-            queue_type == QueueType::Classic && apply_to != ApplyTo::ClassicQueues
-        }
-        UnsupportedBy::Quorum => queue_type == QueueType::Quorum,
-        UnsupportedBy::Both => true,
+    // RabbitMQ's classic queues have no delivery limit. Ours use it if the policy is meant only for them.
+    if name == "delivery-limit" && apply_to == ApplyTo::ClassicQueues {
+        return false;
     }
+    find(name).is_some_and(|key| key.unsupported_by.contains(&queue_type))
 }
 
 /// Checks that all nodes of a cluster with this version know the keys of a definition.
