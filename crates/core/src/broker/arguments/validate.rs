@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::{AMQPValue, FieldTable, LongString};
 
 use super::retry::{jitter_percent, multiplier_milli};
 use super::value::{integer, number_or_digits, type_name};
@@ -35,10 +35,10 @@ pub(crate) enum ArgumentCheck {
     Any,
     Integer,
     NotNegative,
+    /// From 1 to [`EXPIRY_MAX_MS`].
     Positive,
+    /// From 0 to [`EXPIRY_MAX_MS`].
     TimeToLive,
-    Expiry,
-    Priority,
     /// A number above 1, also with a fraction.
     Multiplier,
     Percent,
@@ -70,7 +70,7 @@ pub(crate) enum ArgumentCheck {
 
 /// In the order in which RabbitMQ checks and compares them.
 pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
-    both("x-expires", ArgumentCheck::Expiry),
+    both("x-expires", ArgumentCheck::Positive),
     both("x-message-ttl", ArgumentCheck::TimeToLive),
     both("x-dead-letter-exchange", ArgumentCheck::Name),
     both("x-dead-letter-routing-key", ArgumentCheck::DeadLetterRoutingKey),
@@ -82,7 +82,7 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     all("x-max-length-bytes", ArgumentCheck::NotNegative),
     quorum_only("x-max-in-memory-length", ArgumentCheck::NotNegative),
     quorum_only("x-max-in-memory-bytes", ArgumentCheck::NotNegative),
-    classic_only("x-max-priority", ArgumentCheck::Priority),
+    classic_only("x-max-priority", ArgumentCheck::Between(0, 255)),
     both(
         "x-overflow",
         ArgumentCheck::OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow"),
@@ -202,9 +202,8 @@ impl ArgumentCheck {
             }
             Self::Integer => number(value).err(),
             Self::NotNegative => number(value).and_then(not_negative).err(),
-            Self::Positive | Self::Expiry => number(value).and_then(not_zero).and_then(expiry).err(),
+            Self::Positive => number(value).and_then(not_zero).and_then(expiry).err(),
             Self::TimeToLive => number(value).and_then(expiry).err(),
-            Self::Priority => number(value).and_then(|number| between(number, 0, 255)).err(),
             Self::Multiplier => multiplier_milli(value)
                 .is_none()
                 .then(|| "\"expected a number above 1, up to 1000000\"".to_owned()),
@@ -213,16 +212,9 @@ impl ArgumentCheck {
             }
             Self::Text => text(value).err(),
             Self::Name => name(value).err(),
-            Self::Bool => {
-                matches!(value, AMQPValue::Boolean(_)).then_some(()).ok_or_else(|| unacceptable(value)).err()
-            }
+            Self::Bool => value.as_bool().is_none().then(|| unacceptable(value)),
             Self::DeadLetterRoutingKey => name(value).and_then(|_| has_dead_letter_exchange(arguments)).err(),
-            Self::OneOf(words, reason) => match text(value) {
-                Ok(word) => {
-                    (!words.iter().any(|allowed| allowed.as_bytes() == word)).then(|| reason.to_owned())
-                }
-                Err(reason) => Some(reason),
-            },
+            Self::OneOf(words, reason) => text(value).and_then(|word| one_of(word, words, reason)).err(),
             Self::QueueType => text(value).and_then(queue_type).err(),
             Self::QueueVersion => number(value).and_then(queue_version).err(),
             Self::Tag => text(value).and_then(not_empty).err(),
@@ -261,10 +253,7 @@ fn expiry(number: i64) -> Result<i64, String> {
 }
 
 fn text(value: &AMQPValue) -> Result<&[u8], String> {
-    match value {
-        AMQPValue::LongString(text) => Ok(text.as_bytes()),
-        other => Err(unacceptable(other)),
-    }
+    value.as_long_string().map(LongString::as_bytes).ok_or_else(|| unacceptable(value))
 }
 
 /// Reads a string that fits into an AMQP short string.
@@ -288,6 +277,10 @@ fn has_dead_letter_exchange(arguments: &FieldTable) -> Result<(), String> {
     } else {
         Err("routing_key_but_no_dlx_defined".to_owned())
     }
+}
+
+fn one_of(word: &[u8], words: &[&str], reason: &str) -> Result<(), String> {
+    if words.iter().any(|allowed| allowed.as_bytes() == word) { Ok(()) } else { Err(reason.to_owned()) }
 }
 
 fn not_empty(text: &[u8]) -> Result<(), String> {
