@@ -93,7 +93,7 @@ impl ConsistentHash {
     }
 
     pub(crate) fn hop_sets(&self) -> impl Iterator<Item = &HopSet> {
-        self.destinations.iter().map(|destination| &destination.hops)
+        self.destinations.hop_sets()
     }
 }
 

@@ -1,12 +1,12 @@
 //! Destinations of exchanges that choose one of them for each message.
 
-use super::hash::{hash, mix};
+use super::hash::{SplitMix64, hash, mix, pick_index};
 use super::{BindingRef, Hop, HopSet};
 
 /// Unique destinations, sorted by name. The order depends neither on the order of declarations nor on IDs,
 /// which can change with a restart.
 #[derive(Debug, Default)]
-pub(super) struct Destinations {
+pub(crate) struct Destinations {
     entries: Vec<WeightedDestination>,
 }
 
@@ -27,8 +27,22 @@ impl Destinations {
         self.entries.len()
     }
 
-    pub(super) fn get(&self, index: usize) -> Option<&WeightedDestination> {
-        self.entries.get(index)
+    /// Chooses for `x-modulus-hash`: by the hash of the routing key modulo the number of destinations. Compatible with
+    /// <https://github.com/rabbitmq/rabbitmq-server/tree/main/deps/rabbitmq_sharding>.
+    pub(super) fn by_modulus(&self, key: &str) -> Option<&HopSet> {
+        let index = hash(key.as_bytes()).checked_rem(u64::try_from(self.len()).ok()?)?;
+        Some(&self.entries.get(usize::try_from(index).ok()?)?.hops)
+    }
+
+    /// Chooses for `x-random` and `x-local-random`. All queues of a node are local. See
+    /// <https://github.com/rabbitmq/rabbitmq-server/tree/main/deps/rabbitmq_random_exchange> and
+    /// <https://www.rabbitmq.com/docs/local-random-exchange>.
+    pub(super) fn at_random(&self, numbers: &SplitMix64) -> Option<&HopSet> {
+        Some(&self.entries.get(pick_index(numbers.next(), self.len())?)?.hops)
+    }
+
+    pub(super) fn hop_sets(&self) -> impl Iterator<Item = &HopSet> {
+        self.entries.iter().map(|destination| &destination.hops)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &WeightedDestination> {

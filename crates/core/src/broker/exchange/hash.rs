@@ -25,7 +25,7 @@ pub(super) fn pick_index(hash: u64, count: usize) -> Option<usize> {
 
 /// Pseudo-random number generator for concurrent use.
 #[derive(Debug)]
-pub(super) struct SplitMix64(AtomicU64);
+pub(crate) struct SplitMix64(AtomicU64);
 
 impl SplitMix64 {
     pub(super) fn new(seed: u64) -> Self {

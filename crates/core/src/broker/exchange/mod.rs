@@ -1,42 +1,35 @@
 //! Exchange types: each finds the bindings that match a message.
 //!
-//! - `direct`, `fanout`, `topic`, `headers`: any number of destinations per message
-//! - `consistent_hash`, `modulus_hash`, `random`: one destination per message
+//! - `direct`, `topic`, `headers`: any number of destinations per message
+//! - `consistent_hash`, `destinations`, `hash`: one destination per message
 //! - `hop_set`: the destinations for one key, pattern or condition
-//! - `destinations`, `hash`: shared by the types that choose one destination
 //! - `steps`: limits the work for one message
 
 mod consistent_hash;
 mod destinations;
 mod direct;
-mod fanout;
 mod hash;
 mod headers;
 mod hop_set;
-mod modulus_hash;
-mod random;
 mod steps;
 mod topic;
 
 use amq_protocol::types::FieldTable;
 
+use crate::broker::arguments::QueueType;
 use crate::broker::ids::TargetQueue;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 
-pub(crate) use consistent_hash::{
-    validate as validate_consistent_hash, validate_binding as validate_consistent_hash_binding,
-};
-pub(crate) use headers::validate as validate_headers_binding;
+pub(crate) use consistent_hash::validate as validate_consistent_hash;
 pub(crate) use hop_set::HopSet;
-pub(crate) use random::validate_local_binding as validate_local_random_binding;
 pub(crate) use steps::Steps;
 
 use consistent_hash::ConsistentHash;
+use destinations::Destinations;
 use direct::Direct;
-use fanout::Fanout;
+use hash::{SplitMix64, hash};
 use headers::Headers;
-use modulus_hash::ModulusHash;
-use random::Random;
 use serde::{Deserialize, Serialize};
 use topic::Topic;
 
@@ -99,6 +92,31 @@ impl ExchangeKind {
             Self::Deduplication => "x-message-deduplication",
         }
     }
+
+    /// Checks a binding from an exchange of this type. `queue` is `None` if the destination is an exchange.
+    pub(crate) fn check_binding(
+        self,
+        key: &str,
+        arguments: &FieldTable,
+        queue: Option<QueueType>,
+    ) -> Result<(), AmqpError> {
+        match self {
+            Self::Headers => headers::validate(arguments),
+            Self::ConsistentHash => consistent_hash::validate_binding(key),
+            Self::LocalRandom => check_local_binding(key, queue),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn check_local_binding(key: &str, queue: Option<QueueType>) -> Result<(), AmqpError> {
+    let text = match queue {
+        _ if !key.is_empty() => format!("Non empty binding '{key}' key not permitted"),
+        None => "Destination not found".to_owned(),
+        Some(QueueType::Classic) => return Ok(()),
+        Some(other) => format!("Queue type rabbit_{}_queue not valid for this exchange type", other.name()),
+    };
+    Err(precondition_failed(text))
 }
 
 /// Index of an exchange in its vhost. Reused after the exchange was deleted.
@@ -125,12 +143,14 @@ pub(crate) struct BindingRef<'a> {
 #[derive(Debug)]
 pub(crate) enum Matcher {
     Direct(Direct),
-    Fanout(Fanout),
+    /// Ignores keys and arguments (AMQP 0-9-1, section 3.1.3.2).
+    Fanout(HopSet),
     Topic(Topic),
     Headers(Headers),
     ConsistentHash(ConsistentHash),
-    ModulusHash(ModulusHash),
-    Random(Random),
+    ModulusHash(Destinations),
+    /// The generator is seeded with the exchange name, so that exchanges choose independently.
+    Random(Destinations, SplitMix64),
 }
 
 impl Matcher {
@@ -139,13 +159,15 @@ impl Matcher {
         match kind {
             ExchangeKind::Direct => Self::Direct(Direct::default()),
             ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
-                Self::Fanout(Fanout::default())
+                Self::Fanout(HopSet::default())
             }
             ExchangeKind::Topic => Self::Topic(Topic::default()),
             ExchangeKind::Headers => Self::Headers(Headers::default()),
             ExchangeKind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
-            ExchangeKind::ModulusHash => Self::ModulusHash(ModulusHash::default()),
-            ExchangeKind::Random | ExchangeKind::LocalRandom => Self::Random(Random::new(name)),
+            ExchangeKind::ModulusHash => Self::ModulusHash(Destinations::default()),
+            ExchangeKind::Random | ExchangeKind::LocalRandom => {
+                Self::Random(Destinations::default(), SplitMix64::new(hash(name.as_bytes())))
+            }
         }
     }
 
@@ -153,12 +175,11 @@ impl Matcher {
     pub(crate) fn add(&mut self, binding: BindingRef<'_>, name: &str) {
         match self {
             Self::Direct(direct) => direct.add(binding),
-            Self::Fanout(fanout) => fanout.add(binding),
+            Self::Fanout(hops) => hops.add(binding.hop),
             Self::Topic(topic) => topic.add(binding),
             Self::Headers(headers) => headers.add(binding),
             Self::ConsistentHash(hash) => hash.add(binding, name),
-            Self::ModulusHash(hash) => hash.add(binding, name),
-            Self::Random(random) => random.add(binding, name),
+            Self::ModulusHash(all) | Self::Random(all, _) => all.add(binding, name, 1),
         }
     }
 
@@ -166,12 +187,11 @@ impl Matcher {
     pub(crate) fn remove(&mut self, binding: BindingRef<'_>) {
         match self {
             Self::Direct(direct) => direct.remove(binding),
-            Self::Fanout(fanout) => fanout.remove(binding),
+            Self::Fanout(hops) => hops.remove(binding.hop),
             Self::Topic(topic) => topic.remove(binding),
             Self::Headers(headers) => headers.remove(binding),
             Self::ConsistentHash(hash) => hash.remove(binding),
-            Self::ModulusHash(hash) => hash.remove(binding),
-            Self::Random(random) => random.remove(binding),
+            Self::ModulusHash(all) | Self::Random(all, _) => all.remove(binding, 1),
         }
     }
 
@@ -189,7 +209,7 @@ impl Matcher {
                 let allowed_keys = keys.iter().take_while(|_| steps.take(1));
                 allowed_keys.filter_map(|key| direct.matching(key)).for_each(visitor);
             }
-            Self::Fanout(fanout) => visitor(fanout.matching()),
+            Self::Fanout(hops) => visitor(hops),
             Self::Topic(topic) => topic.visit(keys, steps, visitor),
             Self::Headers(headers) => {
                 let raw = properties.and_then(|properties| properties.headers).unwrap_or_default();
@@ -198,8 +218,11 @@ impl Matcher {
             Self::ConsistentHash(hash) => {
                 hash.matching(keys, properties, steps).into_iter().for_each(visitor);
             }
-            Self::ModulusHash(hash) => hash.matching(keys).into_iter().for_each(visitor),
-            Self::Random(random) => random.matching().into_iter().for_each(visitor),
+            // Only the message's own routing key counts, not those in `CC` and `BCC`.
+            Self::ModulusHash(all) => {
+                keys.first().and_then(|key| all.by_modulus(key)).into_iter().for_each(visitor);
+            }
+            Self::Random(all, numbers) => all.at_random(numbers).into_iter().for_each(visitor),
         }
     }
 
@@ -207,7 +230,7 @@ impl Matcher {
     pub(crate) fn uses_more_than_key(&self) -> bool {
         match self {
             Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
-            Self::Headers(_) | Self::Random(_) => true,
+            Self::Headers(_) | Self::Random(..) => true,
             Self::ConsistentHash(hash) => hash.uses_more_than_key(),
         }
     }
@@ -218,12 +241,11 @@ impl Matcher {
         let mut add = |hop_set: &HopSet| hops.extend(hop_set.hops());
         match self {
             Self::Direct(direct) => direct.hop_sets().for_each(&mut add),
-            Self::Fanout(fanout) => add(fanout.matching()),
+            Self::Fanout(all) => add(all),
             Self::Topic(topic) => topic.hop_sets().for_each(&mut add),
             Self::Headers(headers) => headers.hop_sets().for_each(&mut add),
             Self::ConsistentHash(hash) => hash.hop_sets().for_each(&mut add),
-            Self::ModulusHash(hash) => hash.hop_sets().for_each(&mut add),
-            Self::Random(random) => random.hop_sets().for_each(&mut add),
+            Self::ModulusHash(all) | Self::Random(all, _) => all.hop_sets().for_each(&mut add),
         }
         hops.sort_unstable();
         hops.dedup();

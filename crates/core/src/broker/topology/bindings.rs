@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::exchange::{
-    BindingRef, ExchangeKind, ExchangeSlot, Hop, validate_consistent_hash_binding, validate_headers_binding,
-    validate_local_random_binding,
-};
+use crate::broker::exchange::{BindingRef, ExchangeSlot, Hop};
 use crate::broker::ids::ConnectionId;
 use crate::protocol::error::AmqpError;
 use crate::protocol::table;
@@ -61,24 +58,6 @@ impl BindingRequest {
         Ok(Self { source, destination, ..self })
     }
 
-    /// Checks routing key and arguments against the rules of the source exchange's type.
-    fn check_kind(&self, kind: ExchangeKind, queue: Option<&QueueEntry>) -> Result<(), AmqpError> {
-        match kind {
-            ExchangeKind::Headers => validate_headers_binding(&self.arguments),
-            ExchangeKind::ConsistentHash => validate_consistent_hash_binding(&self.routing_key),
-            ExchangeKind::LocalRandom => {
-                validate_local_random_binding(&self.routing_key, queue.map(|queue| queue.settings.queue_type))
-            }
-            ExchangeKind::Direct
-            | ExchangeKind::Fanout
-            | ExchangeKind::Topic
-            | ExchangeKind::ModulusHash
-            | ExchangeKind::Random
-            | ExchangeKind::RecentHistory
-            | ExchangeKind::Deduplication => Ok(()),
-        }
-    }
-
     fn binding(&self, source: ExchangeSlot, destination: Hop) -> Binding {
         let arguments = table::from_field_table(&self.arguments).into();
         Binding { destination, source, key: self.routing_key.as_str().into(), arguments }
@@ -92,7 +71,12 @@ impl Vhost {
         if let Some(queue) = &queue {
             queue.check_exclusive_access(request.owner)?;
         }
-        request.check_kind(self.exchanges.get(source).kind, queue.as_deref())?;
+        let queue_type = queue.as_ref().map(|queue| queue.settings.queue_type);
+        self.exchanges.get(source).kind.check_binding(
+            &request.routing_key,
+            &request.arguments,
+            queue_type,
+        )?;
         let mut outcome = Outcome { queue, ..Outcome::default() };
         let binding = request.binding(source, destination);
         if self.bindings.contains(&binding) {
