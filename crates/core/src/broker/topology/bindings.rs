@@ -29,6 +29,10 @@ pub(super) struct Binding {
 }
 
 impl Binding {
+    pub(super) fn new(source: ExchangeSlot, destination: Hop, key: &str, arguments: &FieldTable) -> Self {
+        Self { destination, source, key: key.into(), arguments: table::from_field_table(arguments).into() }
+    }
+
     /// Returns the lowest binding to this destination in the order of the set.
     fn first_to(destination: Hop) -> Self {
         Self { destination, source: ExchangeSlot(0), key: Box::default(), arguments: Box::default() }
@@ -57,11 +61,6 @@ impl BindingRequest {
         };
         Ok(Self { source, destination, ..self })
     }
-
-    fn binding(&self, source: ExchangeSlot, destination: Hop) -> Binding {
-        let arguments = table::from_field_table(&self.arguments).into();
-        Binding { destination, source, key: self.routing_key.as_str().into(), arguments }
-    }
 }
 
 impl Vhost {
@@ -78,7 +77,7 @@ impl Vhost {
             queue_type,
         )?;
         let mut outcome = Outcome { queue, ..Outcome::default() };
-        let binding = request.binding(source, destination);
+        let binding = Binding::new(source, destination, &request.routing_key, &request.arguments);
         if self.bindings.contains(&binding) {
             return Ok(outcome);
         }
@@ -115,7 +114,7 @@ impl Vhost {
     ) -> Option<(Binding, Option<Arc<QueueEntry>>)> {
         let source = self.exchanges.find(&request.source)?;
         let (destination, queue) = self.destination(&request.destination).ok()?;
-        let binding = request.binding(source, destination);
+        let binding = Binding::new(source, destination, &request.routing_key, &request.arguments);
         self.bindings.contains(&binding).then_some((binding, queue))
     }
 

@@ -214,18 +214,13 @@ impl Vhost {
         }
         let ExchangeDeclaration { durable, auto_delete, internal, arguments, .. } = declaration;
         let mut changes = Vec::new();
-        let delay_queue = delayed.then(|| {
+        let mut exchange =
+            ExchangeEntry { durable, auto_delete, internal, ..ExchangeEntry::new(name, kind, arguments) };
+        if delayed {
             let id = queues.reserve_next_id(&mut changes);
             let home = queues.assign_home(id, durable, requesting_node);
-            queues.add_delay_queue(id, &self.name, name, (durable, home))
-        });
-        let mut exchange = ExchangeEntry {
-            durable,
-            auto_delete,
-            internal,
-            delay_queue: delay_queue.clone(),
-            ..ExchangeEntry::new(name, kind, arguments)
-        };
+            exchange.delay_queue = Some(queues.add_delay_queue(id, home, &self.name, &exchange));
+        }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
         if exchange.needs_internal_queue() {
             let id = queues.reserve_next_id(&mut changes);
@@ -236,11 +231,12 @@ impl Vhost {
         if supports_transactions && self.policies.may_need_half_queue(&exchange) {
             exchange.create_half_queue(&self.name, requesting_node, queues, &mut changes);
         }
+        let queue = exchange.delay_queue.clone();
         let new_queues = exchange.own_queues().cloned().collect();
         changes.extend(exchange.rows(&self.name, queues).map(Change::Put));
         self.object_bytes += exchange_bytes(&exchange);
         self.exchanges.insert(exchange);
-        Ok(Outcome { queue: delay_queue, new_queues, created: true, changes, ..Outcome::default() })
+        Ok(Outcome { queue, new_queues, created: true, changes, ..Outcome::default() })
     }
 
     /// Succeeds if the exchange does not exist.

@@ -62,7 +62,7 @@ impl ExchangeEntry {
     ) {
         let id = queues.reserve_next_id(changes);
         let home = queues.assign_home(id, self.durable, node);
-        self.half_queue = Some(queues.add_delay_queue(id, vhost, &self.name, (self.durable, home)));
+        self.half_queue = Some(queues.add_delay_queue(id, home, vhost, self));
         self.update_half_queue(queues);
     }
 

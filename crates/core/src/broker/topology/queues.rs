@@ -19,7 +19,7 @@ use crate::protocol::reply_code::ReplyCode;
 use super::errors::{self, without_line_breaks};
 use super::memory::queue_bytes;
 use super::vhost::Vhost;
-use super::{Change, MigrationState, Outcome, Row};
+use super::{Change, ExchangeEntry, MigrationState, Outcome, Row};
 
 /// Number of queue IDs reserved by one row, so that declaring a transient queue seldom has to persist
 /// anything.
@@ -451,16 +451,17 @@ impl Queues {
         }
     }
 
-    /// Adds the internal queue for the delayed messages of an exchange.
+    /// Adds the internal queue for the delayed or half messages of an exchange.
     pub(super) fn add_delay_queue(
         &mut self,
         id: QueueId,
+        home: Home,
         vhost: &Arc<str>,
-        exchange: &str,
-        (durable, home): (bool, Home),
+        exchange: &ExchangeEntry,
     ) -> Arc<QueueEntry> {
-        let entry = self.plain_entry(id, home, vhost, exchange);
-        let queue = Arc::new(QueueEntry { durable, delay_queue_of: Some(Arc::clone(&entry.name)), ..entry });
+        let entry = self.plain_entry(id, home, vhost, &exchange.name);
+        let delay_queue_of = Some(Arc::clone(&entry.name));
+        let queue = Arc::new(QueueEntry { durable: exchange.durable, delay_queue_of, ..entry });
         self.insert(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         if id.0 >= self.next_id {

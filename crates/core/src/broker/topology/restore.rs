@@ -1,15 +1,12 @@
 //! Restoring a topology from its rows after a restart.
 
+use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
-
-use amq_protocol::types::FieldTable;
 
 use crate::broker::arguments::{QueueSettings, known_arguments};
 use crate::broker::ids::{Home, MailboxLayout, QueueId};
 use crate::broker::policy::{ObjectKind, Policy};
-use crate::protocol::error::AmqpError;
-use crate::protocol::table;
 
 use super::bindings::Binding;
 use super::cluster_version::VersionHistory;
@@ -17,7 +14,7 @@ use super::exchanges::ExchangeEntry;
 use super::memory::exchange_bytes;
 use super::queues::{QueueDeclaration, is_replicated};
 use super::vhost::Vhost;
-use super::{Command, Destination, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
+use super::{Command, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
 
 /// A row that is inconsistent with the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,19 +23,16 @@ pub struct RestoreError {
     pub text: String,
 }
 
-impl RestoreError {
-    fn new(row: impl fmt::Display, reason: impl fmt::Display) -> Self {
-        Self { text: format!("{row} cannot be restored: {reason}") }
-    }
-}
-
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl std::error::Error for RestoreError {}
+impl Error for RestoreError {}
+
+/// Reason why a row cannot be restored.
+type Reason = Box<dyn Error>;
 
 impl Topology {
     /// Restores a topology from its rows, which may be in any order.
@@ -60,50 +54,38 @@ impl Topology {
         rows.sort_by_key(Row::restore_order);
         let (mut topology, mut errors) = (Self::new(layout), Vec::new());
         for row in rows {
-            let key = row.key();
-            errors.extend(topology.restore_row(row).err().map(|error| (key, error)));
+            let (key, object) = (row.key(), describe(&row));
+            if let Err(reason) = topology.restore_row(row) {
+                errors.push((key, RestoreError { text: format!("{object} cannot be restored: {reason}") }));
+            }
         }
         topology.vhosts.values_mut().for_each(|vhost| vhost.restore_exchange_policies(&mut topology.queues));
         (topology, errors)
     }
 
-    fn restore_row(&mut self, row: Row) -> Result<(), RestoreError> {
+    fn restore_row(&mut self, row: Row) -> Result<(), Reason> {
         match row {
             Row::ClusterVersions(raises) => self.versions = VersionHistory::restore(raises),
             Row::Counter { next_queue } => self.queues.resume_ids_at(next_queue),
             Row::User { name, password_hash, tags } => drop(self.users.put(&name, password_hash, tags)),
+            Row::UserLimits { user, limits } => {
+                self.users.get_mut(&user).or(Err("the user does not exist"))?.limits = limits;
+            }
             Row::Permission { user, vhost, spec } => {
-                let object = format!("the permissions of user '{user}' in vhost '{vhost}'");
-                let restored = self.apply(Command::SetPermissions { user, vhost, spec });
-                restored.map_err(|error| RestoreError::new(object, error))?;
+                self.apply(Command::SetPermissions { user, vhost, spec })?;
             }
             Row::TopicPermission { user, vhost, exchange, spec } => {
-                let object = format!("the topic permissions of user '{user}' in vhost '{vhost}'");
-                let restored = self.apply(Command::SetTopicPermissions { user, vhost, exchange, spec });
-                restored.map_err(|error| RestoreError::new(object, error))?;
+                self.apply(Command::SetTopicPermissions { user, vhost, exchange, spec })?;
             }
             Row::Vhost { name } => {
                 let vhost = Vhost::new(&name);
                 self.vhosts.insert(Arc::clone(&vhost.name), vhost);
             }
+            Row::VhostSettings { vhost, settings } => self.vhost_mut(&vhost)?.settings = settings,
             Row::Exchange { vhost, name, kind, durable, auto_delete, internal, delay_queue, arguments } => {
-                let object = format!("exchange '{name}'");
-                if self.exchange(&vhost, &name).is_some() {
-                    return Err(RestoreError::new(object, "it exists already"));
-                }
-                if delay_queue.is_some_and(|(id, _)| self.queues.get(id).is_some()) {
-                    return Err(RestoreError::new(object, "the ID of its internal queue is in use"));
-                }
-                let vhost_name = Arc::clone(&self.vhost_for_row(&vhost, &object)?.name);
-                let delay_queue = delay_queue.map(|(id, home)| {
-                    let home = self.queues.restore_home(id, home, durable);
-                    self.queues.add_delay_queue(id, &vhost_name, &name, (durable, home))
-                });
                 let exchange = ExchangeEntry::new(&name, kind, arguments);
-                let exchange = ExchangeEntry { durable, auto_delete, internal, delay_queue, ..exchange };
-                let vhost = self.vhost_for_row(&vhost, &object)?;
-                vhost.object_bytes += exchange_bytes(&exchange);
-                vhost.exchanges.insert(exchange);
+                let exchange = ExchangeEntry { durable, auto_delete, internal, ..exchange };
+                self.restore_exchange(&vhost, exchange, delay_queue)?;
             }
             Row::Queue {
                 id,
@@ -126,39 +108,51 @@ impl Topology {
                 self.restore_internal_queue(&vhost, &exchange, id, home)?;
             }
             Row::HalfQueue { vhost, exchange, id, home } => {
-                let object = format!("the half messages of exchange '{exchange}'");
                 let restored = self.restore_half_queue(&vhost, &exchange, id, home);
-                restored.ok_or_else(|| {
-                    RestoreError::new(object, "the exchange is missing or the ID is in use")
-                })?;
+                restored.ok_or("the exchange is missing or the ID is in use")?;
             }
             Row::Parameter { name, value } => drop(self.parameters.put(name, Some(value))),
             Row::Shovel { vhost, name, spec } => {
-                let object = format!("shovel '{name}'");
-                let restored =
-                    self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None });
-                restored.map_err(|error| RestoreError::new(object, error))?;
+                self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None })?;
             }
             Row::Binding { vhost, source, destination, routing_key, arguments } => {
-                self.restore_binding(&vhost, &source, &destination, &routing_key, &arguments)?;
+                let vhost = self.vhost_mut(&vhost)?;
+                let source = vhost.exchange_slot(&source)?;
+                let (hop, _) = vhost.destination(&destination)?;
+                let binding = Binding::new(source, hop, &routing_key, &arguments);
+                if !vhost.bindings.contains(&binding) {
+                    vhost.add_binding(binding, destination.name());
+                }
             }
             Row::Policy { vhost, scope, name, spec } => {
-                let object = format!("policy '{name}'");
-                let policy =
-                    Policy::new(&name, scope, spec).map_err(|reason| RestoreError::new(&object, reason))?;
-                self.vhost_for_row(&vhost, &object)?.policies.in_scope_mut(scope).insert(policy);
-            }
-            Row::VhostSettings { vhost, settings } => {
-                self.vhost_for_row(&vhost, "a setting")?.settings = settings;
-            }
-            Row::UserLimits { user, limits } => {
-                let missing =
-                    |_| RestoreError::new(format!("the limits of user '{user}'"), "the user does not exist");
-                self.users.get_mut(&user).map_err(missing)?.limits = limits;
+                let policy = Policy::new(&name, scope, spec)?;
+                self.vhost_mut(&vhost)?.policies.in_scope_mut(scope).insert(policy);
             }
             // The node reads the rows of the cluster itself.
             Row::Cluster { .. } => {}
         }
+        Ok(())
+    }
+
+    fn restore_exchange(
+        &mut self,
+        vhost: &str,
+        mut exchange: ExchangeEntry,
+        delay_queue: Option<(QueueId, Option<Home>)>,
+    ) -> Result<(), Reason> {
+        if self.exchange(vhost, &exchange.name).is_some() {
+            return Err("it exists already".into());
+        }
+        if delay_queue.is_some_and(|(id, _)| self.queues.get(id).is_some()) {
+            return Err("the ID of its internal queue is in use".into());
+        }
+        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
+        if let Some((id, home)) = delay_queue {
+            let home = self.queues.restore_home(id, home, exchange.durable);
+            exchange.delay_queue = Some(self.queues.add_delay_queue(id, home, &vhost.name, &exchange));
+        }
+        vhost.object_bytes += exchange_bytes(&exchange);
+        vhost.exchanges.insert(exchange);
         Ok(())
     }
 
@@ -169,19 +163,16 @@ impl Topology {
         name: &str,
         declaration: QueueDeclaration,
         (home, paused, migration): (Option<Home>, bool, Option<MigrationState>),
-    ) -> Result<(), RestoreError> {
-        let object = format!("queue '{name}'");
+    ) -> Result<(), Reason> {
         let predecessor = migration.and_then(|migration| migration.predecessor).map(|(id, _)| id);
         let is_used = |id: QueueId| self.queues.get(id).is_some();
         if is_used(id) || predecessor.is_some_and(is_used) || self.queue(vhost, name).is_some() {
-            return Err(RestoreError::new(object, "its ID or name is in use"));
+            return Err("its ID or name is in use".into());
         }
         let QueueDeclaration { durable, exclusive, auto_delete, arguments, .. } = declaration;
         let known = known_arguments(&arguments, self.versions.of_queue(id));
-        let mut settings =
-            QueueSettings::parse(&known, name, vhost).map_err(|error| RestoreError::new(&object, error))?;
-        let restore_error = |error: AmqpError| RestoreError::new(&object, error);
-        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| restore_error(errors::no_vhost(vhost)))?;
+        let mut settings = QueueSettings::parse(&known, name, vhost)?;
+        let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         let effective_policy = vhost.policies.effective(ObjectKind::Queue(settings.queue_type), name);
         if let Some(policy) = &effective_policy {
             settings = settings.with_policy(&known, &policy.definition);
@@ -194,7 +185,6 @@ impl Topology {
             auto_delete,
             arguments,
             settings,
-
             effective_policy,
             paused,
             migration,
@@ -214,16 +204,12 @@ impl Topology {
         exchange: &str,
         id: QueueId,
         home: Option<Home>,
-    ) -> Result<(), RestoreError> {
-        let object = format!("the internal queue of exchange '{exchange}'");
+    ) -> Result<(), Reason> {
         if self.queues.get(id).is_some() {
-            return Err(RestoreError::new(object, "its ID is in use"));
+            return Err("its ID is in use".into());
         }
-        let vhost = self
-            .vhosts
-            .get_mut(vhost)
-            .ok_or_else(|| RestoreError::new(&object, "its vhost does not exist"))?;
-        let slot = vhost.exchange_slot(exchange).map_err(|error| RestoreError::new(&object, error))?;
+        let vhost = self.vhosts.get_mut(vhost).ok_or("its vhost does not exist")?;
+        let slot = vhost.exchange_slot(exchange)?;
         let home = self.queues.restore_home(id, home, true);
         self.queues.add_internal_queue(id, &vhost.name, vhost.exchanges.get_mut(slot), home);
         self.queues.resume_ids_at(id.0 + 1);
@@ -235,34 +221,28 @@ impl Topology {
         let vhost = self.vhosts.get_mut(vhost).filter(|_| self.queues.get(id).is_none())?;
         let exchange = vhost.exchanges.get_mut(vhost.exchanges.find(name)?);
         let home = self.queues.restore_home(id, home, exchange.durable);
-        exchange.half_queue =
-            Some(self.queues.add_delay_queue(id, &vhost.name, name, (exchange.durable, home)));
+        exchange.half_queue = Some(self.queues.add_delay_queue(id, home, &vhost.name, exchange));
         Some(())
     }
+}
 
-    fn restore_binding(
-        &mut self,
-        vhost: &str,
-        source: &str,
-        destination: &Destination,
-        routing_key: &str,
-        arguments: &FieldTable,
-    ) -> Result<(), RestoreError> {
-        let object = format!("binding from '{source}' to '{}'", destination.name());
-        let vhost = self.vhost_for_row(vhost, &object)?;
-        let restore_error = |error: AmqpError| RestoreError::new(&object, error);
-        let source = vhost.exchange_slot(source).map_err(restore_error)?;
-        let name = destination.name();
-        let (destination, _) = vhost.destination(destination).map_err(restore_error)?;
-        let arguments = table::from_field_table(arguments).into();
-        let binding = Binding { destination, source, key: routing_key.into(), arguments };
-        if !vhost.bindings.contains(&binding) {
-            vhost.add_binding(binding, name);
+/// Names the object of a row in errors.
+fn describe(row: &Row) -> String {
+    match row {
+        Row::UserLimits { user, .. } => format!("the limits of user '{user}'"),
+        Row::Permission { user, vhost, .. } => format!("the permissions of user '{user}' in vhost '{vhost}'"),
+        Row::TopicPermission { user, vhost, .. } => {
+            format!("the topic permissions of user '{user}' in vhost '{vhost}'")
         }
-        Ok(())
-    }
-
-    fn vhost_for_row(&mut self, name: &str, object: &str) -> Result<&mut Vhost, RestoreError> {
-        self.vhost_mut(name).map_err(|error| RestoreError::new(object, error))
+        Row::Exchange { name, .. } => format!("exchange '{name}'"),
+        Row::Queue { name, .. } => format!("queue '{name}'"),
+        Row::InternalQueue { exchange, .. } => format!("the internal queue of exchange '{exchange}'"),
+        Row::HalfQueue { exchange, .. } => format!("the half messages of exchange '{exchange}'"),
+        Row::Shovel { name, .. } => format!("shovel '{name}'"),
+        Row::Binding { source, destination, .. } => {
+            format!("binding from '{source}' to '{}'", destination.name())
+        }
+        Row::Policy { name, .. } => format!("policy '{name}'"),
+        _ => "a setting".to_owned(),
     }
 }
