@@ -182,9 +182,7 @@ impl Vhost {
         let existing = self.exchanges.find(name).map(|slot| self.exchanges.get(slot));
         let object = describe_object("exchange", name, &self.name);
         let delayed = declaration.kind == DELAYED;
-        if !delayed {
-            parse_kind(&declaration.kind)?;
-        }
+        let plain_kind = if delayed { None } else { Some(parse_kind(&declaration.kind)?) };
         if let Some(existing) = existing {
             return check_equivalence(existing, &declaration, &object).map(|()| Outcome::default());
         }
@@ -192,11 +190,7 @@ impl Vhost {
             return Err(errors::reserved_name("exchange", name));
         }
         string_argument(&declaration.arguments, ALTERNATE, &object)?;
-        let kind = if delayed {
-            parse_delayed_kind(&declaration.arguments)?
-        } else {
-            parse_kind(&declaration.kind)?
-        };
+        let kind = plain_kind.map_or_else(|| parse_delayed_kind(&declaration.arguments), Ok)?;
         if kind == ExchangeKind::ConsistentHash {
             validate_consistent_hash(&declaration.arguments, &object)?;
         }
@@ -217,15 +211,13 @@ impl Vhost {
         let mut exchange =
             ExchangeEntry { durable, auto_delete, internal, ..ExchangeEntry::new(name, kind, arguments) };
         if delayed {
-            let id = queues.reserve_next_id(&mut changes);
-            let home = queues.assign_home(id, durable, requesting_node);
+            let (id, home) = queues.place_next(durable, requesting_node, &mut changes);
             exchange.delay_queue = Some(queues.add_delay_queue(id, home, &self.name, &exchange));
         }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
         if exchange.needs_internal_queue() {
-            let id = queues.reserve_next_id(&mut changes);
-            // Also for a transient exchange, which must not stop working with one node.
-            let home = queues.assign_home(id, true, requesting_node);
+            // Replicated also for a transient exchange, which must not stop working with one node.
+            let (id, home) = queues.place_next(true, requesting_node, &mut changes);
             queues.add_internal_queue(id, &self.name, &mut exchange, home);
         }
         if supports_transactions && self.policies.may_need_half_queue(&exchange) {

@@ -60,8 +60,7 @@ impl ExchangeEntry {
         queues: &mut Queues,
         changes: &mut Vec<Change>,
     ) {
-        let id = queues.reserve_next_id(changes);
-        let home = queues.assign_home(id, self.durable, node);
+        let (id, home) = queues.place_next(self.durable, node, changes);
         self.half_queue = Some(queues.add_delay_queue(id, home, vhost, self));
         self.update_half_queue(queues);
     }
@@ -74,7 +73,7 @@ impl ExchangeEntry {
         let transactions = Some(TransactionSettings::read(&self.arguments, policy));
         let features = Some(Box::new(Features { transactions, ..Features::default() }));
         Arc::make_mut(queue).settings = QueueSettings { features, ..QueueSettings::default() };
-        queues.replace(queue);
+        queues.insert(queue);
         Some(Arc::clone(queue))
     }
 

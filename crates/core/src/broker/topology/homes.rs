@@ -48,7 +48,7 @@ impl Topology {
         };
         let shard = self.queues.shard_of(home, id);
         let queue = Arc::new(QueueEntry { home, shard, ..QueueEntry::clone(&old) });
-        self.queues.replace(&queue);
+        self.queues.insert(&queue);
         let mut outcome = Outcome { queue: Some(Arc::clone(&queue)), ..Outcome::default() };
         if let Some(vhost) = self.vhosts.get_mut(&queue.vhost) {
             if vhost.queues.get(&queue.name).is_some_and(|queue| queue.id == id) {

@@ -188,7 +188,7 @@ impl Vhost {
         changed.retain(|queue| {
             self.replace_queue(queue);
             routes_changed |= queue.settings.features().is_traced;
-            queues.replace(queue).is_none_or(|before| before.settings != queue.settings)
+            queues.insert(queue).is_none_or(|before| before.settings != queue.settings)
         });
         let predecessors: Vec<_> = changed.iter().filter_map(|queue| queues.add_predecessor(queue)).collect();
         (half_queues.into_iter().chain(changed).chain(predecessors).collect(), routes_changed)

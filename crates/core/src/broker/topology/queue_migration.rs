@@ -83,7 +83,7 @@ impl Queues {
     /// Adds the predecessor of this queue, if it has one, and returns it.
     pub(super) fn add_predecessor(&mut self, successor: &QueueEntry) -> Option<Arc<QueueEntry>> {
         let predecessor = successor.predecessor(self)?;
-        self.replace(&predecessor);
+        self.insert(&predecessor);
         Some(predecessor)
     }
 
@@ -102,8 +102,7 @@ impl Queues {
         let Some(predecessor) = predecessor else { return Outcome::default() };
         let Home::Node(node) = predecessor.home else { return Outcome::default() };
         let mut changes = Vec::new();
-        let id = self.reserve_next_id(&mut changes);
-        let home = self.assign_home(id, true, node);
+        let (id, home) = self.place_next(true, node, &mut changes);
         let successor = Arc::new(QueueEntry {
             id,
             home,
@@ -163,7 +162,7 @@ impl Queues {
 
     fn set_migration(&mut self, successor: &QueueEntry, migration: MigrationState) -> Outcome {
         let successor = Arc::new(QueueEntry { migration: Some(migration), ..successor.clone() });
-        self.replace(&successor);
+        self.insert(&successor);
         let changes = vec![Change::Put(successor.row(self))];
         Outcome { changes, changed_queues: vec![successor], ..Outcome::default() }
     }

@@ -238,8 +238,7 @@ impl Vhost {
             return Err(errors::node_is_leaving(name, &self.name));
         }
         let mut changes = Vec::new();
-        let id = queues.reserve_next_id(&mut changes);
-        let home = queues.assign_home(id, is_replicated, requesting_node.node);
+        let (id, home) = queues.place_next(is_replicated, requesting_node.node, &mut changes);
         let queue = Arc::new(QueueEntry {
             durable: declaration.is_durable(),
             exclusive: declaration.exclusive,
@@ -292,7 +291,7 @@ impl Vhost {
         }
         let queue = Arc::new(QueueEntry { paused, ..QueueEntry::clone(entry) });
         self.replace_queue(&queue);
-        queues.replace(&queue);
+        queues.insert(&queue);
         let outcome = Outcome::of(queue.put_row(queues));
         Ok(Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome })
     }
@@ -382,7 +381,7 @@ impl Queues {
     }
 
     /// Chooses the home of a new queue.
-    pub(super) fn assign_home(&self, id: QueueId, is_replicated: bool, requesting_node: NodeId) -> Home {
+    fn assign_home(&self, id: QueueId, is_replicated: bool, requesting_node: NodeId) -> Home {
         match (is_replicated, id.0.checked_rem(u64::from(self.layout.groups))) {
             (true, Some(group)) => Home::Group(1 + u16::try_from(group).unwrap_or_default()),
             _ => Home::Node(requesting_node),
@@ -422,11 +421,12 @@ impl Queues {
         self.by_id.values()
     }
 
-    pub(super) fn insert(&mut self, queue: &Arc<QueueEntry>) {
-        self.by_id.insert(queue.id, Arc::clone(queue));
+    /// Adds an entry, or replaces and returns the one with the same ID.
+    pub(super) fn insert(&mut self, queue: &Arc<QueueEntry>) -> Option<Arc<QueueEntry>> {
         if let Some(owner) = queue.exclusive {
             self.by_owner.entry(owner).or_default().insert(queue.id);
         }
+        self.by_id.insert(queue.id, Arc::clone(queue))
     }
 
     /// Returns the entry of a transient queue without arguments, as the base for others.
@@ -470,11 +470,6 @@ impl Queues {
         queue
     }
 
-    /// Replaces the entry with the same ID and returns the old one.
-    pub(super) fn replace(&mut self, queue: &Arc<QueueEntry>) -> Option<Arc<QueueEntry>> {
-        self.by_id.insert(queue.id, Arc::clone(queue))
-    }
-
     pub(super) fn remove(&mut self, queue: &QueueEntry) {
         self.by_id.remove(&queue.id);
         let Some(owner) = queue.exclusive else { return };
@@ -503,7 +498,13 @@ impl Queues {
         self.by_owner.get(&owner).cloned().unwrap_or_default()
     }
 
-    pub(super) fn reserve_next_id(&mut self, changes: &mut Vec<Change>) -> QueueId {
+    /// Returns ID and home of a new queue.
+    pub(super) fn place_next(
+        &mut self,
+        is_replicated: bool,
+        node: NodeId,
+        changes: &mut Vec<Change>,
+    ) -> (QueueId, Home) {
         let id = self.next_id;
         self.next_id += 1;
         if id >= self.reserved_below {
@@ -512,6 +513,6 @@ impl Queues {
             self.reserved_below = id + if self.is_clustered() { 1 } else { RESERVED_IDS };
             changes.push(Change::Put(Row::Counter { next_queue: self.reserved_below }));
         }
-        QueueId(id)
+        (QueueId(id), self.assign_home(QueueId(id), is_replicated, node))
     }
 }
