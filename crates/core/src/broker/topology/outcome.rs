@@ -35,6 +35,11 @@ impl Outcome {
         Self { changes: changes.into_iter().collect(), ..Self::default() }
     }
 
+    pub(super) fn of_new_queue(queue: Arc<QueueEntry>, changes: Vec<Change>) -> Self {
+        let new_queues = vec![Arc::clone(&queue)];
+        Self { queue: Some(queue), created: true, changes, new_queues, ..Self::default() }
+    }
+
     pub(super) fn has_deletions(&self) -> bool {
         !(self.deleted_queues.is_empty()
             && self.deleted_exchanges.is_empty()

@@ -95,11 +95,8 @@ impl Queues {
     /// Creates the replicated successor of a queue. No effect if the queue does not exist or has a successor
     /// already.
     pub(super) fn start_migration(&mut self, id: QueueId, cluster_version: ClusterVersion) -> Outcome {
-        let predecessor = self
-            .get(id)
-            .filter(|queue| self.is_clustered() && queue.needs_migration(cluster_version))
-            .cloned();
-        let Some(predecessor) = predecessor else { return Outcome::default() };
+        let is_due = |queue: &&Arc<QueueEntry>| self.is_clustered() && queue.needs_migration(cluster_version);
+        let Some(predecessor) = self.get(id).filter(is_due).cloned() else { return Outcome::default() };
         let Home::Node(node) = predecessor.home else { return Outcome::default() };
         let mut changes = Vec::new();
         let (id, home) = self.place_next(true, node, &mut changes);
@@ -114,29 +111,18 @@ impl Queues {
         self.insert(&successor);
         changes.push(Change::Put(successor.row(self)));
         let changed_queues = self.add_predecessor(&successor).into_iter().collect();
-        Outcome {
-            new_queues: vec![Arc::clone(&successor)],
-            queue: Some(successor),
-            created: true,
-            changes,
-            changed_queues,
-            ..Outcome::default()
-        }
+        Outcome { changed_queues, ..Outcome::of_new_queue(successor, changes) }
     }
 
     /// Marks the migration as complete.
     pub(super) fn complete_migration(&mut self, id: QueueId) -> Outcome {
-        let successor = self.get(id).cloned();
-        let migration = successor
-            .as_ref()
-            .and_then(|successor| successor.migration)
-            .filter(|migration| !migration.is_complete);
-        match (successor, migration) {
-            (Some(successor), Some(migration)) => {
-                self.set_migration(&successor, MigrationState { is_complete: true, ..migration })
-            }
-            _ => Outcome::default(),
+        let mut outcome = Outcome::default();
+        if let Some(successor) = self.get(id).cloned()
+            && let Some(migration) = successor.migration.filter(|migration| !migration.is_complete)
+        {
+            self.set_complete(&successor, migration.predecessor, &mut outcome);
         }
+        outcome
     }
 
     /// Ends the migrations from a node that will never return. Messages that were still there are lost.
@@ -152,18 +138,21 @@ impl Queues {
                 self.remove(&predecessor);
                 outcome.deleted_queues.push(predecessor);
             }
-            let changed =
-                self.set_migration(&successor, MigrationState { predecessor: None, is_complete: true });
-            outcome.changes.extend(changed.changes);
-            outcome.changed_queues.extend(changed.changed_queues);
+            self.set_complete(&successor, None, &mut outcome);
         }
         outcome
     }
 
-    fn set_migration(&mut self, successor: &QueueEntry, migration: MigrationState) -> Outcome {
-        let successor = Arc::new(QueueEntry { migration: Some(migration), ..successor.clone() });
+    fn set_complete(
+        &mut self,
+        successor: &QueueEntry,
+        predecessor: Option<(QueueId, NodeId)>,
+        outcome: &mut Outcome,
+    ) {
+        let migration = Some(MigrationState { predecessor, is_complete: true });
+        let successor = Arc::new(QueueEntry { migration, ..successor.clone() });
         self.insert(&successor);
-        let changes = vec![Change::Put(successor.row(self))];
-        Outcome { changes, changed_queues: vec![successor], ..Outcome::default() }
+        outcome.changes.push(Change::Put(successor.row(self)));
+        outcome.changed_queues.push(successor);
     }
 }

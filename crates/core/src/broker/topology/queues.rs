@@ -251,13 +251,7 @@ impl Vhost {
         });
         changes.extend(queue.put_row(queues));
         self.add_queue(&queue, queues);
-        Ok(Outcome {
-            new_queues: vec![Arc::clone(&queue)],
-            queue: Some(queue),
-            created: true,
-            changes,
-            ..Outcome::default()
-        })
+        Ok(Outcome::of_new_queue(queue, changes))
     }
 
     pub(super) fn add_queue(&mut self, queue: &Arc<QueueEntry>, queues: &mut Queues) {
