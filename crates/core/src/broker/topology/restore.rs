@@ -51,7 +51,7 @@ impl Topology {
         rows: impl Iterator<Item = Row>,
     ) -> (Self, Vec<(RowKey, RestoreError)>) {
         let mut rows: Vec<Row> = rows.collect();
-        rows.sort_by_key(Row::restore_order);
+        rows.sort_by_cached_key(|row| row.key().restore_order());
         let (mut topology, mut errors) = (Self::new(layout), Vec::new());
         for row in rows {
             let (key, object) = (row.key(), describe(&row));

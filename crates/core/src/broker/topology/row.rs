@@ -14,8 +14,7 @@ use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
 
-use super::{Destination, MigrationState};
-use super::{UserLimits, VhostSettings};
+use super::{Destination, MigrationState, UserLimits, VhostSettings};
 
 /// Version of a row's value and of a change.
 pub(super) const VERSION: u8 = 1;
@@ -118,52 +117,60 @@ pub enum Row {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RowKey(pub Vec<u8>);
 
+impl RowKey {
+    fn new(kind: u8, names: &[&str]) -> Self {
+        Self(Vec::new()).and(kind, names)
+    }
+
+    /// Appends a byte, then each name with its length.
+    fn and(mut self, tag: u8, names: &[&str]) -> Self {
+        self.0.push(tag);
+        names.iter().for_each(|name| put_long_str(&mut self.0, name.as_bytes()));
+        self
+    }
+
+    /// Position in the order of restoring. Each object comes after the objects it refers to, and policies
+    /// before queues and exchanges.
+    pub(super) fn restore_order(&self) -> (bool, u8) {
+        let kind = self.0.first().copied().unwrap_or_default();
+        (kind > VHOST && kind != POLICY, kind)
+    }
+}
+
 impl Row {
     /// Returns the key, which identifies the object.
     #[must_use]
     pub fn key(&self) -> RowKey {
-        let mut key = vec![self.kind()];
         match self {
-            Self::Counter { .. } | Self::ClusterVersions(_) => {}
-            Self::User { name, .. } | Self::Vhost { name } | Self::Parameter { name, .. } => {
-                put_text(&mut key, name);
-            }
-            Self::Exchange { vhost, name, .. }
-            | Self::Queue { vhost, name, .. }
-            | Self::Shovel { vhost, name, .. }
-            | Self::InternalQueue { vhost, exchange: name, .. }
-            | Self::HalfQueue { vhost, exchange: name, .. } => {
-                put_text(&mut key, vhost);
-                put_text(&mut key, name);
-            }
+            Self::ClusterVersions(_) => RowKey::new(CLUSTER_VERSIONS, &[]),
+            Self::Counter { .. } => RowKey::new(COUNTER, &[]),
+            Self::User { name, .. } => RowKey::new(USER, &[name]),
+            Self::Vhost { name } => RowKey::new(VHOST, &[name]),
+            Self::Exchange { vhost, name, .. } => RowKey::new(EXCHANGE, &[vhost, name]),
+            Self::Queue { vhost, name, .. } => RowKey::new(QUEUE, &[vhost, name]),
             Self::Binding { vhost, source, destination, routing_key, arguments } => {
-                put_text(&mut key, vhost);
-                put_text(&mut key, source);
-                key.push(if matches!(destination, Destination::Queue(_)) { TO_QUEUE } else { TO_EXCHANGE });
-                put_text(&mut key, destination.name());
-                put_text(&mut key, routing_key);
-                put_long_str(&mut key, &table::from_field_table(arguments));
+                let to = if matches!(destination, Destination::Queue(_)) { TO_QUEUE } else { TO_EXCHANGE };
+                let mut key =
+                    RowKey::new(BINDING, &[vhost, source]).and(to, &[destination.name(), routing_key]);
+                put_long_str(&mut key.0, &table::from_field_table(arguments));
+                key
             }
             Self::Policy { vhost, scope, name, .. } => {
-                put_text(&mut key, vhost);
-                key.push(if *scope == PolicyScope::User { USER_POLICY } else { OPERATOR_POLICY });
-                put_text(&mut key, name);
+                let scope = if *scope == PolicyScope::User { USER_POLICY } else { OPERATOR_POLICY };
+                RowKey::new(POLICY, &[vhost]).and(scope, &[name])
             }
-            Self::Permission { user, vhost, .. } => {
-                put_text(&mut key, user);
-                put_text(&mut key, vhost);
-            }
+            Self::VhostSettings { vhost, .. } => RowKey::new(VHOST_SETTINGS, &[vhost]),
+            Self::UserLimits { user, .. } => RowKey::new(USER_LIMITS, &[user]),
+            Self::Permission { user, vhost, .. } => RowKey::new(PERMISSION, &[user, vhost]),
             Self::TopicPermission { user, vhost, exchange, .. } => {
-                put_text(&mut key, user);
-                put_text(&mut key, vhost);
-                put_text(&mut key, exchange);
+                RowKey::new(TOPIC_PERMISSION, &[user, vhost, exchange])
             }
-            Self::VhostSettings { vhost: name, .. } | Self::UserLimits { user: name, .. } => {
-                put_text(&mut key, name);
-            }
-            Self::Cluster { key: rest, .. } => key.extend_from_slice(rest),
+            Self::Parameter { name, .. } => RowKey::new(PARAMETER, &[name]),
+            Self::Shovel { vhost, name, .. } => RowKey::new(SHOVEL, &[vhost, name]),
+            Self::InternalQueue { vhost, exchange, .. } => RowKey::new(INTERNAL_QUEUE, &[vhost, exchange]),
+            Self::HalfQueue { vhost, exchange, .. } => RowKey::new(HALF_QUEUE, &[vhost, exchange]),
+            Self::Cluster { key, .. } => RowKey([[CLUSTER].as_slice(), key.as_slice()].concat()),
         }
-        RowKey(key)
     }
 
     /// Returns the encoded value. It contains the whole object, so the key need not be decoded.
@@ -180,37 +187,4 @@ impl Row {
         let row: Self = codec::decode(VERSION, value)?;
         if row.key().0 == key { Ok(row) } else { Err(DecodeError::Malformed) }
     }
-
-    /// Position in the order of restoring. Each object comes after the objects it refers to, and policies
-    /// before queues and exchanges.
-    pub(super) fn restore_order(&self) -> (bool, u8) {
-        (self.kind() > VHOST && self.kind() != POLICY, self.kind())
-    }
-
-    /// The kind, the first byte of the key.
-    fn kind(&self) -> u8 {
-        match self {
-            Self::Counter { .. } => COUNTER,
-            Self::User { .. } => USER,
-            Self::Vhost { .. } => VHOST,
-            Self::Exchange { .. } => EXCHANGE,
-            Self::Queue { .. } => QUEUE,
-            Self::Binding { .. } => BINDING,
-            Self::InternalQueue { .. } => INTERNAL_QUEUE,
-            Self::HalfQueue { .. } => HALF_QUEUE,
-            Self::Policy { .. } => POLICY,
-            Self::Permission { .. } => PERMISSION,
-            Self::TopicPermission { .. } => TOPIC_PERMISSION,
-            Self::VhostSettings { .. } => VHOST_SETTINGS,
-            Self::UserLimits { .. } => USER_LIMITS,
-            Self::Parameter { .. } => PARAMETER,
-            Self::Shovel { .. } => SHOVEL,
-            Self::Cluster { .. } => CLUSTER,
-            Self::ClusterVersions(_) => CLUSTER_VERSIONS,
-        }
-    }
-}
-
-fn put_text(key: &mut Vec<u8>, text: &str) {
-    put_long_str(key, text.as_bytes());
 }
