@@ -96,12 +96,12 @@ impl Topology {
     /// Returns the JSON value of a global parameter.
     #[must_use]
     pub fn parameter(&self, name: &str) -> Option<&str> {
-        self.parameters.get(name)
+        self.parameters.get(name).map(String::as_str)
     }
 
     /// Returns all global parameters with their JSON values, sorted by name.
     pub fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.parameters.iter()
+        self.parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
     /// Returns a shovel. Each command creates a new allocation, even for an equal definition.

@@ -1,23 +1,22 @@
 //! The declared objects of a broker (vhosts, users, exchanges, queues, bindings, policies) and the routing of
 //! messages.
 //!
-//! - `command`, `outcome`: commands that change the topology, and their results
+//! - `command`: commands that change the topology, and their results
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `half_queues`: queues in which exchanges store transactional messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
-//! - `parameters`: global parameters; `cluster_version`: the version of the formats
+//! - `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
 //! - `policies`: policies for queues and exchanges
 //! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
 //!   successors of queues
 //! - `route`: from exchange, routing keys and headers to queues
-//! - `row`, `change`, `restore`: persisted form, and restoring it after a restart
+//! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
 //! - `errors`: errors shared by several commands
 
 mod bindings;
-mod change;
 mod cluster_version;
 mod command;
 mod errors;
@@ -27,8 +26,6 @@ mod homes;
 mod internal_queues;
 mod listing;
 mod memory;
-mod outcome;
-mod parameters;
 mod permissions;
 mod policies;
 mod queue_migration;
@@ -36,12 +33,11 @@ mod queues;
 mod restore;
 mod route;
 mod row;
-
 mod shovels;
 mod users;
 mod vhost;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::arguments::{CHECK_QUEUE, newer_argument};
@@ -50,30 +46,26 @@ use crate::broker::maps::Map;
 use crate::broker::policy::{Pattern, check_version};
 use crate::broker::rights::{Permission, TopicPermission};
 use crate::broker::versions::{self, ClusterVersion};
-use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
-pub use change::Change;
-pub use command::{Command, Destination};
+pub use command::{Command, Destination, Outcome};
 pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
 pub use memory::consumer_bytes;
-pub use outcome::Outcome;
 pub use policies::{MatchedObject, PolicyUpdates};
 pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};
 pub use restore::RestoreError;
 pub use route::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
-pub use row::{Row, RowKey};
-
+pub use row::{Change, Row, RowKey};
 pub use users::{User, UserLimits};
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};
 
 use bindings::BindingRequest;
 use cluster_version::VersionHistory;
 use exchanges::ExchangeDeclaration;
-use parameters::Parameters;
 use queues::{DeleteConflicts, QueueDeclaration, Queues};
 use shovels::Shovels;
 use users::Users;
@@ -84,7 +76,8 @@ use vhost::Vhost;
 pub struct Topology {
     vhosts: Map<Arc<str>, Vhost>,
     users: Users,
-    parameters: Parameters,
+    /// JSON values by name, which the broker stores and does not interpret (RabbitMQ: Runtime Parameters).
+    parameters: BTreeMap<String, String>,
     shovels: Shovels,
     queues: Queues,
     versions: VersionHistory,
@@ -100,7 +93,7 @@ impl Topology {
         Self {
             vhosts: Map::default(),
             users: Users::default(),
-            parameters: Parameters::default(),
+            parameters: BTreeMap::new(),
             shovels: Shovels::default(),
             queues: Queues::new(layout),
             versions: VersionHistory::default(),
@@ -155,7 +148,7 @@ impl Topology {
                 Ok(self.vhost_mut(&name)?.update_settings(|settings| settings.limits = limits))
             }
             Command::SetUserLimits { name, limits } => Ok(self.users.get_mut(&name)?.set_limits(limits)),
-            Command::PutParameter { name, value } => self.parameters.put(name, value),
+            Command::PutParameter { name, value } => self.put_parameter(name, value),
             Command::PutShovel { vhost, name, spec, expected } => {
                 self.vhost(&vhost)?;
                 self.shovels.put(&vhost, &name, spec, expected.as_ref())
@@ -278,6 +271,16 @@ impl Topology {
         dependent.extend(self.shovels.remove_vhost(name));
         self.version += 1;
         Ok(vhost.delete(&mut self.queues, dependent))
+    }
+
+    fn put_parameter(&mut self, name: String, value: Option<String>) -> Result<Outcome, AmqpError> {
+        let Some(value) = value else {
+            let missing = || not_found(format!("no global parameter '{name}'"));
+            let value = self.parameters.remove(&name).ok_or_else(missing)?;
+            return Ok(Outcome::of([Change::delete(&Row::Parameter { name, value })]));
+        };
+        let created = self.parameters.insert(name.clone(), value.clone()).is_none();
+        Ok(Outcome { created, ..Outcome::of([Change::Put(Row::Parameter { name, value })]) })
     }
 
     /// Changes exchanges, queues or bindings. Cached routes become invalid if any is created or deleted.

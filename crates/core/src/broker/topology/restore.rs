@@ -111,7 +111,7 @@ impl Topology {
                 let restored = self.restore_half_queue(&vhost, &exchange, id, home);
                 restored.ok_or("the exchange is missing or the ID is in use")?;
             }
-            Row::Parameter { name, value } => drop(self.parameters.put(name, Some(value))),
+            Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
             Row::Shovel { vhost, name, spec } => {
                 self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None })?;
             }

@@ -17,7 +17,7 @@ use crate::protocol::wire::put_long_str;
 use super::{Destination, MigrationState, UserLimits, VhostSettings};
 
 /// Version of a row's value and of a change.
-pub(super) const VERSION: u8 = 1;
+const VERSION: u8 = 1;
 
 const CLUSTER_VERSIONS: u8 = 0;
 const COUNTER: u8 = 1;
@@ -186,5 +186,47 @@ impl Row {
     pub fn decode(key: &[u8], value: &[u8]) -> Result<Self, DecodeError> {
         let row: Self = codec::decode(VERSION, value)?;
         if row.key().0 == key { Ok(row) } else { Err(DecodeError::Malformed) }
+    }
+}
+
+/// One change of the persisted topology.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Change {
+    /// Inserts the row, or replaces the row with the same key.
+    Put(Row),
+    /// Deletes the row with this key.
+    Delete(RowKey),
+}
+
+impl Change {
+    pub(super) fn delete(row: &Row) -> Self {
+        Self::Delete(row.key())
+    }
+
+    /// Returns the change of a row that exists only while it has content.
+    pub(super) fn between(before: Option<Row>, after: Option<Row>) -> Option<Self> {
+        after.map(Self::Put).or_else(|| before.as_ref().map(Self::delete))
+    }
+
+    /// The key of the inserted or deleted row.
+    #[must_use]
+    pub fn key(&self) -> RowKey {
+        match self {
+            Self::Put(row) => row.key(),
+            Self::Delete(key) => key.clone(),
+        }
+    }
+
+    /// Appends the encoded change. Changes may follow each other without a separator.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        codec::append(out, VERSION, self);
+    }
+
+    /// Decodes the first change in `bytes` and removes it.
+    ///
+    /// # Errors
+    /// If `bytes` do not begin with the output of [`encode`](Self::encode).
+    pub fn decode(bytes: &mut &[u8]) -> Result<Self, DecodeError> {
+        codec::decode_first(VERSION, bytes)
     }
 }
