@@ -209,5 +209,5 @@ pub(super) fn route(
         is_delay_over,
         steps_max: shared.config.limits.routing_steps_max,
     };
-    shared.topology().route_dead_letter(&query, targets)
+    shared.topology().route(&query, targets)
 }

@@ -84,28 +84,17 @@ impl Topology {
             return walk.finish();
         }
         let slot = vhost.exchanges.find(query.exchange).ok_or(RouteError::NoExchange)?;
-        if vhost.exchanges.get(slot).internal && !query.allow_internal {
+        let exchange = vhost.exchanges.get(slot);
+        if exchange.internal && !query.allow_internal {
             return Err(RouteError::InternalExchange);
         }
-        walk.dedup_check = vhost.exchanges.get(slot).dedup_check();
+        walk.info.dedup_check = exchange.dedup_check();
+        walk.info.own_delay_queue = exchange.delay_queue.as_ref().map(|queue| queue.target());
         walk.visit(slot);
         if !walk.pending.is_empty() {
             walk.visit_pending(slot);
         }
-        let own_delay_queue = vhost.exchanges.get(slot).delay_queue.as_ref().map(|queue| queue.target());
-        Ok(RouteInfo { own_delay_queue, ..walk.finish()? })
-    }
-
-    /// Like [`route`](Self::route), but for a dead letter, which may go to internal exchanges.
-    ///
-    /// # Errors
-    /// If the exchange does not exist, or if routing needs too many steps.
-    pub fn route_dead_letter(
-        &self,
-        query: &RouteQuery<'_>,
-        out: &mut Vec<TargetQueue>,
-    ) -> Result<RouteInfo, RouteError> {
-        self.route(&RouteQuery { allow_internal: true, ..*query }, out)
+        walk.finish()
     }
 }
 
@@ -126,32 +115,23 @@ struct Walk<'a, 'out> {
     first_target: usize,
     /// Number of hop sets that provided targets. Duplicates are possible only with more than one.
     matched_hop_sets: usize,
-    is_cacheable: bool,
-    delay_queues: Vec<TargetQueue>,
     /// Exchanges still to be visited. Some may have been visited already.
     pending: Vec<ExchangeSlot>,
-    history_targets: usize,
-    dedup_check: Option<DedupCheck>,
     steps: Steps,
-    is_traced: bool,
+    info: RouteInfo,
 }
 
 impl<'a, 'out> Walk<'a, 'out> {
     fn new(vhost: &'a Vhost, query: &'a RouteQuery<'a>, out: &'out mut Vec<TargetQueue>) -> Self {
-        let first_target = out.len();
         Self {
             vhost,
             query,
+            first_target: out.len(),
             out,
-            first_target,
             matched_hop_sets: 0,
-            is_cacheable: true,
-            delay_queues: Vec::new(),
             pending: Vec::new(),
-            history_targets: 0,
-            dedup_check: None,
             steps: Steps::new(query.steps_max),
-            is_traced: false,
+            info: RouteInfo { is_cacheable: true, ..RouteInfo::default() },
         }
     }
 
@@ -160,7 +140,7 @@ impl<'a, 'out> Walk<'a, 'out> {
         for key in self.query.keys.iter().take_while(|_| self.steps.take(1)) {
             if let Some(queue) = self.vhost.queues.get(*key) {
                 self.out.push(queue.target());
-                self.is_traced |= queue.settings.features().is_traced;
+                self.info.is_traced |= queue.settings.features().is_traced;
                 self.matched_hop_sets += 1;
             }
         }
@@ -172,14 +152,14 @@ impl<'a, 'out> Walk<'a, 'out> {
         if !self.steps.take(1 + headers.len() / HEADER_BYTES_PER_STEP) {
             return;
         }
-        self.is_traced |= exchange.is_traced;
+        self.info.is_traced |= exchange.is_traced;
         if let Some(delay_queue) = &exchange.delay_queue {
-            self.is_cacheable = false;
-            if self.is_delayed() {
-                return self.delay_queues.push(delay_queue.target());
+            self.info.is_cacheable = false;
+            if !self.query.is_delay_over && delay::delay_ms(headers).is_some() {
+                return self.info.delay_queues.push(delay_queue.target());
             }
         }
-        self.is_cacheable &= !exchange.matcher.uses_more_than_key();
+        self.info.is_cacheable &= !exchange.matcher.uses_more_than_key();
         let mut matched = false;
         let Self { query, out, pending, matched_hop_sets, .. } = self;
         let steps = &self.steps;
@@ -204,18 +184,13 @@ impl<'a, 'out> Walk<'a, 'out> {
         }
     }
 
-    fn is_delayed(&self) -> bool {
-        let headers = self.query.properties.and_then(|properties| properties.headers);
-        !self.query.is_delay_over && headers.and_then(delay::delay_ms).is_some()
-    }
-
     /// Adds the exchange's history as a target, unless the message's headers exclude it.
     fn add_history_queue(&mut self, exchange: &ExchangeEntry) {
-        self.is_cacheable = false;
+        self.info.is_cacheable = false;
         if let Some(target) = exchange.history_queue_for(self.query.properties) {
             self.out.push(target);
             self.matched_hop_sets += 1;
-            self.history_targets += 1;
+            self.info.history_targets += 1;
         }
     }
 
@@ -238,7 +213,7 @@ impl<'a, 'out> Walk<'a, 'out> {
         }
     }
 
-    fn finish(self) -> Result<RouteInfo, RouteError> {
+    fn finish(mut self) -> Result<RouteInfo, RouteError> {
         if self.steps.is_exceeded() {
             self.out.truncate(self.first_target);
             return Err(RouteError::TooManySteps);
@@ -246,16 +221,9 @@ impl<'a, 'out> Walk<'a, 'out> {
         if self.matched_hop_sets > 1 {
             deduplicate(self.out, self.first_target);
         }
-        let is_cacheable = self.is_cacheable && self.dedup_check.is_none() && !self.is_traced;
-        Ok(RouteInfo {
-            is_cacheable,
-            delay_queues: self.delay_queues,
-            own_delay_queue: None,
-            history_targets: self.history_targets,
-            dedup_check: self.dedup_check,
-            steps: self.steps.taken(),
-            is_traced: self.is_traced,
-        })
+        self.info.is_cacheable &= self.info.dedup_check.is_none() && !self.info.is_traced;
+        self.info.steps = self.steps.taken();
+        Ok(self.info)
     }
 }
 

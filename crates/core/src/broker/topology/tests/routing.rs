@@ -94,7 +94,7 @@ fn internal_exchanges_accept_only_exchanges_and_dead_letters() {
     let query = RouteQuery { vhost: "/", exchange: "i", keys: &[""], ..RouteQuery::default() };
     assert_eq!(fixture.route(&query), Err(RouteError::InternalExchange));
     let mut out = Vec::new();
-    assert!(fixture.topology.route_dead_letter(&query, &mut out).is_ok());
+    assert!(fixture.topology.route(&RouteQuery { allow_internal: true, ..query }, &mut out).is_ok());
     assert_eq!(out.len(), 1);
     let missing = RouteQuery { exchange: "nox", ..query };
     assert_eq!(fixture.route(&missing), Err(RouteError::NoExchange));
