@@ -81,9 +81,7 @@ impl Vhost {
         if self.bindings.contains(&binding) {
             return Ok(outcome);
         }
-        if queues.persists(self.is_durable(&binding)) {
-            outcome.changes.push(Change::Put(self.binding_row(&binding, queues)));
-        }
+        outcome.changes.extend(self.binding_row(&binding, queues).map(Change::Put));
         self.add_binding(binding, request.destination.name());
         outcome.history_replay = self.history_replay(source, &request.destination, outcome.queue.as_deref());
         outcome.created = true;
@@ -118,20 +116,18 @@ impl Vhost {
         self.bindings.contains(&binding).then_some((binding, queue))
     }
 
-    /// Returns whether the binding survives a restart, which requires that both ends do.
-    pub(super) fn is_durable(&self, binding: &Binding) -> bool {
-        let destination = match binding.destination {
+    /// Returns the row of a binding, if it has one. A binding is durable if both ends are.
+    pub(super) fn binding_row(&self, binding: &Binding, queues: &Queues) -> Option<Row> {
+        let has_durable_destination = match binding.destination {
             Hop::Queue(target) => target.durable,
             Hop::Exchange(slot) => self.exchanges.get(slot).durable,
         };
-        destination && self.exchanges.get(binding.source).durable
-    }
-
-    pub(super) fn binding_row(&self, binding: &Binding, queues: &Queues) -> Row {
-        let BindingEntry { source, destination, routing_key, arguments } =
-            self.binding_entry(binding, queues);
-        let (vhost, source) = (self.name.to_string(), source.to_string());
-        Row::Binding { vhost, source, destination, routing_key, arguments }
+        queues.persists(has_durable_destination && self.exchanges.get(binding.source).durable).then(|| {
+            let BindingEntry { source, destination, routing_key, arguments } =
+                self.binding_entry(binding, queues);
+            let (vhost, source) = (self.name.to_string(), source.to_string());
+            Row::Binding { vhost, source, destination, routing_key, arguments }
+        })
     }
 
     pub(super) fn binding_entry(&self, binding: &Binding, queues: &Queues) -> BindingEntry {
@@ -210,9 +206,7 @@ impl Vhost {
         queues: &Queues,
         outcome: &mut Outcome,
     ) -> Option<ExchangeSlot> {
-        if queues.persists(self.is_durable(binding)) {
-            outcome.changes.push(Change::delete(&self.binding_row(binding, queues)));
-        }
+        outcome.changes.extend(self.binding_row(binding, queues).map(Change::delete));
         outcome.deleted_bindings.push((Arc::clone(&self.name), self.binding_entry(binding, queues)));
         self.remove_binding(binding);
         let source = self.exchanges.get(binding.source);

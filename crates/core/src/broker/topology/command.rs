@@ -12,7 +12,7 @@ use crate::broker::rights::{PermissionSpec, TopicPermissionSpec};
 use crate::broker::shovel::ShovelSpec;
 use crate::broker::versions::ClusterVersion;
 
-use super::{BindingEntry, Change, HistoryReplay, QueueEntry, UserLimits, VhostLimits};
+use super::{BindingEntry, Change, HistoryReplay, QueueEntry, Row, UserLimits, VhostLimits};
 
 /// A change (or check) of vhosts, users, exchanges, queues, bindings or policies.
 ///
@@ -211,6 +211,14 @@ impl Outcome {
     /// Returns the result of a command that only changes rows.
     pub(super) fn of(changes: impl IntoIterator<Item = Change>) -> Self {
         Self { changes: changes.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(super) fn of_put(row: Row, created: bool) -> Self {
+        Self { created, ..Self::of([Change::Put(row)]) }
+    }
+
+    pub(super) fn of_deleted(rows: impl IntoIterator<Item = Row>) -> Self {
+        Self::of(rows.into_iter().map(Change::delete))
     }
 
     pub(super) fn of_new_queue(queue: Arc<QueueEntry>, changes: Vec<Change>) -> Self {

@@ -264,8 +264,7 @@ impl Vhost {
             outcome.deleted_exchanges.push((Arc::clone(&self.name), Arc::clone(&exchange.name)));
             outcome.deleted_queues.extend(exchange.own_queues().cloned());
             exchange.own_queues().for_each(|queue| queues.remove(queue));
-            let rows = exchange.rows(&self.name, queues).rev();
-            outcome.changes.extend(rows.map(|row| Change::delete(&row)));
+            outcome.changes.extend(exchange.rows(&self.name, queues).rev().map(Change::delete));
         }
     }
 }

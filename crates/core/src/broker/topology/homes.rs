@@ -53,7 +53,7 @@ impl Topology {
         if let Some(vhost) = self.vhosts.get_mut(&queue.vhost) {
             if vhost.queues.get(&queue.name).is_some_and(|queue| queue.id == id) {
                 vhost.replace_queue(&queue);
-                outcome.changes.extend(queue.put_row(&self.queues));
+                outcome.changes.extend(queue.row(&self.queues).map(Change::Put));
             } else if let Some(exchange) = vhost
                 .exchanges
                 .iter_mut()

@@ -258,7 +258,7 @@ impl Topology {
             return Outcome::default();
         }
         let vhost = Vhost::new(name);
-        let outcome = Outcome { created: true, ..Outcome::of([Change::Put(vhost.row())]) };
+        let outcome = Outcome::of_put(vhost.row(), true);
         self.vhosts.insert(Arc::clone(&vhost.name), vhost);
         self.version += 1;
         outcome
@@ -277,10 +277,10 @@ impl Topology {
         let Some(value) = value else {
             let missing = || not_found(format!("no global parameter '{name}'"));
             let value = self.parameters.remove(&name).ok_or_else(missing)?;
-            return Ok(Outcome::of([Change::delete(&Row::Parameter { name, value })]));
+            return Ok(Outcome::of_deleted([Row::Parameter { name, value }]));
         };
         let created = self.parameters.insert(name.clone(), value.clone()).is_none();
-        Ok(Outcome { created, ..Outcome::of([Change::Put(Row::Parameter { name, value })]) })
+        Ok(Outcome::of_put(Row::Parameter { name, value }, created))
     }
 
     /// Changes exchanges, queues or bindings. Cached routes become invalid if any is created or deleted.

@@ -2,50 +2,40 @@
 
 use std::sync::Arc;
 
-use crate::broker::rights::{Permission, PermissionSpec, TopicPermission, VhostRights};
+use crate::broker::rights::{Permission, TopicPermission, VhostRights};
 use crate::protocol::error::{AmqpError, not_found};
 
 use super::users::User;
-use super::{Change, Outcome, Row};
+use super::{Outcome, Row};
 
 impl User {
-    /// Returns the rows of the user's permissions.
-    pub(super) fn permission_rows(&self) -> Vec<Row> {
-        self.permissions.iter().flat_map(|(vhost, rights)| self.permission_rows_in(vhost, rights)).collect()
-    }
-
-    pub(super) fn permission_rows_in(&self, vhost: &str, rights: &VhostRights) -> Vec<Row> {
-        let permission = rights.permission.iter().map(|permission| Row::Permission {
-            user: self.name.to_string(),
-            vhost: vhost.to_owned(),
-            spec: permission.spec(),
-        });
-        let topics = rights.topics.iter().map(|(exchange, topic)| Row::TopicPermission {
-            user: self.name.to_string(),
-            vhost: vhost.to_owned(),
-            exchange: exchange.clone(),
-            spec: topic.spec().clone(),
-        });
+    /// Returns the rows of the user's permissions in a vhost.
+    pub(super) fn permission_rows(&self, vhost: &str, rights: &VhostRights) -> Vec<Row> {
+        let permission = rights.permission.iter().map(|permission| self.permission_row(vhost, permission));
+        let topics = rights.topics.iter().map(|(exchange, topic)| self.topic_row(vhost, exchange, topic));
         permission.chain(topics).collect()
     }
 
+    fn permission_row(&self, vhost: &str, permission: &Permission) -> Row {
+        Row::Permission { user: self.name.to_string(), vhost: vhost.to_owned(), spec: permission.spec() }
+    }
+
+    fn topic_row(&self, vhost: &str, exchange: &str, topic: &TopicPermission) -> Row {
+        let (user, spec) = (self.name.to_string(), topic.spec().clone());
+        Row::TopicPermission { user, vhost: vhost.to_owned(), exchange: exchange.to_owned(), spec }
+    }
+
     pub(super) fn set_permissions(&mut self, vhost: &Arc<str>, permission: Permission) -> Outcome {
-        let row = Row::Permission {
-            user: self.name.to_string(),
-            vhost: vhost.to_string(),
-            spec: permission.spec(),
-        };
+        let row = self.permission_row(vhost, &permission);
         let previous = self.update_permissions(vhost, |rights| rights.permission.replace(permission));
-        Outcome { created: previous.is_none(), ..Outcome::of([Change::Put(row)]) }
+        Outcome::of_put(row, previous.is_none())
     }
 
     pub(super) fn clear_permissions(&mut self, vhost: &Arc<str>) -> Result<Outcome, AmqpError> {
-        if self.permissions.get(vhost).is_none_or(|rights| rights.permission.is_none()) {
-            return Err(self.not_found("permissions", vhost));
-        }
+        let permission = self.permissions.get(vhost).and_then(|rights| rights.permission.as_ref());
+        let row = self.permission_row(vhost, permission.ok_or_else(|| self.not_found("permissions", vhost))?);
         self.update_permissions(vhost, |rights| rights.permission = None);
-        let (user, vhost) = (self.name.to_string(), vhost.to_string());
-        Ok(Outcome::of([Change::delete(&Row::Permission { user, vhost, spec: PermissionSpec::default() })]))
+        Ok(Outcome::of_deleted([row]))
     }
 
     pub(super) fn set_topic_permissions(
@@ -54,10 +44,9 @@ impl User {
         exchange: String,
         topic: TopicPermission,
     ) -> Outcome {
-        let (user, spec) = (self.name.to_string(), topic.spec().clone());
-        let row = Row::TopicPermission { user, vhost: vhost.to_string(), exchange: exchange.clone(), spec };
+        let row = self.topic_row(vhost, &exchange, &topic);
         let previous = self.update_permissions(vhost, |rights| rights.topics.insert(exchange, topic));
-        Outcome { created: previous.is_none(), ..Outcome::of([Change::Put(row)]) }
+        Outcome::of_put(row, previous.is_none())
     }
 
     pub(super) fn clear_topic_permissions(
@@ -67,13 +56,13 @@ impl User {
     ) -> Result<Outcome, AmqpError> {
         let is_selected = |name: &str| exchange.is_none_or(|exchange| exchange == name);
         let rights = self.permissions.get(vhost).cloned().unwrap_or_default();
-        let mut rows = self.permission_rows_in(vhost, &rights);
+        let mut rows = self.permission_rows(vhost, &rights);
         rows.retain(|row| matches!(row, Row::TopicPermission { exchange, .. } if is_selected(exchange)));
         if rows.is_empty() {
             return Err(self.not_found("topic permissions", vhost));
         }
         self.update_permissions(vhost, |rights| rights.topics.retain(|name, _| !is_selected(name)));
-        Ok(Outcome::of(rows.iter().map(Change::delete)))
+        Ok(Outcome::of_deleted(rows))
     }
 
     fn not_found(&self, kind: &str, vhost: &str) -> AmqpError {

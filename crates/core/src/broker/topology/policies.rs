@@ -143,7 +143,7 @@ impl Vhost {
         let policy = self.policies.in_scope_mut(scope).remove(name);
         let policy =
             policy.ok_or_else(|| not_found(format!("no policy '{name}' in vhost '{}'", self.name)))?;
-        Ok(Outcome::of([Change::delete(&row(&self.name, scope, &policy))]))
+        Ok(Outcome::of_deleted([row(&self.name, scope, &policy)]))
     }
 
     /// Finds the queues and exchanges whose policies have changed.

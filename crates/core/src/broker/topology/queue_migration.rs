@@ -109,7 +109,7 @@ impl Queues {
             ..QueueEntry::clone(&predecessor)
         });
         self.insert(&successor);
-        changes.push(Change::Put(successor.row(self)));
+        changes.extend(successor.row(self).map(Change::Put));
         let changed_queues = self.add_predecessor(&successor).into_iter().collect();
         Outcome { changed_queues, ..Outcome::of_new_queue(successor, changes) }
     }
@@ -152,7 +152,7 @@ impl Queues {
         let migration = Some(MigrationState { predecessor, is_complete: true });
         let successor = Arc::new(QueueEntry { migration, ..successor.clone() });
         self.insert(&successor);
-        outcome.changes.push(Change::Put(successor.row(self)));
+        outcome.changes.extend(successor.row(self).map(Change::Put));
         outcome.changed_queues.push(successor);
     }
 }

@@ -80,8 +80,9 @@ impl QueueEntry {
         }
     }
 
-    pub(super) fn row(&self, queues: &Queues) -> Row {
-        Row::Queue {
+    /// Returns the row of the queue, if it has one.
+    pub(super) fn row(&self, queues: &Queues) -> Option<Row> {
+        queues.persists(self.durable).then(|| Row::Queue {
             id: self.id,
             vhost: self.vhost.to_string(),
             name: self.name.to_string(),
@@ -92,12 +93,7 @@ impl QueueEntry {
             home: queues.persisted_home(self.home),
             paused: self.paused,
             migration: self.migration,
-        }
-    }
-
-    /// Returns the change that stores the queue, if it has a row.
-    pub(super) fn put_row(&self, queues: &Queues) -> Option<Change> {
-        queues.persists(self.durable).then(|| Change::Put(self.row(queues)))
+        })
     }
 
     /// Checks that a method which removes messages can be used.
@@ -249,7 +245,7 @@ impl Vhost {
             cluster_version: version,
             ..queues.plain_entry(id, home, &self.name, name)
         });
-        changes.extend(queue.put_row(queues));
+        changes.extend(queue.row(queues).map(Change::Put));
         self.add_queue(&queue, queues);
         Ok(Outcome::of_new_queue(queue, changes))
     }
@@ -286,7 +282,7 @@ impl Vhost {
         let queue = Arc::new(QueueEntry { paused, ..QueueEntry::clone(entry) });
         self.replace_queue(&queue);
         queues.insert(&queue);
-        let outcome = Outcome::of(queue.put_row(queues));
+        let outcome = Outcome::of(queue.row(queues).map(Change::Put));
         Ok(Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome })
     }
 
@@ -320,9 +316,7 @@ impl Vhost {
         outcome: &mut Outcome,
     ) {
         let unused = self.delete_bindings_to(Hop::Queue(queue.target()), queues, outcome);
-        if queues.persists(queue.durable) {
-            outcome.changes.push(Change::delete(&queue.row(queues)));
-        }
+        outcome.changes.extend(queue.row(queues).map(Change::delete));
         self.queues.remove(&queue.name);
         self.object_bytes -= queue_bytes(queue);
         for deleted in std::iter::once(Arc::clone(queue)).chain(queues.predecessor(queue).cloned()) {

@@ -199,13 +199,13 @@ pub enum Change {
 }
 
 impl Change {
-    pub(super) fn delete(row: &Row) -> Self {
+    pub(super) fn delete(row: Row) -> Self {
         Self::Delete(row.key())
     }
 
     /// Returns the change of a row that exists only while it has content.
     pub(super) fn between(before: Option<Row>, after: Option<Row>) -> Option<Self> {
-        after.map(Self::Put).or_else(|| before.as_ref().map(Self::delete))
+        after.map(Self::Put).or_else(|| before.map(Self::delete))
     }
 
     /// The key of the inserted or deleted row.

@@ -36,17 +36,16 @@ impl Shovels {
         }
         let Some(spec) = spec else {
             let deleted = self.0.remove(&key).ok_or_else(missing)?;
-            return Ok(Outcome::of([Change::delete(&row(&deleted))]));
+            return Ok(Outcome::of_deleted([row(&deleted)]));
         };
         let shovel = Arc::new(Shovel::new(vhost, name, spec, previous).map_err(precondition_failed)?);
-        let changes = vec![Change::Put(row(&shovel))];
-        Ok(Outcome { created: self.0.insert(key, shovel).is_none(), changes, ..Outcome::default() })
+        Ok(Outcome::of_put(row(&shovel), self.0.insert(key, shovel).is_none()))
     }
 
     /// Deletes the shovels of a vhost.
     pub(super) fn remove_vhost(&mut self, vhost: &str) -> Vec<Change> {
         let deleted = self.iter().filter(|shovel| shovel.vhost() == vhost);
-        let changes = deleted.map(|shovel| Change::delete(&row(shovel))).collect();
+        let changes = deleted.map(row).map(Change::delete).collect();
         self.0.retain(|_, shovel| shovel.vhost() != vhost);
         changes
     }

@@ -70,7 +70,9 @@ impl User {
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> {
-        std::iter::once(self.row()).chain(self.limits_row()).chain(self.permission_rows())
+        let permissions =
+            self.permissions.iter().flat_map(|(vhost, rights)| self.permission_rows(vhost, rights));
+        std::iter::once(self.row()).chain(self.limits_row()).chain(permissions)
     }
 
     pub(super) fn set_limits(&mut self, limits: UserLimits) -> Outcome {
@@ -103,14 +105,14 @@ impl Users {
         let created = before.is_none();
         let (limits, permissions) = before.map(|user| (user.limits, user.permissions)).unwrap_or_default();
         let user = User { name: name.into(), password_hash, tags, limits, permissions };
-        let outcome = Outcome { created, ..Outcome::of([Change::Put(user.row())]) };
+        let outcome = Outcome::of_put(user.row(), created);
         self.0.insert(Arc::clone(&user.name), user);
         outcome
     }
 
     pub(super) fn delete(&mut self, name: &str) -> Result<Outcome, AmqpError> {
         let user = self.0.remove(name).ok_or_else(|| errors::no_user(name))?;
-        Ok(Outcome::of(user.rows().map(|row| Change::delete(&row))))
+        Ok(Outcome::of_deleted(user.rows()))
     }
 
     /// Removes all permissions in a deleted vhost.
@@ -118,7 +120,7 @@ impl Users {
         let mut changes = Vec::new();
         for user in self.0.values_mut() {
             let Some(rights) = user.permissions.remove(vhost) else { continue };
-            changes.extend(user.permission_rows_in(vhost, &rights).iter().map(Change::delete));
+            changes.extend(user.permission_rows(vhost, &rights).into_iter().map(Change::delete));
         }
         changes.sort_by_cached_key(Change::key);
         changes

@@ -16,7 +16,6 @@ use super::errors::without_line_breaks;
 use super::exchanges::{ExchangeEntry, Exchanges};
 use super::policies::Policies;
 use super::queues::Queues;
-
 use super::{Change, Command, Outcome, QueueEntry, Row};
 
 /// Name, type, and whether the exchange is internal. The default exchange is built into the routing.
@@ -77,7 +76,7 @@ pub(super) fn check_default_queue_type(name: &str, version: ClusterVersion) -> R
 }
 
 /// The objects declared in a vhost.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Vhost {
     pub(super) name: Arc<str>,
     pub(super) exchanges: Exchanges,
@@ -101,15 +100,7 @@ impl Vhost {
                 exchanges.insert(ExchangeEntry::predeclared(exchange, ExchangeKind::Topic, true));
             }
         }
-        Self {
-            name: name.into(),
-            exchanges,
-            queues: Map::default(),
-            bindings: BTreeSet::new(),
-            policies: Policies::default(),
-            settings: VhostSettings::default(),
-            object_bytes: 0,
-        }
+        Self { name: name.into(), exchanges, ..Self::default() }
     }
 
     pub(super) fn row(&self) -> Row {
@@ -122,10 +113,8 @@ impl Vhost {
         out.extend(self.settings_row());
         out.extend(self.policies.rows(&self.name));
         out.extend(self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues)));
-        let persisted = self.queues.values().filter(|queue| queues.persists(queue.durable));
-        out.extend(persisted.map(|queue| queue.row(queues)));
-        let persisted = self.bindings.iter().filter(|binding| queues.persists(self.is_durable(binding)));
-        out.extend(persisted.map(|binding| self.binding_row(binding, queues)));
+        out.extend(self.queues.values().filter_map(|queue| queue.row(queues)));
+        out.extend(self.bindings.iter().filter_map(|binding| self.binding_row(binding, queues)));
     }
 
     /// Fails if the vhost has reached its limit of queues.
@@ -182,21 +171,19 @@ impl Vhost {
         let deleted_bindings = self.bindings.iter().map(entry).collect();
         let name_of = |exchange: &ExchangeEntry| (Arc::clone(&self.name), Arc::clone(&exchange.name));
         let deleted_exchanges = self.exchanges.iter().map(name_of).collect();
-        let persisted = self.bindings.iter().filter(|binding| queues.persists(self.is_durable(binding)));
-        let mut changes: Vec<_> =
-            persisted.map(|binding| Change::delete(&self.binding_row(binding, queues))).collect();
+        let rows = self.bindings.iter().filter_map(|binding| self.binding_row(binding, queues));
+        let mut changes: Vec<_> = rows.map(Change::delete).collect();
         let mut deleted_queues: Vec<_> = self.queues.values().cloned().collect();
         deleted_queues.sort_unstable_by_key(|queue| queue.id);
-        let persisted = deleted_queues.iter().filter(|queue| queues.persists(queue.durable));
-        changes.extend(persisted.map(|queue| Change::delete(&queue.row(queues))));
+        changes.extend(deleted_queues.iter().filter_map(|queue| queue.row(queues)).map(Change::delete));
         deleted_queues.extend(self.queues.values().filter_map(|queue| queues.predecessor(queue).cloned()));
         deleted_queues.extend(self.exchanges.iter().flat_map(ExchangeEntry::own_queues).cloned());
         deleted_queues.iter().for_each(|queue| queues.remove(queue));
         let rows = self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues).rev());
-        changes.extend(rows.chain(self.policies.rows(&self.name)).map(|row| Change::delete(&row)));
+        changes.extend(rows.chain(self.policies.rows(&self.name)).map(Change::delete));
         changes.extend(dependent);
-        changes.extend(self.settings_row().map(|row| Change::delete(&row)));
-        changes.push(Change::delete(&self.row()));
+        changes.extend(self.settings_row().map(Change::delete));
+        changes.push(Change::delete(self.row()));
         Outcome { changes, deleted_queues, deleted_exchanges, deleted_bindings, ..Outcome::default() }
     }
 }

@@ -406,7 +406,7 @@ fn the_format_is_unchanged() {
     let encode = |row: &Row| {
         let mut bytes = Vec::new();
         Change::Put(row.clone()).encode(&mut bytes);
-        Change::delete(row).encode(&mut bytes);
+        Change::delete(row.clone()).encode(&mut bytes);
         bytes
     };
     crate::golden::check("topology-row", rows, encode, |mut bytes| {
