@@ -48,16 +48,17 @@ impl Policies {
         self.merged.get_or_merge((self.user.find(kind, name), self.operator.find(kind, name)))
     }
 
-    /// Returns the policies that apply to an object after the latest changes.
-    fn find_again(
+    /// Returns the policies that apply to an object after the latest changes, if they differ from `previous`.
+    fn find_changed(
         &self,
         kind: ObjectKind,
         name: &str,
         previous: Option<&EffectivePolicy>,
-    ) -> (MatchedPolicy<'_>, MatchedPolicy<'_>) {
+    ) -> Option<(MatchedPolicy<'_>, MatchedPolicy<'_>)> {
         let find =
             |scope| self.in_scope(scope).find_again(kind, name, previous.and_then(|it| it.in_scope(scope)));
-        (find(PolicyScope::User), find(PolicyScope::Operator))
+        let (user, operator) = (find(PolicyScope::User), find(PolicyScope::Operator));
+        (!EffectivePolicy::is_merged_from(previous, user, operator)).then_some((user, operator))
     }
 
     fn mark_applied(&mut self) {
@@ -78,22 +79,20 @@ type MatchedPolicy<'a> = Option<&'a Arc<Policy>>;
 
 /// Shares one merged policy between all objects to which the same policies apply: there may be 100,000.
 #[derive(Debug, Default)]
-struct EffectivePolicyCache(Vec<Option<Arc<EffectivePolicy>>>);
+struct EffectivePolicyCache(Vec<Arc<EffectivePolicy>>);
 
 impl EffectivePolicyCache {
     fn get_or_merge(
         &mut self,
         (policy, operator_policy): (MatchedPolicy<'_>, MatchedPolicy<'_>),
     ) -> Option<Arc<EffectivePolicy>> {
-        let cached = self
-            .0
-            .iter()
-            .find(|cached| EffectivePolicy::is_merged_from(cached.as_deref(), policy, operator_policy));
-        if let Some(cached) = cached {
-            return cached.clone();
+        let is_same = |cached: &&Arc<EffectivePolicy>| {
+            EffectivePolicy::is_merged_from(Some(cached), policy, operator_policy)
+        };
+        if let Some(cached) = self.0.iter().find(is_same) {
+            return Some(Arc::clone(cached));
         }
-        self.0.push(EffectivePolicy::merge(policy, operator_policy));
-        self.0.last().cloned().flatten()
+        EffectivePolicy::merge(policy, operator_policy).inspect(|merged| self.0.push(Arc::clone(merged)))
     }
 }
 
@@ -150,18 +149,15 @@ impl Vhost {
     pub(super) fn match_policies(&self) -> VhostUpdate {
         let mut merged = EffectivePolicyCache::default();
         let queues = self.queues.values().filter_map(|queue| {
-            let (kind, previous) =
-                (ObjectKind::Queue(queue.settings.queue_type), queue.effective_policy.as_deref());
-            let found = self.policies.find_again(kind, &queue.name, previous);
-            let is_same = EffectivePolicy::is_merged_from(previous, found.0, found.1);
-            (!is_same).then(|| Arc::new(queue.with_policy(merged.get_or_merge(found))))
+            let kind = ObjectKind::Queue(queue.settings.queue_type);
+            let found = self.policies.find_changed(kind, &queue.name, queue.effective_policy.as_deref())?;
+            Some(Arc::new(queue.with_policy(merged.get_or_merge(found))))
         });
         let queues = queues.collect();
         let exchanges = self.exchanges.iter().filter_map(|exchange| {
             let previous = exchange.effective_policy.as_deref();
-            let found = self.policies.find_again(ObjectKind::Exchange, &exchange.name, previous);
-            let is_same = EffectivePolicy::is_merged_from(previous, found.0, found.1);
-            (!is_same).then(|| (Arc::clone(&exchange.name), merged.get_or_merge(found)))
+            let found = self.policies.find_changed(ObjectKind::Exchange, &exchange.name, previous)?;
+            Some((Arc::clone(&exchange.name), merged.get_or_merge(found)))
         });
         let exchanges = exchanges.collect();
         VhostUpdate { vhost: Arc::clone(&self.name), queues, exchanges, merged }
