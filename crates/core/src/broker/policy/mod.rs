@@ -69,17 +69,13 @@ impl ApplyTo {
     }
 
     fn includes(self, kind: ObjectKind) -> bool {
-        match (self, kind) {
-            (Self::All, _)
-            | (Self::Queues, ObjectKind::Queue(_))
-            | (Self::ClassicQueues, ObjectKind::Queue(QueueType::Classic))
-            | (Self::QuorumQueues, ObjectKind::Queue(QueueType::Quorum))
-            | (Self::Streams, ObjectKind::Queue(QueueType::Stream))
-            | (Self::Exchanges, ObjectKind::Exchange) => true,
-            (
-                Self::Queues | Self::ClassicQueues | Self::QuorumQueues | Self::Streams | Self::Exchanges,
-                _,
-            ) => false,
+        match self {
+            Self::All => true,
+            Self::Queues => matches!(kind, ObjectKind::Queue(_)),
+            Self::ClassicQueues => kind == ObjectKind::Queue(QueueType::Classic),
+            Self::QuorumQueues => kind == ObjectKind::Queue(QueueType::Quorum),
+            Self::Streams => kind == ObjectKind::Queue(QueueType::Stream),
+            Self::Exchanges => kind == ObjectKind::Exchange,
         }
     }
 }

@@ -45,7 +45,7 @@ impl Permission {
 
     #[must_use]
     pub fn all() -> Self {
-        Self { configure: NamePattern::all(), write: NamePattern::all(), read: NamePattern::all() }
+        Self { configure: NamePattern::All, write: NamePattern::All, read: NamePattern::All }
     }
 
     #[must_use]
@@ -99,10 +99,6 @@ impl NamePattern {
             ".*" => Self::All,
             _ => Self::Regex(Pattern::new(pattern)?),
         })
-    }
-
-    pub(super) fn all() -> Self {
-        Self::All
     }
 
     pub(super) fn matches(&self, name: &str) -> bool {

@@ -1,6 +1,8 @@
 //! Permissions from the scopes of a token: `read:VHOST/NAME`, `write:VHOST/EXCHANGE/KEY`,
 //! `tag:administrator`, with the wildcard `*` (RabbitMQ: OAuth 2, Scope-to-Permission Translation).
 
+use memchr::memmem;
+
 use super::Right;
 
 /// Further scopes of a token are ignored, as in RabbitMQ.
@@ -92,9 +94,7 @@ impl WildcardPattern {
         let Some((last, middle)) = rest.split_last() else { return name == first.as_slice() };
         let Some(mut left) = name.strip_prefix(first.as_slice()) else { return false };
         for part in middle {
-            let found =
-                (0..=left.len()).find(|at| left.get(*at..).is_some_and(|tail| tail.starts_with(part)));
-            let Some(at) = found else { return false };
+            let Some(at) = memmem::find(left, part) else { return false };
             left = left.get(at + part.len()..).unwrap_or_default();
         }
         left.ends_with(last)
