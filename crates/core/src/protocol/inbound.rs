@@ -11,7 +11,7 @@ use super::error::{AmqpError, MethodId};
 use super::fast_path;
 use super::frame::{self, Head, frame_error, unexpected_frame};
 use super::frame_templates::FrameTemplate;
-use super::method::{self, BASIC_PUBLISH, MethodError};
+use super::method::{self, BASIC_PUBLISH};
 
 /// Minimum payload of body frames that are consumed in parts as they arrive, in bytes. Smaller ones are
 /// consumed when they are complete.
@@ -493,12 +493,7 @@ enum FrameOutcome {
 }
 
 fn decode(channel: u16, payload: &[u8]) -> Result<FrameOutcome, InboundError> {
-    match method::decode(payload) {
-        Ok(method) => Ok(FrameOutcome::Input(Input::Method { channel, method: Box::new(method) })),
-        Err(MethodError::NoId) => Err((frame_error(frame::METHOD, payload, "unknown_frame"), (0, 0)).into()),
-        Err(MethodError::Unknown(_)) => Err(InboundError::Silent("unknown class or method id")),
-        Err(MethodError::Amqp(error, id)) => Err(InboundError::Amqp(error, id)),
-    }
+    Ok(FrameOutcome::Input(Input::Method { channel, method: Box::new(method::decode(payload)?) }))
 }
 
 fn check_end(kind: u8, payload: &[u8], end: u8) -> Result<(), InboundError> {

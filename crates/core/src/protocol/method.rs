@@ -4,7 +4,8 @@
 use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
 
 use super::error::{AmqpError, MethodId};
-use super::frame::{self, cannot_decode};
+use super::frame::{self, cannot_decode, frame_error};
+use super::inbound::InboundError;
 use super::reply_code::ReplyCode;
 use super::table::{self, TableError};
 use super::wire::{Reader, put_u16, put_u32};
@@ -18,34 +19,25 @@ pub(super) const BASIC_ACK: MethodId = (60, 80);
 pub(super) const BASIC_REJECT: MethodId = (60, 90);
 pub(super) const BASIC_NACK: MethodId = (60, 120);
 
-/// Reason why the payload of a method frame is rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MethodError {
-    /// The payload is too short for class ID and method ID.
-    NoId,
-    /// The class or method does not exist.
-    Unknown(MethodId),
-    /// The connection must be closed with this hard error, caused by the method with this ID.
-    Amqp(AmqpError, MethodId),
-}
-
 /// Decodes the payload of a method frame.
 ///
 /// # Errors
 /// If the IDs are unknown, the fields do not match the method's definition exactly, a name is not UTF-8, a
 /// table is nested deeper than [`table::DEPTH_MAX`], or `basic.qos` has a prefetch size, which the decoded
 /// method does not contain.
-pub fn decode(payload: &[u8]) -> Result<AMQPClass, MethodError> {
-    let (id, arguments) = split(payload).ok_or(MethodError::NoId)?;
-    let signature = signature(id).ok_or(MethodError::Unknown(id))?;
-    check_fields(signature, arguments).map_err(|error| error.into_method_error(id, arguments))?;
-    if id == BASIC_QOS {
-        check_prefetch_size(arguments)?;
+pub fn decode(payload: &[u8]) -> Result<AMQPClass, InboundError> {
+    let (id, arguments) =
+        split(payload).ok_or_else(|| (frame_error(frame::METHOD, payload, "unknown_frame"), (0, 0)))?;
+    let signature = signature(id).ok_or(InboundError::Silent("unknown class or method id"))?;
+    check_fields(id, signature, arguments)?;
+    if id == BASIC_QOS
+        && let Some(size @ 1..) = Reader::new(arguments).u32()
+    {
+        let text = format!("prefetch_size!=0 ({size})");
+        return Err(InboundError::Amqp(AmqpError::connection(ReplyCode::NotImplemented, text), id));
     }
-    match parse_class(payload) {
-        Ok((_, class)) => Ok(class),
-        Err(_) => Err(FieldError::Malformed.into_method_error(id, arguments)),
-    }
+    let (_, class) = parse_class(payload).map_err(|_| cannot_decode(id, arguments))?;
+    Ok(class)
 }
 
 /// Appends a complete method frame.
@@ -82,63 +74,46 @@ pub(super) fn malformed_utf8() -> (AmqpError, MethodId) {
     (AmqpError::connection(ReplyCode::FrameError, "Malformed UTF-8 in shortstr"), (0, 0))
 }
 
-fn check_prefetch_size(arguments: &[u8]) -> Result<(), MethodError> {
-    match Reader::new(arguments).u32() {
-        None | Some(0) => Ok(()),
-        Some(size) => {
-            let text = format!("prefetch_size!=0 ({size})");
-            Err(MethodError::Amqp(AmqpError::connection(ReplyCode::NotImplemented, text), BASIC_QOS))
-        }
-    }
-}
-
-enum FieldError {
-    Malformed,
-    NotUtf8,
-    Table(TableError),
-}
-
-impl FieldError {
-    fn into_method_error(self, id: MethodId, arguments: &[u8]) -> MethodError {
-        let (error, id) = match self {
-            Self::Malformed | Self::Table(TableError::Truncated) => cannot_decode(id, arguments),
-            Self::NotUtf8 => malformed_utf8(),
-            Self::Table(error) => (AmqpError::connection(ReplyCode::SyntaxError, error.to_string()), id),
-        };
-        MethodError::Amqp(error, id)
-    }
-}
-
 /// Checks that `arguments` contain exactly these fields. This keeps unchecked tables away from amq-protocol's
 /// recursive parser.
-fn check_fields(signature: &[u8], arguments: &[u8]) -> Result<(), FieldError> {
+fn check_fields(id: MethodId, signature: &[u8], arguments: &[u8]) -> Result<(), (AmqpError, MethodId)> {
+    let malformed = || cannot_decode(id, arguments);
     let mut reader = Reader::new(arguments);
     for field in signature {
+        let value = match field {
+            b's' => reader.short_str(),
+            b'S' | b't' => reader.long_str(),
+            b'H' => reader.take(2),
+            b'L' => reader.take(4),
+            b'Q' => reader.take(8),
+            _ => reader.take(1),
+        };
+        let value = value.ok_or_else(malformed)?;
         match field {
-            b's' => {
-                let text = reader.short_str().ok_or(FieldError::Malformed)?;
-                std::str::from_utf8(text).map_err(|_| FieldError::NotUtf8)?;
-            }
-            b't' => {
-                let raw = reader.long_str().ok_or(FieldError::Malformed)?;
-                table::validate(raw, table::DEPTH_MAX).map_err(FieldError::Table)?;
-            }
-            b'S' => drop(reader.long_str().ok_or(FieldError::Malformed)?),
-            b'H' => drop(reader.take(2).ok_or(FieldError::Malformed)?),
-            b'L' => drop(reader.take(4).ok_or(FieldError::Malformed)?),
-            b'Q' => drop(reader.take(8).ok_or(FieldError::Malformed)?),
-            _ => drop(reader.take(1).ok_or(FieldError::Malformed)?),
+            b's' if std::str::from_utf8(value).is_err() => return Err(malformed_utf8()),
+            b't' => table::validate(value, table::DEPTH_MAX).map_err(|error| match error {
+                TableError::Truncated => malformed(),
+                _ => (AmqpError::connection(ReplyCode::SyntaxError, error.to_string()), id),
+            })?,
+            _ => {}
         }
     }
-    if reader.is_empty() { Ok(()) } else { Err(FieldError::Malformed) }
+    if reader.is_empty() { Ok(()) } else { Err(malformed()) }
 }
 
 /// Returns the types of a method's fields: o octet, b up to eight bits, H short, L long, Q long long, s short
 /// string, S long string, t table (AMQP 0-9-1, section 1 of the classes, with RabbitMQ's extensions).
 fn signature(id: MethodId) -> Option<&'static [u8]> {
     Some(match id {
-        (10, method) => return connection_signature(method),
-        (60, method) => return basic_signature(method),
+        (10, 10) => b"ootSS",
+        (10, 11) => b"tsSs",
+        (10, 20 | 21) => b"S",
+        (10, 30 | 31) => b"HLH",
+        (10, 40) => b"ssb",
+        (10, 41 | 60) => b"s",
+        (10, 50) => b"HsHH",
+        (10, 51 | 61 | 71) => b"",
+        (10, 70) => b"Ss",
         (20, 10) => b"s",
         (20, 11) => b"S",
         (20, 20 | 21) => b"b",
@@ -155,41 +130,20 @@ fn signature(id: MethodId) -> Option<&'static [u8]> {
         (50, 30 | 40) => b"Hsb",
         (50, 31 | 41) => b"L",
         (50, 50) => b"Hssst",
+        (60, 10) => b"LHb",
+        (60, 20) => b"Hssbt",
+        (60, 30) => b"sb",
+        (60, 21 | 31 | 72) => b"s",
+        (60, 40) => b"Hssb",
+        (60, 50) => b"Hsss",
+        (60, 60) => b"sQbss",
+        (60, 70) => b"Hsb",
+        (60, 71) => b"QbssL",
+        (60, 80 | 90 | 120) => b"Qb",
+        (60, 100 | 110) => b"b",
+        (60, 11 | 111) => b"",
         (85, 10) => b"b",
         (85, 11) | (90, 10 | 11 | 20 | 21 | 30 | 31) => b"",
-        _ => return None,
-    })
-}
-
-fn connection_signature(method: u16) -> Option<&'static [u8]> {
-    Some(match method {
-        10 => b"ootSS",
-        11 => b"tsSs",
-        20 | 21 => b"S",
-        30 | 31 => b"HLH",
-        40 => b"ssb",
-        41 | 60 => b"s",
-        50 => b"HsHH",
-        51 | 61 | 71 => b"",
-        70 => b"Ss",
-        _ => return None,
-    })
-}
-
-fn basic_signature(method: u16) -> Option<&'static [u8]> {
-    Some(match method {
-        10 => b"LHb",
-        20 => b"Hssbt",
-        30 => b"sb",
-        21 | 31 | 72 => b"s",
-        40 => b"Hssb",
-        50 => b"Hsss",
-        60 => b"sQbss",
-        70 => b"Hsb",
-        71 => b"QbssL",
-        80 | 90 | 120 => b"Qb",
-        100 | 110 => b"b",
-        11 | 111 => b"",
         _ => return None,
     })
 }
@@ -212,7 +166,7 @@ mod tests {
 
     fn refused(payload: &[u8]) -> (String, MethodId) {
         match decode(payload) {
-            Err(MethodError::Amqp(error, id)) => (error.reply_text(), id),
+            Err(InboundError::Amqp(error, id)) => (error.reply_text(), id),
             other => panic!("{other:?}"),
         }
     }
@@ -227,9 +181,11 @@ mod tests {
 
     #[test]
     fn ids_must_be_known() {
-        assert_eq!(decode(&[0, 50, 0]), Err(MethodError::NoId));
-        assert_eq!(decode(&[0, 50, 0, 99]), Err(MethodError::Unknown((50, 99))));
-        assert_eq!(decode(&[0, 77, 0, 10]), Err(MethodError::Unknown((77, 10))));
+        let text = "FRAME_ERROR - type 1, all octets = <<0,50,0>>: unknown_frame".to_owned();
+        assert_eq!(refused(&[0, 50, 0]), (text, (0, 0)));
+        let unknown = Err(InboundError::Silent("unknown class or method id"));
+        assert_eq!(decode(&[0, 50, 0, 99]), unknown);
+        assert_eq!(decode(&[0, 77, 0, 10]), unknown);
     }
 
     #[test]
