@@ -79,12 +79,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Writes an octet.
-#[inline]
-pub fn put_u8(out: &mut Vec<u8>, value: u8) {
-    out.push(value);
-}
-
 /// Writes a short integer.
 #[inline]
 pub fn put_u16(out: &mut Vec<u8>, value: u16) {
@@ -169,8 +163,7 @@ mod tests {
 
     #[test]
     fn written_values_are_read_back() {
-        let mut out = Vec::new();
-        put_u8(&mut out, 1);
+        let mut out = vec![1];
         put_u16(&mut out, 2);
         put_u32(&mut out, 3);
         put_u64(&mut out, 4);

@@ -221,12 +221,6 @@ impl Connection {
         Arc::clone(&self.client_properties)
     }
 
-    /// Returns the client properties of `connection.start-ok`.
-    #[must_use]
-    pub fn client_properties(&self) -> &FieldTable {
-        &self.client_properties
-    }
-
     /// Returns whether the client announced this capability.
     #[must_use]
     pub fn has_capability(&self, name: &str) -> bool {

@@ -10,7 +10,7 @@ use std::fmt;
 
 use amq_protocol::types::AMQPValue;
 
-pub use self::value::{from_field_table, put_field, put_raw, put_value, put_without, to_field_table};
+pub use self::value::{from_field_table, put_field, put_raw, put_without, to_field_table};
 use super::wire::Reader;
 
 /// Maximum nesting depth of tables and arrays sent by a peer.
@@ -134,17 +134,11 @@ impl<'a> Field<'a> {
         integer(self.kind, self.value)
     }
 
-    /// Returns a nested table as a raw table.
-    #[must_use]
-    pub fn as_table(&self) -> Option<&'a [u8]> {
-        if self.kind == b'F' { self.value.get(4..) } else { None }
-    }
-
-    /// Returns the items of an array as type code and value; nothing for other types.
-    #[must_use]
-    pub fn items(&self) -> Items<'a> {
+    /// Returns the items of an array as type code and value, up to the first error; nothing for other types.
+    pub fn items(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
         let raw = if self.kind == b'A' { self.value.get(4..) } else { None };
-        Items { reader: Reader::new(raw.unwrap_or_default()) }
+        let mut reader = Reader::new(raw.unwrap_or_default());
+        std::iter::from_fn(move || item(&mut reader).ok())
     }
 
     /// Returns the long strings among the items of an array, such as the routing keys in `CC`.
@@ -181,20 +175,6 @@ impl<'a> Fields<'a> {
         let name = self.reader.short_str().ok_or(TableError::Truncated)?;
         let (kind, value) = item(&mut self.reader)?;
         Ok(Field { name, kind, value })
-    }
-}
-
-/// Iterator over the items of an array. Ends at the first error.
-#[derive(Clone, Debug)]
-pub struct Items<'a> {
-    reader: Reader<'a>,
-}
-
-impl<'a> Iterator for Items<'a> {
-    type Item = (u8, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        item(&mut self.reader).ok()
     }
 }
 
@@ -263,7 +243,7 @@ mod tests {
         assert_eq!(names, [b"a", b"b", b"c", b"e"]);
         assert_eq!(find(TABLE, b"a").unwrap().as_i64(), Some(7));
         assert_eq!(find(TABLE, b"b").unwrap().as_str(), Some("hi"));
-        let inner = find(TABLE, b"c").unwrap().as_table().unwrap();
+        let inner = &find(TABLE, b"c").unwrap().value[4..];
         assert_eq!(find(inner, b"d").unwrap().to_value(), Some(AMQPValue::Boolean(true)));
         let items: Vec<(u8, &[u8])> = find(TABLE, b"e").unwrap().items().collect();
         assert_eq!(items, [(b'V', &[][..]), (b'b', &[0xFF][..])]);

@@ -42,7 +42,7 @@ pub fn put_without(out: &mut Vec<u8>, raw: &[u8], name: &[u8]) {
 }
 
 /// Appends a value after its type code, as in an array.
-pub fn put_value(out: &mut Vec<u8>, value: &AMQPValue) {
+fn put_value(out: &mut Vec<u8>, value: &AMQPValue) {
     match value {
         AMQPValue::Boolean(v) => put_kind(out, b't', &[u8::from(*v)]),
         AMQPValue::ShortShortInt(v) => put_kind(out, b'b', &v.to_be_bytes()),
