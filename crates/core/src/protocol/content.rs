@@ -62,12 +62,8 @@ impl Contents {
         self.incomplete.insert(channel, content);
     }
 
-    /// Discards the incomplete content of the channel.
-    pub(super) fn discard(&mut self, channel: u16) {
-        self.remove(channel);
-    }
-
-    fn remove(&mut self, channel: u16) -> Content {
+    /// Removes the content of the channel. Returns an empty one if there is none.
+    pub(super) fn remove(&mut self, channel: u16) -> Content {
         let content = self.incomplete.remove(&channel).unwrap_or_default();
         self.incomplete_bytes -= content.bytes.len();
         content
@@ -79,9 +75,7 @@ impl Contents {
         match self.incomplete.get(&channel) {
             None => Ok(()),
             Some(Content { body_bytes_left: None, .. }) => Err(header_expected("non content header frame")),
-            Some(_) => {
-                Err(unexpected("expected content body, got non content body frame instead", BASIC_PUBLISH))
-            }
+            Some(_) => Err(body_expected()),
         }
     }
 
@@ -98,10 +92,7 @@ impl Contents {
     ) -> Result<Option<u64>, (AmqpError, MethodId)> {
         let content = self.incomplete.get_mut(&channel).ok_or_else(method_expected)?;
         if content.body_bytes_left.is_some() {
-            return Err(unexpected(
-                "expected content body, got non content body frame instead",
-                BASIC_PUBLISH,
-            ));
+            return Err(body_expected());
         }
         let mut reader = Reader::new(payload);
         let (Some(class), Some(weight), Some(body_size)) = (reader.u16(), reader.u16(), reader.u64()) else {
@@ -117,7 +108,9 @@ impl Contents {
             let text = format!("content body size {body_size} exceeds maximum allowed size {BODY_MAX}");
             return Err((AmqpError::connection(ReplyCode::FrameError, text), BASIC_PUBLISH));
         }
-        content.take_header(payload, body_size);
+        content.bytes.extend_from_slice(payload);
+        content.header_length = payload.len();
+        content.body_bytes_left = Some(body_size);
         self.incomplete_bytes += payload.len();
         content.is_too_large = body_size > body_max;
         Ok(content.is_too_large.then_some(body_size))
@@ -136,11 +129,6 @@ impl Contents {
         }
         let text = "content body frame exceeds remaining content size";
         Err((AmqpError::connection(ReplyCode::FrameError, text), BASIC_PUBLISH))
-    }
-
-    /// Returns whether a body frame of this length is allowed now.
-    pub(super) fn fits(&self, channel: u16, length: usize) -> bool {
-        self.check_body(channel, length).is_ok()
     }
 
     /// Marks the beginning of a body frame whose payload will be appended in parts.
@@ -225,19 +213,10 @@ impl Content {
             bytes,
             exchange_length: method.exchange.len(),
             key_length: method.routing_key.len(),
-            header_length: 0,
             mandatory: method.mandatory,
             immediate: method.immediate,
-            is_too_large: false,
-            body_bytes_left: None,
-            frame_start: 0,
+            ..Self::default()
         }
-    }
-
-    fn take_header(&mut self, payload: &[u8], body_size: u64) {
-        self.bytes.extend_from_slice(payload);
-        self.header_length = payload.len();
-        self.body_bytes_left = Some(body_size);
     }
 
     /// Reserves capacity for `more` bytes. The last reservation covers exactly the rest of the body.
@@ -314,6 +293,10 @@ fn header_expected(got: &str) -> (AmqpError, MethodId) {
     unexpected(&format!("expected content header for class {BASIC_CLASS}, got {got} instead"), BASIC_PUBLISH)
 }
 
+fn body_expected() -> (AmqpError, MethodId) {
+    unexpected("expected content body, got non content body frame instead", BASIC_PUBLISH)
+}
+
 fn method_expected() -> (AmqpError, MethodId) {
     unexpected("expected method frame, got non method frame instead", (0, 0))
 }
@@ -373,8 +356,8 @@ mod tests {
         let mut contents = self::contents(10);
         contents.append(1, &[7; 9]);
         assert_eq!(contents.incomplete_bytes(), FRONT + 9);
-        contents.discard(1);
-        contents.discard(2);
+        contents.remove(1);
+        contents.remove(2);
         assert_eq!(contents.incomplete_bytes(), 0);
     }
 
@@ -389,7 +372,7 @@ mod tests {
             assert_eq!(contents.take_header(channel, &header, u64::MAX), Ok(None));
         }
         assert!(contents.incomplete_bytes() > 1_000_000);
-        (1..=9).for_each(|channel| contents.discard(channel));
+        (1..=9).for_each(|channel| drop(contents.remove(channel)));
         contents.append(10, b"1");
         contents.finish(10, Content::default());
         assert_eq!(contents.incomplete_bytes(), 0);

@@ -145,10 +145,6 @@ pub struct ParseStep<'a> {
     pub input: Option<Input<'a>>,
 }
 
-impl ParseStep<'_> {
-    const NEEDS_MORE: Self = Self { consumed: 0, input: None };
-}
-
 /// An error after which the stream cannot be parsed any further.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InboundError {
@@ -337,7 +333,6 @@ impl Inbound {
         };
         match outcome {
             Ok((consumed, FrameOutcome::Input(input))) => Ok(ParseStep { consumed, input: Some(input) }),
-            Ok((0, _)) => Ok(ParseStep::NEEDS_MORE),
             Ok((consumed, FrameOutcome::Nothing)) => Ok(ParseStep { consumed, input: None }),
             Ok((consumed, FrameOutcome::CompleteContent(channel))) => {
                 self.last_content = self.contents.finish(channel, std::mem::take(&mut self.last_content));
@@ -384,7 +379,7 @@ impl Inbound {
         let channel = head.channel;
         if head.kind != frame::BODY
             || head.length() <= PARTIAL_BODY_FRAME_BYTES_MIN
-            || !self.contents.fits(channel, head.length())
+            || self.contents.check_body(channel, head.length()).is_err()
         {
             return (0, FrameOutcome::Nothing);
         }
@@ -458,7 +453,7 @@ impl Inbound {
         };
         // A client may abandon an incomplete publish when it answers the broker's `channel.close`.
         if id == method::CHANNEL_CLOSE_OK {
-            self.contents.discard(channel);
+            self.contents.remove(channel);
         }
         self.contents.check_method(channel)?;
         if let Some(input) = fast_path::parse_settlement(channel, id, arguments) {
@@ -477,7 +472,7 @@ impl Inbound {
             return FrameOutcome::Nothing;
         }
         if self.contents.is_too_large(channel) {
-            self.contents.discard(channel);
+            self.contents.remove(channel);
             return FrameOutcome::Nothing;
         }
         FrameOutcome::CompleteContent(channel)

@@ -67,24 +67,22 @@ pub fn is_supported(header: &[u8; 8]) -> bool {
 /// # Errors
 /// Names the value that is out of range. The socket must then be closed without a method.
 pub fn check_tuning(requested: Tuning, limits: &Limits) -> Result<Tuning, String> {
-    if requested.frame_max < limits.frame_min {
-        let (requested, minimum) = (requested.frame_max, limits.frame_min);
+    let Tuning { frame_max, channel_max, .. } = requested;
+    let too_high = |name: &str, value: u32, maximum: u32| {
+        format!("negotiated {name} = {value} is higher than the maximum allowed value ({maximum})")
+    };
+    if frame_max < limits.frame_min {
+        let minimum = limits.frame_min;
         return Err(format!(
-            "negotiated frame_max = {requested} is lower than the minimum allowed value ({minimum})"
+            "negotiated frame_max = {frame_max} is lower than the minimum allowed value ({minimum})"
         ));
     }
-    if requested.frame_max > limits.frame_max {
-        let (requested, maximum) = (requested.frame_max, limits.frame_max);
-        return Err(format!(
-            "negotiated frame_max = {requested} is higher than the maximum allowed value ({maximum})"
-        ));
+    if frame_max > limits.frame_max {
+        return Err(too_high("frame_max", frame_max, limits.frame_max));
     }
-    let is_without_limit = requested.channel_max == 0;
-    if limits.channel_max != 0 && (is_without_limit || requested.channel_max > limits.channel_max) {
-        let (requested, maximum) = (requested.channel_max, limits.channel_max);
-        return Err(format!(
-            "negotiated channel_max = {requested} is higher than the maximum allowed value ({maximum})"
-        ));
+    // 0 means no limit.
+    if limits.channel_max != 0 && !(1..=limits.channel_max).contains(&channel_max) {
+        return Err(too_high("channel_max", channel_max.into(), limits.channel_max.into()));
     }
     Ok(requested)
 }

@@ -1,9 +1,8 @@
 //! The state machine of one connection. It takes inputs, returns events, and writes answers as bytes.
 //!
-//! `handshake` covers everything before `Running`, `channels` the methods on channels, `closing` all ways to
-//! end a connection, and `blocking` the notifications about blocked publishes.
+//! `handshake` covers everything before `Running`, `channels` the methods on channels, and `closing` all ways
+//! to end a connection.
 
-mod blocking;
 mod channels;
 mod closing;
 mod handshake;
@@ -13,8 +12,8 @@ mod tests;
 use std::sync::Arc;
 
 use amq_protocol::protocol::AMQPClass;
-use amq_protocol::protocol::connection::AMQPMethod;
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::protocol::connection::{AMQPMethod, Blocked, Unblocked};
+use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 
 use self::channels::Channels;
 pub use self::closing::Deadline;
@@ -263,6 +262,22 @@ impl Connection {
     #[must_use]
     pub fn is_channel_free(&self, channel: u16) -> bool {
         self.is_running() && channel != 0 && self.channels.is_free(channel)
+    }
+
+    /// Sends `connection.blocked` if the client supports it (RabbitMQ: Blocked Connection Notifications).
+    /// Returns whether it was sent.
+    pub fn send_blocked(&self, reason: &str, out: &mut Outbound) -> bool {
+        if !self.has_capability("connection.blocked") {
+            return false;
+        }
+        let reason = ShortString::try_new(reason).unwrap_or_default();
+        out.method(0, &AMQPClass::Connection(AMQPMethod::Blocked(Blocked { reason })));
+        true
+    }
+
+    /// Sends `connection.unblocked` to a client that received `connection.blocked`.
+    pub fn send_unblocked(&self, out: &mut Outbound) {
+        out.method(0, &AMQPClass::Connection(AMQPMethod::Unblocked(Unblocked {})));
     }
 
     /// Records that bytes were received. Any bytes count as a heartbeat.

@@ -327,7 +327,7 @@ fn a_new_secret_is_answered_and_blocked_is_ignored() {
     assert_eq!(peer.answers(), [], "the owner must check it first");
     peer.connection.update_secret_ok(&mut peer.out);
     assert!(matches!(peer.answers()[..], [(0, AMQPClass::Connection(AMQPMethod::UpdateSecretOk(_)))]));
-    assert_eq!(peer.send(0, AMQPMethod::Blocked(connection::Blocked::default())), None);
+    assert_eq!(peer.send(0, AMQPMethod::Blocked(Blocked::default())), None);
     assert_eq!(peer.answers(), []);
 }
 
