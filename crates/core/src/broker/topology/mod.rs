@@ -66,7 +66,7 @@ pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSet
 use bindings::BindingRequest;
 use cluster_version::VersionHistory;
 use exchanges::ExchangeDeclaration;
-use queues::{DeleteConflicts, QueueDeclaration, Queues};
+use queues::{QueueDeclaration, Queues};
 use shovels::Shovels;
 use users::Users;
 use vhost::Vhost;
@@ -220,12 +220,10 @@ impl Topology {
             }
             Command::DeleteQueue { vhost, name, owner, if_unused, consumers, if_empty, messages } => {
                 let name = without_line_breaks(name);
-                let conflicts = DeleteConflicts {
-                    consumers: if_unused && consumers > 0,
-                    messages: if_empty && messages > 0,
-                };
+                let in_use = (if_unused && consumers > 0).then_some("in use");
+                let conflict = (if_empty && messages > 0).then_some("not empty").or(in_use);
                 self.change_objects(&vhost, |vhost, queues| {
-                    vhost.delete_queue(&name, owner, conflicts, queues)
+                    vhost.delete_queue(&name, owner, conflict, queues)
                 })
             }
             Command::PauseQueue { vhost, name, paused } => {

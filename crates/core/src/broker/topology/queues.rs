@@ -187,12 +187,6 @@ impl QueueDeclaration {
     }
 }
 
-/// Conditions of `queue.delete` that are not met.
-pub(super) struct DeleteConflicts {
-    pub(super) consumers: bool,
-    pub(super) messages: bool,
-}
-
 /// The node whose client sent a command.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestingNode {
@@ -286,23 +280,22 @@ impl Vhost {
         Ok(Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome })
     }
 
-    /// Succeeds if the queue does not exist.
+    /// Succeeds if the queue does not exist. `conflict` is a state of the queue that the client has ruled out.
     pub(super) fn delete_queue(
         &mut self,
         name: &str,
         owner: ConnectionId,
-        conflicts: DeleteConflicts,
+        conflict: Option<&str>,
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
         let mut outcome = Outcome::default();
         let Some(queue) = self.queues.get(name).cloned() else { return Ok(outcome) };
         queue.check_exclusive_access(owner)?;
-        let object = || describe_object("queue", name, &self.name);
-        if conflicts.messages {
-            return Err(precondition_failed(format!("{} not empty", object())));
-        }
-        if conflicts.consumers {
-            return Err(precondition_failed(format!("{} in use", object())));
+        if let Some(conflict) = conflict {
+            return Err(precondition_failed(format!(
+                "{} {conflict}",
+                describe_object("queue", name, &self.name)
+            )));
         }
         self.remove_queue(&queue, queues, &mut outcome);
         Ok(Outcome { queue: Some(queue), ..outcome })
