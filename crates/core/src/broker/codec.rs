@@ -13,12 +13,7 @@ use serde::de::DeserializeOwned;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DecodeError {
     /// The value has a version that this program does not support.
-    Version {
-        /// The version of the value.
-        found: u8,
-        /// The version that this program reads.
-        expected: u8,
-    },
+    Version { found: u8, expected: u8 },
     /// The bytes are truncated or damaged.
     Malformed,
     /// Bytes remain after the value.

@@ -4,13 +4,10 @@
 use super::error::{AmqpError, MethodId};
 use super::reply_code::ReplyCode;
 
-/// A method frame.
+// The types of frames.
 pub const METHOD: u8 = 1;
-/// A content header frame.
 pub const HEADER: u8 = 2;
-/// A content body frame.
 pub const BODY: u8 = 3;
-/// A heartbeat frame.
 pub const HEARTBEAT: u8 = 8;
 /// The octet after every payload.
 pub const END: u8 = 0xCE;
@@ -25,7 +22,6 @@ pub const OVERHEAD: usize = HEAD_LENGTH + 1;
 pub struct Head {
     /// The type, which may be unknown.
     pub kind: u8,
-    /// The channel number.
     pub channel: u16,
     /// The payload's length in bytes.
     pub size: u32,

@@ -13,7 +13,6 @@ use super::wire::strip_prefix;
 
 const SIZE_LENGTH: usize = 8;
 
-/// Maximum number of templates.
 const TEMPLATES_MAX: usize = 256;
 
 /// Templates of earlier publishes.
@@ -45,7 +44,6 @@ pub struct TemplateMatch<'a> {
 }
 
 impl FrameTemplates {
-    /// Returns whether there are no templates.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()

@@ -29,7 +29,6 @@ pub enum Input<'a> {
     Heartbeat,
     /// Any method without a variant below.
     Method {
-        /// The channel.
         channel: u16,
         /// Boxed, because inputs are moved often, and methods are large and rare.
         method: Box<AMQPClass>,
@@ -38,48 +37,21 @@ pub enum Input<'a> {
     Publish(Publish<'a>),
     /// The method of a publish whose content is incomplete. The owner can reject the publish before its
     /// content is buffered.
-    PublishStarted {
-        /// The channel.
-        channel: u16,
-    },
+    PublishStarted { channel: u16 },
     /// The header of a publish whose body exceeds the configured limit. The body is skipped.
     TooLarge {
-        /// The channel.
         channel: u16,
         /// The body size in bytes.
         size: u64,
     },
     /// A complete publish with a large body.
     LargePublish(Box<LargePublish>),
-    /// `basic.ack`.
-    Ack {
-        /// The channel.
-        channel: u16,
-        /// The delivery tag.
-        tag: u64,
-        /// Whether all deliveries up to and including the tag are settled.
-        multiple: bool,
-    },
+    /// `basic.ack`. `multiple` settles all deliveries up to and including the tag.
+    Ack { channel: u16, tag: u64, multiple: bool },
     /// `basic.nack`.
-    Nack {
-        /// The channel.
-        channel: u16,
-        /// The delivery tag.
-        tag: u64,
-        /// Whether all deliveries up to and including the tag are settled.
-        multiple: bool,
-        /// Whether the message is requeued instead of dropped.
-        requeue: bool,
-    },
+    Nack { channel: u16, tag: u64, multiple: bool, requeue: bool },
     /// `basic.reject`.
-    Reject {
-        /// The channel.
-        channel: u16,
-        /// The delivery tag.
-        tag: u64,
-        /// Whether the message is requeued instead of dropped.
-        requeue: bool,
-    },
+    Reject { channel: u16, tag: u64, requeue: bool },
 }
 
 impl Input<'_> {
@@ -132,7 +104,6 @@ pub struct Publish<'a> {
     pub immediate: bool,
     /// The payload of the content header, unchanged: at least 14 bytes, the properties not validated.
     pub header: &'a [u8],
-    /// The complete body.
     pub body: &'a [u8],
 }
 

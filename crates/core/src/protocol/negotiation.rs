@@ -14,7 +14,6 @@ const PROTOCOL_HEADER_0_9: [u8; 8] = *b"AMQP\x01\x01\x00\x09";
 /// The SASL mechanisms offered, separated by spaces.
 pub const MECHANISMS: &str = "PLAIN AMQPLAIN";
 
-/// The locales offered.
 pub const LOCALES: &str = "en_US";
 
 /// The RabbitMQ version with which Warren is compatible. Clients parse it and enable features by it.

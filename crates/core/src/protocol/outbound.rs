@@ -280,7 +280,6 @@ impl Outbound {
         self.buf.extend_from_slice(&[u8::from(nowait), END]);
     }
 
-    /// Writes a heartbeat.
     pub fn heartbeat(&mut self) {
         self.buf.extend_from_slice(&[frame::HEARTBEAT, 0, 0, 0, 0, 0, 0, END]);
     }

@@ -3,10 +3,8 @@
 
 use super::table;
 
-/// The credentials of a login.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user name.
     pub user: String,
     /// The password as sent.
     pub password: Vec<u8>,

@@ -16,7 +16,6 @@ use super::{
 /// Default `x-delivery-limit` of quorum queues.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
 
-/// Settings of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueSettings {
     /// `x-message-ttl`: time to live of messages in milliseconds.

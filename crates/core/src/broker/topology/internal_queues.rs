@@ -44,20 +44,17 @@ pub struct DedupCheck {
 pub struct HistoryReplay {
     /// The internal queue that stores the messages.
     pub internal_queue: TargetQueue,
-    /// Receives the messages.
     pub target: ReplayTarget,
 }
 
 /// Destination of replayed messages.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReplayTarget {
-    /// A queue.
     Queue(QueueId),
     /// An exchange in the same vhost, which routes them on.
     Exchange(String),
 }
 
-/// Validates `x-recent-history-length`.
 pub(super) fn check_history_length(arguments: &FieldTable) -> Result<(), AmqpError> {
     match arguments.inner().get(HISTORY_LENGTH) {
         Some(value) if integer(value).is_none_or(|length| length <= 0) => Err(precondition_failed(format!(

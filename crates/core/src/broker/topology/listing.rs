@@ -16,24 +16,18 @@ use crate::protocol::error::AmqpError;
 /// A binding as declared.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BindingEntry {
-    /// The source exchange.
     pub source: Arc<str>,
-    /// The destination.
     pub destination: Destination,
-    /// The binding key.
     pub routing_key: String,
-    /// The arguments.
     pub arguments: FieldTable,
 }
 
 impl Topology {
-    /// Returns the queue with this name.
     #[must_use]
     pub fn queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueEntry>> {
         self.vhosts.get(vhost)?.queues.get(name)
     }
 
-    /// Returns the queue with this ID.
     #[must_use]
     pub fn queue_by_id(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
         self.queues.get(id)
@@ -52,13 +46,11 @@ impl Topology {
         exchanges.find(name).map(|slot| exchanges.get(slot))
     }
 
-    /// Returns the user with this name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
     }
 
-    /// Returns whether the vhost exists.
     #[must_use]
     pub fn has_vhost(&self, name: &str) -> bool {
         self.vhosts.contains_key(name)
@@ -81,13 +73,11 @@ impl Topology {
         Ok(Outcome { queue: Some(Arc::clone(queue)), ..Outcome::default() })
     }
 
-    /// Returns whether a connection owns exclusive queues.
     #[must_use]
     pub fn has_exclusive_queues(&self, owner: ConnectionId) -> bool {
         self.queues.has_owner(owner)
     }
 
-    /// Returns the settings of a vhost.
     #[must_use]
     pub fn vhost_settings(&self, name: &str) -> Option<&VhostSettings> {
         Some(&self.vhosts.get(name)?.settings)
@@ -137,7 +127,6 @@ impl Topology {
         (vhost.policies.in_scope(scope).clone(), queues.chain(exchanges).collect())
     }
 
-    /// Returns a policy of a vhost.
     #[must_use]
     pub fn policy(&self, vhost: &str, scope: PolicyScope, name: &str) -> Option<&Arc<Policy>> {
         self.vhosts.get(vhost)?.policies.in_scope(scope).get(name)

@@ -87,7 +87,6 @@ impl Queues {
         Some(predecessor)
     }
 
-    /// Returns the predecessor of this queue.
     pub(super) fn predecessor(&self, successor: &QueueEntry) -> Option<&Arc<QueueEntry>> {
         self.get(successor.migration?.predecessor?.0)
     }
@@ -114,7 +113,6 @@ impl Queues {
         Outcome { changed_queues, ..Outcome::of_new_queue(successor, changes) }
     }
 
-    /// Marks the migration as complete.
     pub(super) fn complete_migration(&mut self, id: QueueId) -> Outcome {
         let mut outcome = Outcome::default();
         if let Some(successor) = self.get(id).cloned()

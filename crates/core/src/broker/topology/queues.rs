@@ -39,7 +39,6 @@ pub struct QueueEntry {
     /// The mailbox for this queue on the local node: the owning shard, or the path to the queue on another
     /// node.
     pub shard: u16,
-    /// The vhost of the queue.
     pub vhost: Arc<str>,
     /// The name, unique in its vhost.
     pub name: Arc<str>,
@@ -190,7 +189,6 @@ impl QueueDeclaration {
 /// The node whose client sent a command.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestingNode {
-    /// The node's ID.
     pub node: NodeId,
     /// Whether the node is leaving the cluster. It accepts no new durable queues without replicas.
     pub is_leaving: bool,
@@ -262,7 +260,6 @@ impl Vhost {
         self.queues.get(name).ok_or_else(|| errors::no_queue(name, &self.name))
     }
 
-    /// Pauses or resumes the deliveries of a queue.
     pub(super) fn pause_queue(
         &mut self,
         name: &str,

@@ -55,7 +55,6 @@ pub struct RouteInfo {
     pub dedup_check: Option<DedupCheck>,
     /// Whether an exchange on the route is traced; for the default exchange, a queue.
     pub is_traced: bool,
-    /// Number of steps.
     pub steps: usize,
 }
 
@@ -64,7 +63,6 @@ pub struct RouteInfo {
 pub enum RouteError {
     /// The exchange or the vhost does not exist.
     NoExchange,
-    /// The exchange is internal.
     InternalExchange,
     /// Routing needs more steps than allowed, because bindings are too complex or keys too many.
     TooManySteps,

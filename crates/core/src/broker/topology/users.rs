@@ -20,7 +20,6 @@ pub struct User {
     pub password_hash: String,
     /// Tags such as `administrator`, separated by commas.
     pub tags: String,
-    /// Limits for connections and channels.
     pub limits: UserLimits,
     /// Permissions by vhost.
     pub permissions: BTreeMap<Arc<str>, Arc<VhostRights>>,
@@ -29,7 +28,6 @@ pub struct User {
 /// Limits of a user; `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserLimits {
-    /// Maximum number of connections.
     pub max_connections: Option<u64>,
     /// Maximum number of channels on all connections together.
     pub max_channels: Option<u64>,

@@ -35,7 +35,6 @@ pub const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 /// The exchange for log lines (RabbitMQ: Logging to Exchange).
 pub const LOG_EXCHANGE: &str = "amq.rabbitmq.log";
 
-/// Settings of a vhost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VhostSettings {
     /// Free text for users.
@@ -52,9 +51,7 @@ pub struct VhostSettings {
 /// Limits of a vhost; `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VhostLimits {
-    /// Maximum number of connections.
     pub max_connections: Option<u64>,
-    /// Maximum number of queues.
     pub max_queues: Option<u64>,
 }
 

@@ -77,21 +77,13 @@ pub enum Event<'a> {
     Login {
         /// The SASL mechanism, to be passed to `login_refused`.
         mechanism: &'static str,
-        /// The user name.
         user: String,
-        /// The password as sent.
         password: Vec<u8>,
     },
     /// The client opens a vhost. Answer with `open_ok`, or with `fail`, code 530 and the method ID 10/40.
-    Open {
-        /// The requested vhost.
-        vhost: String,
-    },
+    Open { vhost: String },
     /// The client sends a new secret. Answer with `update_secret_ok` or `fail`.
-    UpdateSecret {
-        /// The secret as sent.
-        secret: Vec<u8>,
-    },
+    UpdateSecret { secret: Vec<u8> },
     /// A channel was opened. The answer is already written.
     ChannelOpened(u16),
     /// A method, publish or settlement on an open channel.
