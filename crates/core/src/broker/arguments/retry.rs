@@ -83,8 +83,8 @@ impl RetrySettings {
         let arguments = merged.arguments.inner();
         Self {
             kind: kind.as_deref().and_then(RetryType::from_name),
-            min_ms: merged.minimum("x-delayed-retry-min"),
-            max_ms: merged.minimum("x-delayed-retry-max"),
+            min_ms: merged.minimum_above_0("x-delayed-retry-min"),
+            max_ms: merged.minimum_above_0("x-delayed-retry-max"),
             multiplier_milli: arguments.get("x-delayed-retry-multiplier").and_then(multiplier_milli),
             jitter_percent: arguments.get("x-delayed-retry-jitter").and_then(jitter_percent),
         }

@@ -298,6 +298,12 @@ impl MergedArguments<'_> {
         u64::try_from(minimum).ok()
     }
 
+    /// For arguments that are not checked: other values are ignored.
+    pub(super) fn minimum_above_0(&self, name: &str) -> Option<u64> {
+        let (argument, policy) = self.integers(name);
+        argument.into_iter().chain(policy).filter(|number| *number > 0).min().map(i64::unsigned_abs)
+    }
+
     pub(super) fn text(&self, name: &str) -> Option<String> {
         text(self.arguments, name).or_else(|| text(self.policy, name.trim_start_matches("x-")))
     }
@@ -320,6 +326,18 @@ mod tests {
             arguments.insert((*name).into(), value.clone());
         }
         QueueSettings::parse(&arguments, "q", "/").map_err(|error| error.reply_text())
+    }
+
+    #[test]
+    fn retry_delays_that_are_not_above_0_are_ignored() {
+        let table = |name: &str, number| {
+            FieldTable::from(std::collections::BTreeMap::from([(name.into(), AMQPValue::LongInt(number))]))
+        };
+        let read = |arguments, policy| RetrySettings::read(&MergedArguments { arguments, policy });
+        let (none, policy) = (FieldTable::default(), table("delayed-retry-min", 50));
+        let (zero_max, negative_min) = (table("x-delayed-retry-max", 0), table("x-delayed-retry-min", -1));
+        assert_eq!(read(&zero_max, &none).max_ms, None);
+        assert_eq!(read(&negative_min, &policy).min_ms, Some(50));
     }
 
     #[test]
