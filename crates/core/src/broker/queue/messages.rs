@@ -362,8 +362,7 @@ impl Messages {
 
     /// Returns when a message arrived. If it is only on disk, this is the time of its segment.
     pub(super) fn arrival_ms(&self, seq: u64) -> Option<u64> {
-        let segment = self.segment_of(seq)?;
-        Some(segment.message(seq).map_or(segment.first_enqueued_ms, |message| message.enqueued_ms))
+        self.segment_of(seq).map(|segment| segment.arrival_ms(seq))
     }
 
     /// Returns the message numbers in these ranges that were delivered at least once.

@@ -30,18 +30,20 @@ const IDLE_SEGMENT_BYTES_MAX: usize = 4 * 1024;
 /// Smaller segments are not worth compacting.
 const COMPACT_BYTES_MIN: usize = 4 * 1024;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) enum SegmentData {
     /// Still growing.
     Open(Vec<u8>),
     Sealed(Bytes),
     /// Only in the cold store.
+    #[default]
     Cold,
 }
 
 /// State of a segment's chunk in the cold store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum StoreState {
+    #[default]
     Absent,
     /// Being written; the data must stay in memory until then.
     Writing,
@@ -58,7 +60,7 @@ pub(super) struct Extras {
 }
 
 /// Messages `first..first + span`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Segment {
     pub(super) first: u64,
     pub(super) span: u32,
@@ -95,27 +97,7 @@ pub(super) struct Segment {
 
 impl Segment {
     pub(super) fn open(first: u64) -> Self {
-        Self {
-            first,
-            span: 0,
-            alive: 0,
-            store_state: StoreState::Absent,
-            is_dirty: false,
-            is_loading: false,
-            is_lost: false,
-            has_due_times: false,
-            due_index: None,
-            first_enqueued_ms: 0,
-            persistent: 0,
-            settled: BitSet::default(),
-            transient: BitSet::default(),
-            body_lengths: BodyLengths::default(),
-            requeues: Requeues::default(),
-            extras: None,
-            data: SegmentData::Open(Vec::new()),
-            offsets: Vec::new(),
-            positions: Vec::new(),
-        }
+        Self { first, data: SegmentData::Open(Vec::new()), ..Self::default() }
     }
 
     /// Creates a segment from one batch without copying it.
@@ -270,22 +252,12 @@ impl Segment {
             self.positions.binary_search(&position).ok()?
         };
         let offset = *self.offsets.get(at)?;
-        let end = self.offsets.get(at + 1).copied().unwrap_or_else(|| to_u32(self.bytes().len()));
-        Some((offset, end - offset))
+        Some((offset, self.offset_or_end(at + 1) - offset))
     }
 
-    /// Returns the offsets of consecutive records in `from..to` and the end of the last one. Stops at the
-    /// first settled message. Returns `None` if there is none, or if messages have due times or requeue
-    /// counts and must be processed one by one.
-    fn plain_run(&self, from: u64, to: u64) -> Option<(&[u32], u32)> {
-        if self.has_due_times || !self.requeues.is_empty() || !self.positions.is_empty() {
-            return None;
-        }
-        let (from, to) = (self.position(from), self.position(to));
-        let to = self.settled.next_set(from, to).unwrap_or(to);
-        let offsets = self.offsets.get(to_usize(from)..to_usize(to)).filter(|offsets| !offsets.is_empty())?;
-        let end = self.offsets.get(to_usize(to)).copied().unwrap_or_else(|| to_u32(self.bytes().len()));
-        Some((offsets, end))
+    #[inline]
+    fn offset_or_end(&self, at: usize) -> u32 {
+        self.offsets.get(at).copied().unwrap_or_else(|| to_u32(self.bytes().len()))
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -317,6 +289,11 @@ impl Segment {
     /// Returns the record of a message that is due soon, while the segment itself is not in memory.
     fn loaded_record(&self, seq: u64) -> Option<&Bytes> {
         self.due_index.as_ref()?.record(self.position(seq))
+    }
+
+    /// Returns when a message arrived. If it is only on disk, this is the time of the segment.
+    pub(super) fn arrival_ms(&self, seq: u64) -> u64 {
+        self.message(seq).map_or(self.first_enqueued_ms, |message| message.enqueued_ms)
     }
 
     /// Returns a message if it is in memory.
@@ -438,8 +415,9 @@ impl Segment {
         u32::try_from(seq.saturating_sub(self.first)).unwrap_or(u32::MAX).min(self.span)
     }
 
-    /// Appends entries for consecutive first deliveries, up to the one that reaches `bytes`. Returns their number and
-    /// the range of their records, or `None` if the messages must be processed one by one.
+    /// Appends entries for consecutive first deliveries, up to the one that reaches `bytes` or a settled message.
+    /// Returns their number and the range of their records. Returns `None` if there are none, or if messages have due
+    /// times or requeue counts and must be processed one by one.
     #[inline]
     pub(super) fn take_plain_run(
         &self,
@@ -447,10 +425,15 @@ impl Segment {
         bytes: u64,
         entries: &mut Vec<DeliveryEntry>,
     ) -> Option<(u64, Range<u32>)> {
-        let (offsets, end_offset) = self.plain_run(seqs.start, seqs.end)?;
-        let from = offsets.first().copied().unwrap_or(end_offset);
+        if self.has_due_times || !self.requeues.is_empty() || !self.positions.is_empty() {
+            return None;
+        }
+        let (start, end) = (self.position(seqs.start), self.position(seqs.end));
+        let end = self.settled.next_set(start, end).unwrap_or(end);
+        let offsets = self.offsets.get(to_usize(start)..to_usize(end))?;
+        let from = *offsets.first()?;
         let count = offsets.partition_point(|offset| u64::from(offset - from) < bytes);
-        let to = offsets.get(count).copied().unwrap_or(end_offset);
+        let to = self.offset_or_end(to_usize(start) + count);
         let entry = |(seq, offset): (u64, &u32)| DeliveryEntry {
             seq,
             offset: *offset,

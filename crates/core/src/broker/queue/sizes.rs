@@ -61,18 +61,10 @@ impl Sizes {
     /// Finds the oldest message among the next ones of all lanes. The first lane has the next message of the
     /// queue.
     fn measure_heads(&mut self, states: &MessageStates) {
-        let mut is_first = true;
-        for lane in states.lanes().iter() {
-            let Some((segment, seq)) = states.head_of(lane) else { continue };
-            let message = segment.message(seq);
-            let arrived_ms =
-                message.as_ref().map_or(segment.first_enqueued_ms, |message| message.enqueued_ms);
-            self.oldest_ms = Some(self.oldest_ms.map_or(arrived_ms, |oldest_ms| oldest_ms.min(arrived_ms)));
-            if std::mem::take(&mut is_first) {
-                let properties = message.and_then(|message| Properties::parse(message.header).ok());
-                self.head_timestamp_s = properties.and_then(|properties| properties.timestamp);
-            }
-        }
+        let mut heads = states.lanes().iter().filter_map(|lane| states.head_of(lane)).peekable();
+        let next = heads.peek().copied().and_then(|(segment, seq)| segment.message(seq));
+        self.head_timestamp_s = next.and_then(|message| Properties::parse(message.header).ok()?.timestamp);
+        self.oldest_ms = heads.map(|(segment, seq)| segment.arrival_ms(seq)).min();
     }
 }
 
