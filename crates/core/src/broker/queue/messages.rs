@@ -59,10 +59,8 @@ impl Messages {
         } else {
             batch.records.clone()
         };
-        let segment = Segment::adopt(first, records, batch.count);
         self.count_alive(lane, batch.count);
-        self.hot_bytes += segment.hot_bytes();
-        self.lanes.get_mut(lane).segments.insert(index, segment);
+        self.add_at(SegmentPosition { lane, index }, Segment::adopt(first, records, batch.count));
     }
 
     #[inline]
@@ -106,32 +104,26 @@ impl Messages {
         let segments = &self.lane(lane).segments;
         let insert_at = self.lane(lane).position_from(first);
         let length = batch.records.len();
+        // It would fill a segment anyway, and other queues may have the same buffer.
+        let is_adopted = length >= SEGMENT_BYTES_MAX && !batch.has_excess_capacity;
         let before = insert_at.checked_sub(1).filter(|at| segments[*at].is_open());
+        let continued = before
+            .filter(|at| !is_adopted && segments[*at].end() == first && segments[*at].has_room_for(length));
         self.count_alive(lane, batch.count);
         let state = self.lanes.get_mut(lane);
         state.next_seq = state.next_seq.max(first + u64::from(batch.count));
-        if length >= SEGMENT_BYTES_MAX && !batch.has_excess_capacity {
-            // It would fill a segment anyway, and other queues may have the same buffer.
+        let at = SegmentPosition { lane, index: continued.unwrap_or(insert_at) };
+        if continued.is_none() {
             if let Some(index) = before {
                 self.change(SegmentPosition { lane, index }, Segment::seal);
             }
-            let segment = Segment::adopt(first, batch.records.clone(), batch.count);
-            self.hot_bytes += segment.hot_bytes();
-            return self.lanes.get_mut(lane).segments.insert(insert_at, segment);
-        }
-        let segments = &self.lane(lane).segments;
-        let index = match before {
-            Some(at) if segments[at].end() == first && segments[at].has_room_for(length) => at,
-            Some(_) | None => {
-                if let Some(index) = before {
-                    self.change(SegmentPosition { lane, index }, Segment::seal);
-                }
-                self.lanes.get_mut(lane).segments.insert(insert_at, Segment::open(first));
-                insert_at
+            if is_adopted {
+                return self.add_at(at, Segment::adopt(first, batch.records.clone(), batch.count));
             }
-        };
+            self.add_at(at, Segment::open(first));
+        }
         // Copy the messages so that the large buffer of the log can be freed.
-        self.change(SegmentPosition { lane, index }, |segment| segment.append(&batch.records));
+        self.change(at, |segment| segment.append(&batch.records));
     }
 
     /// Adds a segment from the cold store. Segments must be added in order.
@@ -175,6 +167,11 @@ impl Messages {
     fn add(&mut self, lane: usize, segment: Segment) {
         self.hot_bytes += segment.hot_bytes();
         self.lanes.get_mut(lane).segments.push_back(segment);
+    }
+
+    fn add_at(&mut self, at: SegmentPosition, segment: Segment) {
+        self.hot_bytes += segment.hot_bytes();
+        self.lanes.get_mut(at.lane).segments.insert(at.index, segment);
     }
 
     #[inline]
@@ -312,8 +309,8 @@ impl Messages {
         }
     }
 
-    fn remove(&mut self, lane: usize, empty_start: std::ops::Range<usize>) {
-        for segment in self.lanes.get_mut(lane).segments.drain(empty_start) {
+    fn remove(&mut self, lane: usize, indexes: std::ops::Range<usize>) {
+        for segment in self.lanes.get_mut(lane).segments.drain(indexes) {
             self.hot_bytes -= segment.hot_bytes();
             if segment.store_state != StoreState::Absent {
                 self.obsolete_chunks.extend(segment.chunk_keys());
@@ -326,7 +323,6 @@ impl Messages {
         (0..self.lanes.count()).for_each(|lane| self.seal_last(lane));
     }
 
-    /// Seals the last segment of a lane.
     pub(super) fn seal_last(&mut self, lane: usize) {
         self.drop_empty_last(lane);
         if let Some(index) = self.lane(lane).segments.len().checked_sub(1) {

@@ -164,11 +164,6 @@ impl Queue {
     /// Drops empty segments. The cold store covers the log up to here, so their messages cannot be replayed
     /// again.
     pub fn drop_empty(&mut self) {
-        for at in self.states.messages.positions() {
-            if self.states.messages.get(at).is_some_and(|segment| segment.alive == 0) {
-                self.states.messages.change(at, Segment::seal);
-            }
-        }
         self.states.messages.drop_empty();
     }
 
