@@ -88,7 +88,7 @@ impl BrowsePage {
                         page.next = Some(seq);
                         return page;
                     }
-                    let message = BrowsedMessage::new(states, segment, seq, lane.redelivered_below);
+                    let message = BrowsedMessage::new(states, segment, seq);
                     if let RecordLocation::InMemory(record) = &message.record {
                         bytes += record.len();
                     }
@@ -103,21 +103,20 @@ impl BrowsePage {
 impl BrowsedMessage {
     pub(super) fn find(states: &MessageStates, seqs: &[u64]) -> Vec<Self> {
         let found = seqs.iter().filter_map(|seq| {
-            let at = states.messages.position(*seq)?;
-            let segment = states.messages.get(at).filter(|segment| !segment.is_settled(*seq))?;
-            Some(Self::new(states, segment, *seq, states.lanes().get(at.lane).redelivered_below))
+            let segment = states.messages.segment_of(*seq).filter(|segment| !segment.is_settled(*seq))?;
+            Some(Self::new(states, segment, *seq))
         });
         found.collect()
     }
 
-    pub(super) fn new(states: &MessageStates, segment: &Segment, seq: u64, redelivered_below: u64) -> Self {
+    fn new(states: &MessageStates, segment: &Segment, seq: u64) -> Self {
         let (state, requeues) = (states.message_state(seq), segment.requeues(seq));
         let record = match segment.share_record(seq) {
             Some(record) => RecordLocation::InMemory(record),
             None => RecordLocation::InChunk(segment.first, segment.position(seq)),
         };
-        let is_waiting = state == MessageState::Delayed;
-        let redelivered = states.was_returned(seq) || is_waiting || requeues > 0 || seq < redelivered_below;
+        let is_requeued = states.was_returned(seq) || state == MessageState::Delayed || requeues > 0;
+        let redelivered = is_requeued || seq < states.lanes().containing(seq).redelivered_below;
         Self { seq, state, redelivered, requeues, record }
     }
 }

@@ -175,7 +175,7 @@ impl MessageIds {
         options: &Options,
     ) -> impl Iterator<Item = MigratedItem> {
         let may_expire = |seq| {
-            let segment = states.messages.position(seq).and_then(|at| states.messages.get(at));
+            let segment = states.messages.segment_of(seq);
             options.message_ttl_ms.is_some() || segment.is_some_and(|segment| segment.has_due_times)
         };
         self.cache.iter().flat_map(|id_cache| id_cache.durable_ids()).filter_map(move |(id, lifetime)| {

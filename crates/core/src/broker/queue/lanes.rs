@@ -9,10 +9,15 @@ use std::collections::VecDeque;
 use super::segment::{Segment, StoreState};
 
 /// Number of lower bits in a message number that count messages.
-pub(super) const COUNT_BITS: u32 = 56;
+const COUNT_BITS: u32 = 56;
 const COUNT_MAX: u64 = (1 << COUNT_BITS) - 1;
 /// Number of empty lanes that an empty queue keeps for reuse.
 const IDLE_LANES_MAX: usize = if crate::HAS_SMALL_LIMITS { 2 } else { 16 };
+
+/// Returns the number of lower bits in a message number that count the messages of its lane.
+pub(super) fn count_bits(is_halved: bool) -> u32 {
+    COUNT_BITS - u32::from(is_halved)
+}
 
 /// Whether two message numbers of a queue with priorities belong to the same lane.
 pub(super) fn is_same_lane(one: u64, other: u64) -> bool {
@@ -133,11 +138,6 @@ impl Lanes {
         self.is_halved = is_halved;
     }
 
-    /// Returns the number of lower bits in a message number that count the messages of its lane.
-    pub(super) fn count_bits(&self) -> u32 {
-        COUNT_BITS - u32::from(self.is_halved)
-    }
-
     pub(super) fn floor(&self) -> u64 {
         self.floor
     }
@@ -166,7 +166,7 @@ impl Lanes {
         std::iter::once(&mut self.first).chain(&mut self.others)
     }
 
-    /// Returns the lane that contains a message number.
+    /// Returns the index of the lane that contains a message number.
     #[inline]
     pub(super) fn lane_of(&self, seq: u64) -> usize {
         if self.others.is_empty() {
@@ -175,16 +175,15 @@ impl Lanes {
         self.others.partition_point(|lane| lane.base <= seq)
     }
 
-    /// Returns [`Lane::uncounted_below`] for the lane of `seq`.
     #[inline]
-    pub(super) fn uncounted_below(&self, seq: u64) -> u64 {
-        self.get(self.lane_of(seq)).uncounted_below
+    pub(super) fn containing(&self, seq: u64) -> &Lane {
+        self.get(self.lane_of(seq))
     }
 
     /// Returns the lane for this priority if it exists.
     pub(super) fn find(&self, priority: u8) -> Option<&Lane> {
         let base = base_of(priority);
-        Some(self.get(self.lane_of(base))).filter(|lane| lane.base == base)
+        Some(self.containing(base)).filter(|lane| lane.base == base)
     }
 
     /// Returns the lane for this priority and creates it if necessary.
@@ -195,7 +194,7 @@ impl Lanes {
     /// Returns the lane for this message number and creates it if necessary. A new lane starts after all
     /// numbers that an earlier one may have used.
     pub(super) fn lane_or_new(&mut self, seq: u64) -> usize {
-        let base = seq >> self.count_bits() << self.count_bits();
+        let base = seq >> count_bits(self.is_halved) << count_bits(self.is_halved);
         let lane = self.lane_of(seq);
         if !self.is_split || self.get(lane).base == base {
             return lane;
@@ -240,7 +239,7 @@ impl Lanes {
 
     /// Whether all message numbers in the range belong to one lane.
     pub(super) fn is_single_lane(&self, first: u64, end: u64) -> bool {
-        !self.is_split || first >= end || priority_of(first) == priority_of(end - 1)
+        !self.is_split || first >= end || is_same_lane(first, end - 1)
     }
 
     /// Makes sure that future messages get higher numbers than `floor`.
@@ -259,7 +258,7 @@ impl Lanes {
     /// Returns the number of the next message with this priority.
     pub(super) fn next_seq(&self, priority: u8) -> u64 {
         let base = if self.is_split { base_of(priority) } else { 0 };
-        let lane = self.get(self.lane_of(base));
+        let lane = self.containing(base);
         if lane.base == base { lane.next_seq } else { base + self.floor }
     }
 

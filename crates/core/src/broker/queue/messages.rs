@@ -244,7 +244,7 @@ impl Messages {
     /// Returns the first number in a message's lane that was never delivered.
     #[inline]
     pub(super) fn cursor(&self, seq: u64) -> u64 {
-        self.lane(self.lanes.lane_of(seq)).cursor
+        self.lanes.containing(seq).cursor
     }
 
     /// Returns the first message of a lane that was never delivered, and its segment.

@@ -13,7 +13,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::lanes::{COUNT_BITS, base_of};
+use super::lanes::{base_of, count_bits};
 use super::producers::Producer;
 use super::recent::Recent;
 use super::{DeliveryEntry, Options};
@@ -99,16 +99,13 @@ impl Options {
         if self.migration == MigrationState::None {
             return base_of(priority);
         }
-        let highest = if self.has_halved_lanes() { u8::MAX } else { MIGRATED_PRIORITY_MAX };
-        (u64::from(highest.saturating_sub(priority)) * 2 + u64::from(!is_migrated)) << self.count_bits()
+        let is_halved = self.has_halved_lanes();
+        let highest = if is_halved { u8::MAX } else { MIGRATED_PRIORITY_MAX };
+        (u64::from(highest.saturating_sub(priority)) * 2 + u64::from(!is_migrated)) << count_bits(is_halved)
     }
 
     pub(super) fn is_migrated_lane(&self, base: u64) -> bool {
-        (base >> self.count_bits()).is_multiple_of(2)
-    }
-
-    fn count_bits(&self) -> u32 {
-        COUNT_BITS - u32::from(self.has_halved_lanes())
+        (base >> count_bits(self.has_halved_lanes())).is_multiple_of(2)
     }
 }
 

@@ -145,8 +145,7 @@ impl Queue {
     /// Replays the ends of retry delays. The last record applies, because an operator may have shortened a delay.
     pub fn replay_retries(&mut self, runs: &[RetryRun]) {
         for (first, length, due_at_ms) in runs {
-            let lanes = self.states.lanes();
-            let end = lanes.get(lanes.lane_of(*first)).next_seq;
+            let end = self.states.lanes().containing(*first).next_seq;
             for seq in *first..first.saturating_add(*length).min(end) {
                 self.states.messages.record_retry(seq, *due_at_ms);
             }

@@ -47,15 +47,12 @@ impl QueueRow {
         }
         for (next_seq, delivered) in row.lanes {
             let lane = if row.floor.is_some() { lanes.lane_or_new(next_seq) } else { 0 };
-            restore_lane(lanes.get_mut(lane), next_seq, delivered);
+            let lane = lanes.get_mut(lane);
+            (lane.stored_below, lane.replayed_below) = (next_seq, next_seq);
+            lane.next_seq = lane.next_seq.max(next_seq);
+            lane.redelivered_below = delivered;
         }
         states.reservations = row.reservations;
         Some(ids)
     }
-}
-
-fn restore_lane(lane: &mut Lane, next_seq: u64, delivered: u64) {
-    (lane.stored_below, lane.replayed_below) = (next_seq, next_seq);
-    lane.next_seq = lane.next_seq.max(next_seq);
-    lane.redelivered_below = delivered;
 }

@@ -174,7 +174,7 @@ impl MessageStates {
 
     /// Updates the byte count for a message that has become ready, or is no longer ready.
     pub(super) fn count_body(&mut self, seq: u64, is_ready: bool) {
-        if !self.limits.counts_bytes() || seq < self.messages.lanes.uncounted_below(seq) {
+        if !self.limits.counts_bytes() || seq < self.lanes().containing(seq).uncounted_below {
             return;
         }
         let segment = self.messages.segment_of(seq);
@@ -200,7 +200,8 @@ impl MessageStates {
     pub(in crate::broker::queue) fn uncount_deliveries(&mut self, entries: &[DeliveryEntry], data: &[u8]) {
         if self.limits.counts_bytes() {
             let lanes = &self.messages.lanes;
-            let counted = entries.iter().filter(|entry| entry.seq >= lanes.uncounted_below(entry.seq));
+            let counted =
+                entries.iter().filter(|entry| entry.seq >= lanes.containing(entry.seq).uncounted_below);
             let records = counted.filter_map(|entry| data.get(usize::try_from(entry.offset).ok()?..));
             self.limits.remove_ready_bytes(records.map(|record| u64::from(batch::body_length(record))).sum());
         }

@@ -161,7 +161,7 @@ impl MessageStates {
     pub(super) fn fill(&mut self, first: u64, batch: &Batch, has_ready_consumer: bool) {
         self.messages.fill(first, batch, self.ready == 0 && has_ready_consumer);
         self.ready += u64::from(batch.count);
-        if self.limits.counts_bytes() && first >= self.messages.lanes.uncounted_below(first) {
+        if self.limits.counts_bytes() && first >= self.lanes().containing(first).uncounted_below {
             self.count_batch(batch);
         }
     }

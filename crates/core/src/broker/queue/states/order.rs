@@ -129,7 +129,7 @@ impl MessageStates {
     #[inline]
     fn next_ready_in(&mut self, accepts: impl Fn(&Lane) -> bool) -> Option<(SegmentPosition, u64)> {
         let lanes = &self.messages.lanes;
-        let requeued = self.requeued.iter().find(|seq| accepts(lanes.get(lanes.lane_of(*seq))));
+        let requeued = self.requeued.iter().find(|seq| accepts(lanes.containing(*seq)));
         // Requeued messages precede the others of their lane, but lanes of higher priority come first.
         let lanes_before = requeued.map_or_else(|| lanes.count(), |seq| lanes.lane_of(seq));
         for lane in 0..lanes_before {

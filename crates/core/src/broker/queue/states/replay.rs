@@ -4,6 +4,7 @@
 
 use super::MessageStates;
 use crate::broker::batch::{self, Batch};
+use crate::broker::queue::lanes::count_bits;
 use crate::broker::queue::reservation::Reservations;
 use crate::broker::queue::segment::Segment;
 
@@ -85,9 +86,9 @@ impl MessageStates {
     }
 
     fn mark_delivered(&mut self, delivered_below: Option<&[u64]>) {
-        let (is_split, count_bits) = (self.messages.lanes.is_split(), self.messages.lanes.count_bits());
+        let (is_split, bits) = (self.lanes().is_split(), count_bits(self.lanes().is_halved()));
         for lane in self.messages.lanes.iter_mut() {
-            let is_of_lane = |mark: &&u64| !is_split || **mark >> count_bits == lane.base >> count_bits;
+            let is_of_lane = |mark: &&u64| !is_split || **mark >> bits == lane.base >> bits;
             let mark = delivered_below.and_then(|marks| marks.iter().find(is_of_lane)).copied();
             lane.redelivered_below = mark.unwrap_or(lane.next_seq);
             lane.next_seq = lane.next_seq.max(lane.redelivered_below);
@@ -121,8 +122,7 @@ impl MessageStates {
     }
 
     pub(in crate::broker::queue) fn ready_in(&self, from: u64, to: u64) -> Vec<u64> {
-        let lanes = &self.messages.lanes;
-        let end = to.min(lanes.get(lanes.lane_of(from)).next_seq);
+        let end = to.min(self.lanes().containing(from).next_seq);
         (from..end).filter(|seq| self.is_ready(*seq)).collect()
     }
 }
