@@ -6,7 +6,7 @@ use super::migration::MigratedItem;
 use super::states::MessageStates;
 use super::{Effect, MigrationState, Options};
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::deduplication::{Deduplication, Id, IdCache, Lifetime};
+use crate::broker::deduplication::{Id, IdCache, Lifetime};
 use crate::broker::maps::Set;
 use crate::protocol::properties::Properties;
 
@@ -59,7 +59,7 @@ impl MessageIds {
             && let Some((message, length)) = batch::read(record)
         {
             let id =
-                options.deduplication.as_ref().and_then(|deduplication| id_of(deduplication, message.header));
+                options.deduplication.as_ref().and_then(|settings| settings.message_id(headers_of(&message)));
             let is_duplicate = id.as_ref().is_some_and(|id| self.contains(states, id, now_ms));
             let is_repeated_in_run = id.is_some_and(|id| !is_duplicate && !ids.insert(id));
             if is_repeated_in_run || *is_new.get_or_insert(!is_duplicate) == is_duplicate {
@@ -92,9 +92,8 @@ impl MessageIds {
             return Bytes::new();
         };
         let mut log = Vec::new();
-        let (mut records, mut seq): (&[u8], _) = (&batch.records, first);
-        while let Some((message, length)) = batch::read(records) {
-            let headers = Properties::parse(message.header).ok().and_then(|properties| properties.headers);
+        for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
+            let headers = headers_of(&message);
             if let Some(id) = deduplication.message_id(headers) {
                 let is_durable = options.durable && message.persistent;
                 let lifetime = deduplication.lifetime(seq, headers, now_ms);
@@ -102,8 +101,6 @@ impl MessageIds {
                     id_cache.record(id, lifetime, is_durable, &mut log);
                 }
             }
-            records = records.get(length..).unwrap_or_default();
-            seq += 1;
         }
         self.remove_settled(states);
         log.into()
@@ -132,17 +129,13 @@ impl MessageIds {
         while let Some(deduplication) = &options.deduplication
             && let Some((seq, message)) = messages.next()
         {
-            let headers = Properties::parse(message.header).ok().and_then(|properties| properties.headers);
-            match deduplication.message_id(headers) {
-                Some(id) if self.contains(states, &id, now_ms) => duplicates.push(seq),
-                Some(id) => {
-                    let is_durable = options.durable && message.persistent;
-                    let lifetime = deduplication.lifetime(seq, headers, now_ms);
-                    if let Some(id_cache) = &mut self.cache {
-                        id_cache.record(id, lifetime, is_durable, &mut log);
-                    }
-                }
-                None => {}
+            let headers = headers_of(&message);
+            let Some(id) = deduplication.message_id(headers) else { continue };
+            if self.contains(states, &id, now_ms) {
+                duplicates.push(seq);
+            } else if let Some(id_cache) = &mut self.cache {
+                let lifetime = deduplication.lifetime(seq, headers, now_ms);
+                id_cache.record(id, lifetime, options.durable && message.persistent, &mut log);
             }
         }
         self.remove_settled(states);
@@ -243,6 +236,6 @@ pub(super) fn log_ids(options: &Options, log: Vec<u8>, effects: &mut Vec<Effect>
     }
 }
 
-fn id_of(deduplication: &Deduplication, header: &[u8]) -> Option<Id> {
-    deduplication.message_id(Properties::parse(header).ok()?.headers)
+fn headers_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    Properties::parse(message.header).ok()?.headers
 }

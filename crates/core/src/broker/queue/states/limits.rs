@@ -188,11 +188,8 @@ impl MessageStates {
 
     /// Adds the bodies of a batch to the byte count.
     pub(super) fn count_batch(&mut self, batch: &Batch) {
-        let mut records: &[u8] = &batch.records;
-        while let Some(summary) = batch::summarize(records) {
-            self.limits.ready_bytes += u64::from(batch::body_length(records));
-            records = records.get(summary.length..).unwrap_or_default();
-        }
+        let lengths = batch::messages(&batch.records).map(|message| message.body.len() as u64);
+        self.limits.ready_bytes += lengths.sum::<u64>();
     }
 
     /// Subtracts the bodies of delivered messages from the byte count. `data` contains their records.

@@ -276,17 +276,10 @@ impl MessageStates {
         if !segment.is_some_and(|segment| segment.has_due_times) {
             return;
         }
-        let mut records: &[u8] = &batch.records;
-        let mut seq = first;
-        while let Some(record) = batch::summarize(records) {
-            if record.has_due_time
-                && self.is_ready(seq)
-                && let Some((message, _)) = batch::read(records)
-            {
-                self.due_times.extend(message.due_at_ms.map(|due_at_ms| (due_at_ms, seq)));
+        for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
+            if let Some(due_at_ms) = message.due_at_ms.filter(|_| self.is_ready(seq)) {
+                self.due_times.insert((due_at_ms, seq));
             }
-            records = records.get(record.length..).unwrap_or_default();
-            seq += 1;
         }
     }
 

@@ -46,19 +46,11 @@ impl MessageStates {
         self.messages.index_names(first, batch);
         self.ready += u64::from(batch.count);
         if batch.persistent < batch.count {
-            self.drop_transient(first, batch);
-        }
-    }
-
-    fn drop_transient(&mut self, first: u64, batch: &Batch) {
-        let mut records: &[u8] = &batch.records;
-        let mut seq = first;
-        while let Some(record) = batch::summarize(records) {
-            if !record.persistent {
-                self.drop_ready(seq, seq + 1);
+            for (seq, message) in (first..end).zip(batch::messages(&batch.records)) {
+                if !message.persistent {
+                    self.drop_ready(seq, seq + 1);
+                }
             }
-            records = records.get(record.length..).unwrap_or_default();
-            seq += 1;
         }
     }
 
