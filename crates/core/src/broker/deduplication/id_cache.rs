@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Buf;
+
 use super::Id;
 use crate::broker::maps::Map;
 
@@ -38,12 +40,13 @@ const INSERTED_WHILE_QUEUED: u8 = 3;
 const CHECKS_PER_INSERTION: usize = 2;
 
 /// IDs by value and by age.
-#[derive(Clone, Debug)]
+#[derive(Debug, Default)]
 pub struct IdCache {
     ids: Map<Id, CachedId>,
     by_stamp: BTreeMap<u64, Id>,
     bytes: usize,
-    capacity: usize,
+    /// There is no limit until the cache has been replayed.
+    capacity: Option<usize>,
     next_stamp: u64,
     cleared_below: u64,
     has_changed: bool,
@@ -60,38 +63,11 @@ struct CachedId {
     is_durable: bool,
 }
 
-impl Default for IdCache {
-    /// Creates a cache without a limit, for the time until it has been replayed.
-    fn default() -> Self {
-        Self {
-            ids: Map::default(),
-            by_stamp: BTreeMap::new(),
-            bytes: 0,
-            capacity: usize::MAX,
-            next_stamp: 0,
-            cleared_below: 0,
-            has_changed: false,
-            due_checks: 0,
-            next_check: 0,
-        }
-    }
-}
-
 impl IdCache {
     /// Sets the maximum number of IDs.
     pub fn set_capacity(&mut self, capacity: usize) {
-        self.capacity = capacity;
+        self.capacity = Some(capacity);
         self.trim();
-    }
-
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.ids.len()
-    }
-
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.ids.is_empty()
     }
 
     /// Returns the approximate memory in use.
@@ -159,19 +135,15 @@ impl IdCache {
         }
     }
 
-    /// Whether the cache has changed since [`Self::mark_saved`].
+    /// Whether the cache has changed since [`Self::save`].
     #[must_use]
     pub fn has_changed(&self) -> bool {
         self.has_changed
     }
 
-    /// Records that the result of [`Self::encode`] was saved.
-    pub fn mark_saved(&mut self) {
-        self.has_changed = false;
-    }
-
     /// Appends all entries that a restart needs.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub fn save(&mut self, out: &mut Vec<u8>) {
+        self.has_changed = false;
         encode_cleared(out, self.cleared_below);
         for (stamp, id) in &self.by_stamp {
             if let Some(cached) = self.ids.get(id).filter(|cached| cached.is_durable) {
@@ -182,28 +154,21 @@ impl IdCache {
 
     /// Applies entries from disk. Returns `None` if they are damaged.
     pub fn replay(&mut self, mut entries: &[u8]) -> Option<()> {
-        while let Some((kind, rest)) = entries.split_first() {
-            let (stamp, rest) = decode_u64(rest)?;
+        while let Ok(kind) = entries.try_get_u8() {
+            let stamp = entries.try_get_u64_le().ok()?;
             stamp.checked_add(1)?;
-            entries = match *kind {
+            let lifetime = match kind {
                 CLEARED => {
                     self.clear_below(stamp);
-                    rest
+                    continue;
                 }
-                INSERTED | INSERTED_WHILE_QUEUED => {
-                    let (end, rest) = decode_u64(rest)?;
-                    let lifetime = match *kind {
-                        INSERTED => Lifetime::UntilMs(end),
-                        _ => Lifetime::WhileQueued(end),
-                    };
-                    let (length, rest) = rest.split_first_chunk::<4>()?;
-                    let (id, rest) =
-                        rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
-                    self.insert(id.into(), CachedId { stamp, lifetime, is_durable: true });
-                    rest
-                }
+                INSERTED => Lifetime::UntilMs(entries.try_get_u64_le().ok()?),
+                INSERTED_WHILE_QUEUED => Lifetime::WhileQueued(entries.try_get_u64_le().ok()?),
                 _ => return None,
             };
+            let length = usize::try_from(entries.try_get_u32_le().ok()?).ok()?;
+            let id = entries.split_off(..length)?;
+            self.insert(id.into(), CachedId { stamp, lifetime, is_durable: true });
         }
         self.trim();
         Some(())
@@ -239,7 +204,7 @@ impl IdCache {
     }
 
     fn trim(&mut self) {
-        while self.ids.len() > self.capacity {
+        while self.capacity.is_some_and(|capacity| self.ids.len() > capacity) {
             self.drop_oldest();
         }
     }
@@ -277,11 +242,6 @@ fn encode_inserted(out: &mut Vec<u8>, stamp: u64, lifetime: Lifetime, id: &[u8])
 fn encode_cleared(out: &mut Vec<u8>, below: u64) {
     out.push(CLEARED);
     out.extend_from_slice(&below.to_le_bytes());
-}
-
-fn decode_u64(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (number, rest) = bytes.split_first_chunk::<8>()?;
-    Some((u64::from_le_bytes(*number), rest))
 }
 
 #[cfg(test)]
@@ -336,7 +296,7 @@ mod tests {
         let mut recovered = IdCache::default();
         recovered.replay(&log).unwrap();
         for cache in [cache, recovered] {
-            assert_eq!((cache.len(), cache.memory_bytes()), (100, bytes_max));
+            assert_eq!((cache.ids.len(), cache.memory_bytes()), (100, bytes_max));
             assert!((9900..10_000_u32).all(|number| cache.lifetime(&number.to_le_bytes()).is_some()));
             assert!(cache.ids.capacity() < 2000, "the map has room for {} IDs", cache.ids.capacity());
         }
@@ -348,7 +308,7 @@ mod tests {
         record(&mut cache, 1, 10);
         assert_eq!((ids(&cache, 9), ids(&cache, 10)), (vec![1], vec![]));
         record(&mut cache, 1, 20);
-        assert_eq!((ids(&cache, 10), cache.len()), (vec![1], 1));
+        assert_eq!((ids(&cache, 10), cache.ids.len()), (vec![1], 1));
     }
 
     #[test]
@@ -359,14 +319,14 @@ mod tests {
             log.clear();
             cache.record(seq.to_le_bytes()[..].into(), Lifetime::WhileQueued(seq), true, &mut log);
             cache.remove_settled(|queued| queued == 0 || queued + 10 > seq);
-            assert!(cache.len() <= 30, "{} IDs after {seq} messages", cache.len());
+            assert!(cache.ids.len() <= 30, "{} IDs after {seq} messages", cache.ids.len());
         }
         assert!((4990..5000).chain([0]).all(|seq: u64| cache.lifetime(&seq.to_le_bytes()).is_some()));
         let mut recovered = IdCache::default();
         recovered.replay(&log).unwrap();
         assert_eq!(recovered.lifetime(&4999_u64.to_le_bytes()), Some(Lifetime::WhileQueued(4999)));
         recovered.remove_settled(|_| false);
-        assert!(recovered.is_empty());
+        assert!(recovered.ids.is_empty());
     }
 
     #[test]
@@ -375,7 +335,7 @@ mod tests {
         cache.record(id(1), Lifetime::UntilMs(NEVER_MS), false, &mut log);
         assert!(log.is_empty());
         cache.record(id(2), Lifetime::UntilMs(NEVER_MS), true, &mut log);
-        cache.encode(&mut row);
+        cache.save(&mut row);
         for entries in [log, row] {
             let mut recovered = IdCache::default();
             recovered.replay(&entries).unwrap();
@@ -417,13 +377,12 @@ mod tests {
                     Step::Clear => cache.clear(&mut entries),
                     Step::Save => {
                         row.clear();
-                        cache.encode(&mut row);
-                        cache.mark_saved();
+                        cache.save(&mut row);
                         saved_at = log.len();
                     }
                 }
-                prop_assert!(cache.len() <= size && cache.len() == cache.by_stamp.len());
-                prop_assert_eq!(cache.bytes, cache.len());
+                prop_assert!(cache.ids.len() <= size && cache.ids.len() == cache.by_stamp.len());
+                prop_assert_eq!(cache.bytes, cache.ids.len());
                 prop_assert!(entries.is_empty() || cache.has_changed());
                 log.push(entries);
             }

@@ -219,8 +219,7 @@ impl MessageIds {
 
     pub(super) fn save(&mut self, row: &mut Vec<u8>) {
         if let Some(id_cache) = &mut self.cache {
-            id_cache.encode(row);
-            id_cache.mark_saved();
+            id_cache.save(row);
         }
     }
 
