@@ -99,30 +99,31 @@ pub enum QueueCommand {
     DueMessagesLoaded(Box<DueMessages>),
 }
 
+impl QueueCommand {
+    /// Returns the batch of a command that enqueues messages without a reservation.
+    #[inline]
+    pub(super) fn new_messages(&mut self) -> Option<&mut Batch> {
+        match self {
+            Self::Enqueue(batch) | Self::EnqueueDeadLetters(batch) | Self::EnqueueMoved(batch) => Some(batch),
+            _ => None,
+        }
+    }
+}
+
 impl Queue {
     /// Executes a command and appends its effects.
     pub fn apply(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
-        let mut arrived = 0;
         let is_tick = matches!(command, QueueCommand::Tick);
-        let command =
+        let mut command =
             if self.has_features() { self.before_command(command, now_ms, effects) } else { command };
-        let is_moved = matches!(command, QueueCommand::EnqueueMoved(_));
-        if let QueueCommand::Enqueue(batch) | QueueCommand::EnqueueMoved(batch) = command {
-            arrived = batch.count.into();
-            self.counters.messages.publish += arrived;
+        let arrived = command.new_messages().map(|batch| u64::from(batch.count));
+        // Enqueuing serves consumers and expires messages by itself.
+        if let Some(count) = arrived {
+            self.counters.messages.publish += count;
             self.expire(now_ms, effects);
-            if is_moved {
-                self.enqueue_within_limits(&batch, 0, now_ms, effects);
-            } else {
-                self.enqueue_published(batch, now_ms, effects);
-            }
-        } else if let QueueCommand::EnqueueDeadLetters(batch) = command {
-            arrived = batch.count.into();
-            self.counters.messages.publish += arrived;
-            self.expire(now_ms, effects);
-            self.enqueue_transferred(batch, now_ms, effects);
-        } else {
-            self.execute(command, now_ms, effects);
+        }
+        self.execute(command, now_ms, effects);
+        if arrived.is_none() {
             self.expire(now_ms, effects);
             self.serve_consumers(effects);
         }
@@ -130,7 +131,7 @@ impl Queue {
         if self.are_deliveries_recovering || self.may_have_duplicates() {
             self.is_enforcing_limits = true;
         } else if self.is_enforcing_limits || self.dead_letters.has_many(&self.states) {
-            self.enforce_limits(arrived, effects);
+            self.enforce_limits(arrived.unwrap_or(0), effects);
         } else {
             self.drop_excess(u64::MAX, effects);
         }
@@ -153,11 +154,10 @@ impl Queue {
 
     fn execute(&mut self, command: QueueCommand, now_ms: u64, effects: &mut Vec<Effect>) {
         match command {
-            QueueCommand::Enqueue(_)
-            | QueueCommand::EnqueueDeadLetters(_)
-            | QueueCommand::EnqueueMoved(_)
-            | QueueCommand::Synced
-            | QueueCommand::Tick => {}
+            QueueCommand::Synced | QueueCommand::Tick => {}
+            QueueCommand::Enqueue(batch) => self.enqueue_published(batch, now_ms, effects),
+            QueueCommand::EnqueueDeadLetters(batch) => self.enqueue_transferred(batch, now_ms, effects),
+            QueueCommand::EnqueueMoved(batch) => self.enqueue_within_limits(&batch, 0, now_ms, effects),
             QueueCommand::FillReservation(first, batch) => {
                 self.counters.messages.publish += u64::from(batch.count);
                 self.fill_reservation(first, &batch, now_ms, effects);
@@ -263,27 +263,16 @@ impl Queue {
         {
             return Some(0);
         }
-        let next_retry = self.states.retries().first().map(|(due_at_ms, _)| due_at_ms);
         // The next dead letters are sent when others have arrived, not at a certain time.
-        let is_waiting = self.dead_letters.must_wait(&self.states);
-        let next_in_memory =
-            self.states.due_times.first().filter(|_| !is_waiting).map(|(due_at_ms, _)| due_at_ms);
-        let next_ttl = if is_waiting {
-            None
+        let [next_in_memory, next_ttl] = if self.dead_letters.must_wait(&self.states) {
+            [None, None]
         } else {
-            self.states.next_ttl_expiry(&self.options).map(|(due_at_ms, _)| due_at_ms)
+            [self.states.due_times.first(), self.states.next_ttl_expiry(&self.options)]
         };
-        [
-            next_in_memory,
-            self.due_loading.next_load_ms(&self.states),
-            next_retry,
-            next_ttl,
-            self.unused_expiry_ms(),
-            self.features_due_at_ms(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let of_messages = [next_in_memory, next_ttl, self.states.retries().first()].into_iter().flatten();
+        let others =
+            [self.due_loading.next_load_ms(&self.states), self.unused_expiry_ms(), self.features_due_at_ms()];
+        of_messages.map(|(due_at_ms, _)| due_at_ms).chain(others.into_iter().flatten()).min()
     }
 
     /// Expires due messages, up to the limit for one step.

@@ -69,7 +69,7 @@ impl Queue {
     /// Returns the command that is left for the queue itself.
     pub(super) fn before_command(
         &mut self,
-        command: QueueCommand,
+        mut command: QueueCommand,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> QueueCommand {
@@ -78,16 +78,15 @@ impl Queue {
         }
         self.features.set_time(now_ms);
         self.check_stored_publishes(effects);
+        if let Some(batch) = command.new_messages() {
+            *batch = self.adapt_batch(std::mem::take(batch));
+            return command;
+        }
+        if self.options.is_stream() {
+            let rest = self.with_stream(|stream, queue| stream.execute(queue, command, now_ms, effects));
+            return rest.unwrap_or(QueueCommand::Tick);
+        }
         let (event, ranges) = match command {
-            QueueCommand::Enqueue(batch) => return QueueCommand::Enqueue(self.adapt_batch(batch)),
-            QueueCommand::EnqueueMoved(batch) => return QueueCommand::EnqueueMoved(self.adapt_batch(batch)),
-            QueueCommand::EnqueueDeadLetters(batch) => {
-                return QueueCommand::EnqueueDeadLetters(self.adapt_batch(batch));
-            }
-            _ if self.options.is_stream() => {
-                let rest = self.with_stream(|stream, queue| stream.execute(queue, command, now_ms, effects));
-                return rest.unwrap_or(QueueCommand::Tick);
-            }
             QueueCommand::Ack(_, ref ranges) => (Event::Acknowledged, ranges),
             QueueCommand::Reject(_, ref ranges) => (Event::Rejected, ranges),
             QueueCommand::Requeue(_, ref ranges)
