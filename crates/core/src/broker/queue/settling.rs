@@ -26,9 +26,9 @@ impl Settler<'_> {
                 count += self.states.settle_deliveries(first, end);
             } else {
                 self.settle_ready(first, end);
-                let end = end.min(self.states.messages.cursor(first));
-                let seqs = (first..end).filter(|seq| self.states.is_unacked(*seq)).collect::<Vec<_>>();
-                count += seqs.into_iter().map(|seq| self.states.settle_deliveries(seq, seq + 1)).sum::<u64>();
+                count += self.for_each_unacked(&[(first, length)], |settler, seq| {
+                    settler.states.settle_deliveries(seq, seq + 1);
+                });
             }
         }
         self.release_consumer(consumer, ranges, count);
@@ -42,30 +42,25 @@ impl Settler<'_> {
         (cause, now_ms): (RequeueCause, u64),
         effects: &mut Vec<Effect>,
     ) {
-        let mut count = 0;
         let (mut runs, mut retries) = (Vec::new(), Vec::new());
-        for seq in self.states.messages.delivered_seqs(ranges) {
-            if self.states.is_unacked(seq) {
-                count += 1;
-                if let Some(limit) = self.options.requeue_limit()
-                    && !self.count_requeue(seq, limit, &mut runs)
-                {
-                    self.exceed_delivery_limit(seq, effects);
-                    continue;
-                }
-                let count = self.states.messages.requeues(seq);
-                let delay_ms = self.options.retry.and_then(|retry| retry.delay_ms(cause, seq, count));
-                if let Some(delay_ms) = delay_ms {
-                    let due_at_ms = now_ms.saturating_add(delay_ms);
-                    self.states.delay_redelivery(seq, due_at_ms);
-                    if self.is_logged(seq) {
-                        extend_runs(&mut retries, seq, due_at_ms);
-                    }
-                } else {
-                    self.states.requeue_delivery(seq, effects);
-                }
+        let count = self.for_each_unacked(ranges, |settler, seq| {
+            if let Some(limit) = settler.options.requeue_limit()
+                && !settler.count_requeue(seq, limit, &mut runs)
+            {
+                settler.states.messages.trace(settler.options, Event::Dropped, seq, effects);
+                return settler.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }
-        }
+            let requeues = settler.states.messages.requeues(seq);
+            let Some(delay_ms) = settler.options.retry.and_then(|retry| retry.delay_ms(cause, seq, requeues))
+            else {
+                return settler.states.requeue_delivery(seq, effects);
+            };
+            let due_at_ms = now_ms.saturating_add(delay_ms);
+            settler.states.delay_redelivery(seq, due_at_ms);
+            if settler.is_logged(seq) {
+                extend_runs(&mut retries, seq, due_at_ms);
+            }
+        });
         self.release_consumer(consumer, ranges, count);
         if !runs.is_empty() {
             effects.push(Effect::LogRequeues(runs));
@@ -78,13 +73,8 @@ impl Settler<'_> {
     /// Requeues deliveries at once and does not count them as failed. Otherwise an unstable link between two nodes
     /// could use up the delivery limit of a message.
     pub(super) fn recall(&mut self, consumer: ConsumerId, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
-        let mut count = 0;
-        for seq in self.states.messages.delivered_seqs(ranges) {
-            if self.states.is_unacked(seq) {
-                count += 1;
-                self.states.requeue_delivery(seq, effects);
-            }
-        }
+        let count =
+            self.for_each_unacked(ranges, |settler, seq| settler.states.requeue_delivery(seq, effects));
         self.release_consumer(consumer, ranges, count);
     }
 
@@ -119,12 +109,11 @@ impl Settler<'_> {
         true
     }
 
-    /// Dead-letters or drops a message that exceeds the delivery limit.
-    fn exceed_delivery_limit(&mut self, seq: u64, effects: &mut Vec<Effect>) {
-        self.states.messages.trace(self.options, Event::Dropped, seq, effects);
+    /// Dead-letters or drops an unacknowledged message.
+    fn remove_delivery(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
         if self.options.dead_letters {
             self.states.withhold_delivery(seq);
-            self.dead_letters.send(self.states, seq, DeathReason::DeliveryLimit, effects);
+            self.dead_letters.send(self.states, seq, reason, effects);
         } else {
             self.states.settle_deliveries(seq, seq + 1);
         }
@@ -135,16 +124,22 @@ impl Settler<'_> {
             self.ack(consumer, ranges);
             return;
         }
+        let reject = |settler: &mut Self, seq| settler.remove_delivery(seq, DeathReason::Rejected, effects);
+        let count = self.for_each_unacked(ranges, reject);
+        self.reject_ready(ranges, effects);
+        self.release_consumer(consumer, ranges, count);
+    }
+
+    /// Returns how many messages in `ranges` were unacknowledged. Clients can send wrong or repeated ranges.
+    fn for_each_unacked(&mut self, ranges: &[SeqRange], mut work: impl FnMut(&mut Self, u64)) -> u64 {
         let mut count = 0;
         for seq in self.states.messages.delivered_seqs(ranges) {
             if self.states.is_unacked(seq) {
-                self.states.withhold_delivery(seq);
-                self.dead_letters.send(self.states, seq, DeathReason::Rejected, effects);
                 count += 1;
+                work(self, seq);
             }
         }
-        self.reject_ready(ranges, effects);
-        self.release_consumer(consumer, ranges, count);
+        count
     }
 
     /// Frees the consumer's capacity for settled deliveries. In a replicated queue all of `ranges` count,
