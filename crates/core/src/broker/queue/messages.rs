@@ -288,7 +288,13 @@ impl Messages {
         count
     }
 
-    /// Returns the requeue count of a message.
+    /// Settles consecutive numbers together, so that a segment does not compact the rest of them first. Lanes have no
+    /// adjacent numbers. Returns how many of the messages were unsettled.
+    pub(super) fn settle_runs(&mut self, seqs: &[u64]) -> u64 {
+        let runs = seqs.chunk_by(|seq, next| seq + 1 == *next);
+        runs.map(|run| self.settle(run[0], run[0] + run.len() as u64)).sum()
+    }
+
     pub(super) fn requeues(&self, seq: u64) -> u32 {
         self.segment_of(seq).map_or(0, |segment| segment.requeues(seq))
     }

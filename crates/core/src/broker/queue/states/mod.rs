@@ -103,10 +103,8 @@ impl MessageStates {
     }
 
     pub(super) fn is_unacked(&self, seq: u64) -> bool {
-        let is_undelivered = seq >= self.messages.cursor(seq);
-        let is_ready_or_withheld =
-            is_undelivered || self.requeued.contains(seq) || self.withheld.contains(&seq);
-        !is_ready_or_withheld && self.messages.is_alive(seq)
+        let is_delivered = seq < self.messages.cursor(seq) && !self.requeued.contains(seq);
+        is_delivered && !self.withheld.contains(&seq) && self.messages.is_alive(seq)
     }
 
     /// Whether all unsettled messages in `from..to` are unacknowledged. Clients can send wrong ranges, which
@@ -264,10 +262,7 @@ impl MessageStates {
     /// Settles dead letters that their targets have stored.
     pub(super) fn dead_lettered(&mut self, mut seqs: Vec<u64>) {
         seqs.retain(|seq| self.withheld.remove(seq));
-        // Together, so that a segment does not compact the rest of them first. Lanes have no adjacent numbers.
-        for run in seqs.chunk_by(|seq, next| seq + 1 == *next) {
-            self.messages.settle(run[0], run[0] + run.len() as u64);
-        }
+        self.messages.settle_runs(&seqs);
     }
 
     /// Records the due times of the ready messages in a batch.
@@ -288,9 +283,8 @@ impl MessageStates {
         let Some(at) = self.messages.position(seq) else { return };
         let Some(segment) = self.messages.get(at).filter(|segment| segment.has_due_times) else { return };
         if segment.record(seq).is_some() || self.messages.ensure_hot(at, effects) {
-            let message = self.messages.get(at).and_then(|segment| segment.message(seq));
-            self.due_times
-                .extend(message.and_then(|message| message.due_at_ms).map(|due_at_ms| (due_at_ms, seq)));
+            let due_at_ms = self.messages.get(at).and_then(|segment| segment.message(seq)?.due_at_ms);
+            self.due_times.extend(due_at_ms.map(|due_at_ms| (due_at_ms, seq)));
         }
     }
 

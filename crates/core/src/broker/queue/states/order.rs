@@ -2,6 +2,8 @@
 //!
 //! `x-message-ttl` is the same for all messages, so the oldest ready message of each lane is also the next to expire.
 
+use std::ops::Range;
+
 use super::{MessageStates, Requeued, remove_due_time};
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
 use crate::broker::queue::due_times::DueTimes;
@@ -22,15 +24,10 @@ pub(in crate::broker::queue) struct DeliveredSpan {
 }
 
 impl DeliveredSpan {
-    fn add(&mut self, offset: u32, length: u32) {
-        self.from = if self.count == 0 { offset } else { self.from.min(offset) };
-        self.to = self.to.max(offset + length);
-        self.count += 1;
-    }
-
-    fn add_run(&mut self, from: u32, to: u32, count: u64) {
-        self.add(from, to - from);
-        self.count += count - 1;
+    fn add(&mut self, records: Range<u32>, count: u64) {
+        self.from = if self.count == 0 { records.start } else { self.from.min(records.start) };
+        self.to = self.to.max(records.end);
+        self.count += count;
     }
 }
 
@@ -59,7 +56,7 @@ impl MessageSource for UndeliveredMessages<'_> {
         remove_due_time(self.segment, seq, self.due_times);
         self.cursor = seq + 1;
         self.next = self.segment.next_alive(seq + 1);
-        self.delivered.add(offset, length);
+        self.delivered.add(offset..offset + length, 1);
         let requeues = self.segment.entry_requeues(seq);
         Some((DeliveryEntry { seq, offset, redelivered: seq < self.redelivered_below, requeues }, length))
     }
@@ -70,7 +67,7 @@ impl MessageSource for UndeliveredMessages<'_> {
         let Some((count, records)) = self.segment.take_plain_run(first..end, bytes, entries) else {
             return 0;
         };
-        self.delivered.add_run(records.start, records.end, count);
+        self.delivered.add(records.clone(), count);
         self.cursor = first + count;
         self.next = self.segment.next_alive(self.cursor);
         u64::from(records.end - records.start)
@@ -98,7 +95,7 @@ impl MessageSource for RequeuedMessages<'_> {
         remove_due_time(self.segment, seq, self.due_times);
         let redelivered = self.requeued.remove(seq);
         self.next = self.requeued.first_from(seq);
-        self.delivered.add(offset, length);
+        self.delivered.add(offset..offset + length, 1);
         let requeues = self.segment.entry_requeues(seq);
         Some((DeliveryEntry { seq, offset, redelivered, requeues }, length))
     }
@@ -268,11 +265,7 @@ impl MessageStates {
 
     pub(in crate::broker::queue) fn settle_each(&mut self, mut seqs: Vec<u64>) {
         seqs.sort_unstable();
-        for run in seqs.chunk_by(|one, other| one + 1 == *other) {
-            if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                self.unacked -= self.messages.settle(*first, last + 1);
-            }
-        }
+        self.unacked -= self.messages.settle_runs(&seqs);
     }
 
     /// Drops delivered messages from memory if the cold store has them.

@@ -55,28 +55,17 @@ impl Retries {
         let Some(due_at_ms) = self.due_by_seq.remove(&seq) else { return false };
         self.seqs_by_due.remove(&(due_at_ms, seq))
     }
-
-    /// Removes all messages and returns their numbers.
-    fn take_all(&mut self) -> impl Iterator<Item = u64> {
-        self.seqs_by_due.clear();
-        std::mem::take(&mut self.due_by_seq).into_keys()
-    }
 }
 
 impl MessageStates {
     pub(in crate::broker::queue) fn claim(&mut self, seqs: &[u64]) -> Vec<u64> {
         let mut claimed = Vec::new();
-        for message in BrowsedMessage::find(self, seqs)
-            .into_iter()
-            .filter(|message| message.state == MessageState::Ready)
-        {
-            let seq = message.seq;
-            if self.claims.contains_key(&seq) {
-                continue;
+        for BrowsedMessage { seq, state, redelivered, .. } in BrowsedMessage::find(self, seqs) {
+            if state == MessageState::Ready && !self.is_claimed(seq) {
+                self.withhold_ready(seq);
+                self.claims.insert(seq, redelivered);
+                claimed.push(seq);
             }
-            self.withhold_ready(seq);
-            self.claims.insert(seq, message.redelivered);
-            claimed.push(seq);
         }
         claimed
     }
@@ -95,18 +84,22 @@ impl MessageStates {
         }
     }
 
-    /// Makes claimed messages ready again at their old positions.
     pub(in crate::broker::queue) fn release_claims(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) {
         for seq in seqs.iter().copied() {
             let Some(was_delivered) = self.claims.remove(&seq) else { continue };
-            self.withheld.remove(&seq);
-            if seq < self.messages.cursor(seq) {
-                self.put_back(seq, was_delivered);
-            }
-            self.ready += 1;
             self.count_body(seq, true);
-            self.record_due_time(seq, effects);
+            self.release_withheld(seq, was_delivered, effects);
         }
+    }
+
+    /// Makes a withheld message ready again at its old position. Its body must be in the byte count.
+    fn release_withheld(&mut self, seq: u64, was_delivered: bool, effects: &mut Vec<Effect>) {
+        self.withheld.remove(&seq);
+        if seq < self.messages.cursor(seq) {
+            self.put_back(seq, was_delivered);
+        }
+        self.ready += 1;
+        self.record_due_time(seq, effects);
     }
 
     /// Delays the redelivery of an unacknowledged message.
@@ -136,21 +129,16 @@ impl MessageStates {
         is_delayed
     }
 
-    /// Makes messages ready again at their old positions when their delay has ended.
+    /// Makes messages ready again when their delay has ended.
     pub(in crate::broker::queue) fn end_retries(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         while let Some(seq) = self.retries.pop_due(now_ms) {
-            self.withheld.remove(&seq);
-            if seq < self.messages.cursor(seq) {
-                self.put_back(seq, true);
-            }
-            self.ready += 1;
-            self.record_due_time(seq, effects);
+            self.release_withheld(seq, true, effects);
         }
     }
 
     /// Drops all messages in a retry delay.
     pub(super) fn purge_retries(&mut self) {
-        for seq in self.retries.take_all() {
+        for seq in std::mem::take(&mut self.retries).due_by_seq.into_keys() {
             self.withheld.remove(&seq);
             self.messages.settle(seq, seq + 1);
         }
