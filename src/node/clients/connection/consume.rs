@@ -316,7 +316,7 @@ impl Session {
                 channel.unacked.deliver_outside_prefetch(source, seq)
             } else {
                 // As in RabbitMQ, the message counts against a limit that is set before it is acknowledged.
-                channel.shared_prefetch.take();
+                channel.shared_prefetch.take_many(1);
                 channel.unacked.deliver(source, seq)
             }
         };

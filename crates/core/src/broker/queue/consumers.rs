@@ -327,7 +327,7 @@ impl QueueConsumers {
 
     /// Counts deliveries that a consumer received from the previous leader.
     pub(super) fn recover_unacked(&mut self, id: ConsumerId, count: u64) {
-        if let Some(Some(consumer)) = self.by_id.get(&id).and_then(|slot| self.slots.get_mut(*slot)) {
+        if let Some((_, consumer)) = self.find_mut(id) {
             consumer.unacked += count;
         }
     }
@@ -340,17 +340,14 @@ impl QueueConsumers {
     }
 
     pub(super) fn set_prefetch(&mut self, id: ConsumerId, prefetch: u16) {
-        if let Some(slot) = self.by_id.get(&id).copied() {
-            if let Some(consumer) = &mut self.slots[slot] {
-                consumer.spec.prefetch = prefetch;
-            }
-            self.wake(slot);
-        }
+        let Some((slot, consumer)) = self.find_mut(id) else { return };
+        consumer.spec.prefetch = prefetch;
+        self.wake(slot);
     }
 
     /// Stops deliveries to a consumer. It stays registered, so no other consumer becomes active yet.
     pub(super) fn suspend(&mut self, id: ConsumerId) {
-        if let Some(Some(consumer)) = self.by_id.get(&id).and_then(|slot| self.slots.get_mut(*slot)) {
+        if let Some((_, consumer)) = self.find_mut(id) {
             // Low enough that no credit can make it positive.
             consumer.window_bytes = i64::MIN / 2;
         }
@@ -358,19 +355,22 @@ impl QueueConsumers {
 
     /// Adds credit after bytes were written to the consumer's socket.
     pub(super) fn credit(&mut self, id: ConsumerId, bytes: u64) {
-        if let Some(slot) = self.by_id.get(&id).copied() {
-            if let Some(consumer) = &mut self.slots[slot] {
-                consumer.window_bytes =
-                    consumer.window_bytes.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
-            }
-            self.wake(slot);
-        }
+        let Some((slot, consumer)) = self.find_mut(id) else { return };
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        consumer.window_bytes = consumer.window_bytes.saturating_add(bytes);
+        self.wake(slot);
+    }
+
+    /// Returns a consumer and its slot.
+    #[inline]
+    fn find_mut(&mut self, id: ConsumerId) -> Option<(usize, &mut QueueConsumer)> {
+        let slot = *self.by_id.get(&id)?;
+        Some((slot, self.slots.get_mut(slot)?.as_mut()?))
     }
 
     /// Returns the single active consumer.
     pub(super) fn active(&self) -> Option<ConsumerId> {
-        let consumer = self.slots.get(self.active?)?.as_ref()?;
-        Some(consumer.spec.id)
+        Some(self.slots.get(self.active?)?.as_ref()?.spec.id)
     }
 
     /// Whether a consumer can receive messages now.
@@ -449,10 +449,8 @@ impl QueueConsumers {
         id: ConsumerId,
         source: &mut impl MessageSource,
     ) -> Vec<DeliveryEntry> {
-        let Some(slot) = self.by_id.get(&id).copied() else { return Vec::new() };
-        if let Some(Some(consumer)) = self.slots.get_mut(slot) {
-            consumer.take(consumer.prefetch_left(), source);
-        }
+        let Some((slot, consumer)) = self.find_mut(id) else { return Vec::new() };
+        consumer.take(consumer.prefetch_left(), source);
         self.take_pending(slot).map(|(_, entries)| entries).unwrap_or_default()
     }
 

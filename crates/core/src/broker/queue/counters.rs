@@ -26,7 +26,8 @@ impl Counters {
     pub(super) fn record(&mut self, is_ready: bool, now_ms: u64) {
         self.active_ms = now_ms;
         if is_ready != self.ready_since_ms.is_some() {
-            self.set_ready(is_ready, now_ms);
+            self.ready_ms = self.ready_ms_at(now_ms);
+            self.ready_since_ms = is_ready.then_some(now_ms);
         }
         if now_ms >= self.window_start_ms + WINDOW_MS {
             self.previous_capacity = self.capacity_at(now_ms);
@@ -35,11 +36,9 @@ impl Counters {
         }
     }
 
-    fn set_ready(&mut self, is_ready: bool, now_ms: u64) {
-        match self.ready_since_ms.take() {
-            Some(since_ms) => self.ready_ms += now_ms.saturating_sub(since_ms.max(self.window_start_ms)),
-            None => self.ready_since_ms = is_ready.then_some(now_ms),
-        }
+    fn ready_ms_at(&self, now_ms: u64) -> u64 {
+        let since_ms = self.ready_since_ms.map_or(now_ms, |since_ms| since_ms.max(self.window_start_ms));
+        self.ready_ms + now_ms.saturating_sub(since_ms)
     }
 
     /// Returns the fraction of time in which a consumer could receive messages.
@@ -49,9 +48,7 @@ impl Counters {
         if window_ms < WINDOW_MS / 5 && self.window_start_ms > 0 {
             return self.previous_capacity;
         }
-        let current_ms =
-            self.ready_since_ms.map_or(0, |since| now_ms.saturating_sub(since.max(self.window_start_ms)));
-        if window_ms == 0 { 0.0 } else { ((self.ready_ms + current_ms) as f32 / window_ms as f32).min(1.0) }
+        if window_ms == 0 { 0.0 } else { (self.ready_ms_at(now_ms) as f32 / window_ms as f32).min(1.0) }
     }
 }
 

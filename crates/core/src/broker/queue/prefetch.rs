@@ -31,12 +31,7 @@ impl SharedPrefetch {
         self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
     }
 
-    /// Counts a message regardless of the limit (`basic.get`).
-    pub fn take(&self) {
-        self.take_many(1);
-    }
-
-    /// Counts messages regardless of the limit.
+    /// Counts messages regardless of the limit, for example those of `basic.get`.
     pub fn take_many(&self, count: u64) {
         self.used.fetch_add(i64::try_from(count).unwrap_or(i64::MAX), Ordering::SeqCst);
     }
