@@ -8,7 +8,7 @@ use super::due_loading::DueLoading;
 use super::effect::Effect;
 use super::lanes::SegmentPosition;
 use super::messages::Messages;
-use super::segment::{ADOPT_BYTES, SEGMENT_MESSAGES_MAX, Segment, StoreState};
+use super::segment::{ADOPT_BYTES, SEGMENT_MESSAGES_MAX, Segment, SegmentData, StoreState};
 use super::states::MessageStates;
 use super::stream::Stream;
 use super::tables::QueueTables;
@@ -58,6 +58,7 @@ pub(super) struct ColdStorage<'q> {
     pub(super) consumers: &'q QueueConsumers,
     pub(super) tables: &'q QueueTables,
     pub(super) due_loading: &'q mut DueLoading,
+    pub(super) stream: Option<&'q mut Stream>,
     pub(super) memory_pressure: MemoryPressure,
 }
 
@@ -99,17 +100,13 @@ impl ColdStorage<'_> {
             && withheld.all(|seq| segment.record(*seq).is_some())
     }
 
-    pub(super) fn spill(
-        &mut self,
-        bytes_to_free: usize,
-        stream: Option<&mut Stream>,
-        now_ms: u64,
-    ) -> Vec<ChunkWrite> {
+    pub(super) fn spill(&mut self, bytes_to_free: usize, now_ms: u64) -> Vec<ChunkWrite> {
         let bytes_to_keep = self.states.messages.hot_bytes().saturating_sub(bytes_to_free);
         self.seal_for_spill();
         let mut writes = Vec::new();
         let (mut writing, mut timed) = (0, 0);
-        let candidates = stream.map(|stream| stream.spill_candidates(self.states, bytes_to_free));
+        let candidates =
+            self.stream.as_mut().map(|stream| stream.spill_candidates(self.states, bytes_to_free));
         for at in candidates.unwrap_or_else(|| self.spill_candidates(bytes_to_free)) {
             if self.states.messages.hot_bytes().saturating_sub(writing) <= bytes_to_keep {
                 break;
@@ -172,35 +169,15 @@ impl ColdStorage<'_> {
     }
 
     /// Returns segments in the order in which they can be spilled: first the newest of the lowest priority,
-    /// last the unacknowledged ones. Stops after `bytes_to_free` bytes, so that frequent spilling does not
-    /// search a long queue each time.
+    /// last the unacknowledged ones.
     pub(super) fn spill_candidates(&self, bytes_to_free: usize) -> Vec<SegmentPosition> {
-        let is_candidate = |at: &SegmentPosition| {
-            self.states.messages.get(*at).is_some_and(|segment| segment.is_hot() && !segment.is_open())
-        };
         let kept: Vec<_> = self.next_segments().filter(|at| self.keeps_next_segment(*at)).collect();
         let delivered = (0..self.states.lanes().count()).rev().flat_map(|lane| {
             let state = self.states.lanes().get(lane);
             (0..state.position_from(state.cursor)).map(move |index| SegmentPosition { lane, index })
         });
-        let all = self
-            .states
-            .messages
-            .undelivered_segments()
-            .rev()
-            .chain(delivered)
-            .filter(is_candidate)
-            .filter(|at| !kept.contains(at));
-        let (mut candidates, mut found) = (Vec::new(), 0);
-        for at in all {
-            candidates.push(at);
-            // Only the records are counted, because other data of a segment may stay in memory.
-            found += self.states.messages.get(at).map_or(0, |segment| segment.bytes().len());
-            if found >= bytes_to_free {
-                break;
-            }
-        }
-        candidates
+        let all = self.states.messages.undelivered_segments().rev().chain(delivered);
+        self.states.messages.take_spillable(all.filter(|at| !kept.contains(at)), bytes_to_free)
     }
 
     /// Returns the segments with the next messages. Segments that only contain withheld messages are skipped.
@@ -286,6 +263,28 @@ impl Messages {
                 .map(move |index| SegmentPosition { lane, index })
         });
         all.filter(|at| self.get(*at).is_some_and(|segment| segment.alive > 0))
+    }
+
+    /// Returns the segments among `all` that can leave memory. Stops after `bytes` bytes, so that frequent spilling
+    /// does not search a long queue each time.
+    pub(super) fn take_spillable(
+        &self,
+        all: impl Iterator<Item = SegmentPosition>,
+        bytes: usize,
+    ) -> Vec<SegmentPosition> {
+        let (mut spillable, mut found) = (Vec::new(), 0);
+        for at in all {
+            let Some(SegmentData::Sealed(records)) = self.get(at).map(|segment| &segment.data) else {
+                continue;
+            };
+            spillable.push(at);
+            // Only the records are counted, because other data of a segment may stay in memory.
+            found += records.len();
+            if found >= bytes {
+                break;
+            }
+        }
+        spillable
     }
 
     /// Returns whether a segment is in memory. Requests its chunk if it is not.

@@ -364,7 +364,8 @@ impl Queue {
     }
 
     fn cold_storage(&mut self) -> ColdStorage<'_> {
-        let Self { options, states, consumers, tables, due_loading, memory_pressure, .. } = self;
-        ColdStorage { options, states, consumers, tables, due_loading, memory_pressure: *memory_pressure }
+        let Self { options, states, consumers, tables, due_loading, features, .. } = self;
+        let (stream, memory_pressure) = (features.stream.as_deref_mut(), self.memory_pressure);
+        ColdStorage { options, states, consumers, tables, due_loading, stream, memory_pressure }
     }
 }

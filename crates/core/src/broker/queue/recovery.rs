@@ -11,7 +11,6 @@
 
 use bytes::Bytes;
 
-use super::cold_storage::ColdStorage;
 use super::lanes::Lane;
 use super::row::QueueRow;
 use super::segment::Segment;
@@ -44,10 +43,7 @@ impl Queue {
     /// for the rest.
     pub fn spill(&mut self, bytes_to_free: usize, pressure: MemoryPressure, now_ms: u64) -> Vec<ChunkWrite> {
         self.memory_pressure = pressure;
-        let Self { options, states, consumers, tables, due_loading, features, .. } = self;
-        let mut storage =
-            ColdStorage { options, states, consumers, tables, due_loading, memory_pressure: pressure };
-        storage.spill(bytes_to_free, features.stream.as_deref_mut(), now_ms)
+        self.cold_storage().spill(bytes_to_free, now_ms)
     }
 
     /// Records that a chunk was written. With `spilling` its data is dropped from memory.

@@ -94,11 +94,7 @@ impl Retention {
 
     /// Returns segments of about this size: the oldest published ones, because most consumers read the newest, then
     /// the loaded ones.
-    pub(super) fn spill_candidates(
-        &mut self,
-        states: &MessageStates,
-        mut bytes: usize,
-    ) -> Vec<SegmentPosition> {
+    pub(super) fn spill_candidates(&mut self, states: &MessageStates, bytes: usize) -> Vec<SegmentPosition> {
         let lane = states.lanes().get(0);
         let first_hot =
             lane.segments.range(lane.position_from(self.hot_from)..).find(|segment| segment.is_hot());
@@ -106,20 +102,7 @@ impl Retention {
         let published = (lane.position_from(self.hot_from)..lane.segments.len())
             .map(|index| SegmentPosition { lane: 0, index });
         let loaded = self.loaded.iter().filter_map(|first| states.messages.position_of_first(*first));
-        let mut candidates = Vec::new();
-        for at in published.chain(loaded) {
-            let Some(segment) =
-                states.messages.get(at).filter(|segment| segment.is_hot() && !segment.is_open())
-            else {
-                continue;
-            };
-            candidates.push(at);
-            bytes = bytes.saturating_sub(segment.bytes().len());
-            if bytes == 0 {
-                break;
-            }
-        }
-        candidates
+        states.messages.take_spillable(published.chain(loaded), bytes)
     }
 }
 
