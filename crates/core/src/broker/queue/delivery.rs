@@ -116,15 +116,17 @@ impl Dispatcher<'_> {
         while let Some(no_ack) = self.consumers.next_get() {
             let next = if self.options.paused { None } else { self.states.next_deliverable(self.options) };
             match next {
-                None => {
-                    self.counters.messages.get_empty += 1;
-                    effects.push(Effect::ReplyToGet(GetReply::Empty));
-                }
+                None => self.answer_empty(effects),
                 Some((at, _)) if !self.states.messages.ensure_hot(at, effects) => return,
                 Some((at, seq)) => self.answer_get(at, seq, no_ack, effects),
             }
             self.consumers.pop_get();
         }
+    }
+
+    pub(super) fn answer_empty(&mut self, effects: &mut Vec<Effect>) {
+        self.counters.messages.get_empty += 1;
+        effects.push(Effect::ReplyToGet(GetReply::Empty));
     }
 
     pub(super) fn answer_get(

@@ -99,7 +99,9 @@ impl Queue {
                 return command;
             }
             QueueCommand::Purge => {
-                self.features.all_states_changed(&mut self.states);
+                if let Some(groups) = self.features.groups() {
+                    groups.all_states_changed(&mut self.states);
+                }
                 return command;
             }
             _ => return command,
@@ -109,7 +111,9 @@ impl Queue {
             for seq in self.states.messages.delivered_seqs(ranges) {
                 self.states.watch.state_changed(seq);
                 if is_counted && self.states.is_unacked(seq) {
-                    self.features.end_delivery(seq);
+                    if let Some(tenants) = self.features.tenants_mut() {
+                        tenants.end_delivery(seq);
+                    }
                     self.states.messages.trace(&self.options, event, seq, effects);
                 }
             }
@@ -123,8 +127,9 @@ impl Queue {
         if let Some(keyed) = &mut self.features.keyed {
             keyed.update(&mut self.states);
         }
-        self.sequences().report_refusal(effects);
-        self.sequences().report_gaps(now_ms, effects);
+        if let Some(checker) = &mut self.features.sequences {
+            checker.report(self.tables.producers(), now_ms, effects);
+        }
         self.tables.log_changes(effects);
     }
 
@@ -139,10 +144,8 @@ impl Queue {
             return Some(0);
         }
         let stream_ms = self.features.stream.as_ref().map(|stream| stream.due_at_ms(self.may_deliver()));
-        stream_ms
-            .into_iter()
-            .chain(self.features.sequences.as_ref().and_then(|checker| checker.due_at_ms()))
-            .min()
+        let gaps_ms = self.features.sequences.as_ref().and_then(|checker| checker.due_at_ms());
+        stream_ms.into_iter().chain(gaps_ms).min()
     }
 
     /// Messages in streams do not expire. They are all persistent, and so are those whose sequence numbers are

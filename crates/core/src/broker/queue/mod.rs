@@ -87,8 +87,9 @@ pub use command::QueueCommand;
 pub use consumers::{ConsumerId, ConsumerSpec};
 pub use digest::Digest;
 pub use due_loading::{DueMessages, DueRequest};
-pub use effect::Notice;
-pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, RequeueRun, RetryRun, SeqRange};
+pub use effect::{
+    DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice, RequeueRun, RetryRun, SeqRange,
+};
 pub use features::FeatureStats;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
 pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState, wrap_migrated};

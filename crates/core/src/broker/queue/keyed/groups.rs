@@ -262,7 +262,7 @@ impl Groups {
         self.now_ms = now_ms;
     }
 
-    pub(super) fn all_states_changed(&self, states: &mut MessageStates) {
+    pub(in crate::broker::queue) fn all_states_changed(&self, states: &mut MessageStates) {
         let heads = self.groups.slots().filter_map(|slot| self.groups[slot].head());
         heads.for_each(|head| states.watch.state_changed(head));
     }

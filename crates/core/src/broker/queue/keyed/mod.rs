@@ -26,9 +26,7 @@ use super::lanes::{SegmentPosition, priority_of};
 use super::segment::to_u32;
 use super::states::MessageStates;
 use super::tables::{Change, QueueTables};
-use super::{
-    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, GetReply, MigrationState, Options,
-};
+use super::{BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, MigrationState, Options};
 use crate::broker::maps::Map;
 use groups::{Admission, Groups};
 use tenants::{Tenants, is_tenant_lane};
@@ -127,10 +125,7 @@ impl KeyedDelivery {
                     queue.answer_get(choice.at, choice.seq, no_ack, effects);
                     self.delivered(queue, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
                 }
-                Err(NoChoice::Empty) => {
-                    queue.counters.messages.get_empty += 1;
-                    effects.push(Effect::ReplyToGet(GetReply::Empty));
-                }
+                Err(NoChoice::Empty) => queue.answer_empty(effects),
                 Err(NoChoice::NotYet) => return,
             }
             queue.consumers.pop_get();
@@ -361,23 +356,20 @@ impl Deliveries {
         if shared.is_none() {
             data.extend_from_slice(record);
         }
-        let finished_segment = (seq + 1 == segment.end()).then_some(segment.first);
+        let (first, end) = (segment.first, segment.end());
         let entry =
             DeliveryEntry { seq, offset, redelivered: queue.states.take_one(at, seq, no_ack), requeues };
         let counts = &mut queue.counters.messages;
         *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += 1;
         counts.redeliver += u64::from(entry.redelivered);
-        finished_segment
-            .into_iter()
-            .for_each(|first| queue.states.unload_behind_cursor(queue.options, first));
+        if seq + 1 == end {
+            queue.states.unload_behind_cursor(queue.options, first);
+        }
         match shared {
             Some(data) => {
                 self.finish(effects);
-                effects.push(Effect::Deliver(Delivery {
-                    consumer,
-                    data,
-                    entries: vec![DeliveryEntry { offset: 0, ..entry }],
-                }));
+                let entries = vec![DeliveryEntry { offset: 0, ..entry }];
+                effects.push(Effect::Deliver(Delivery { consumer, data, entries }));
             }
             None => entries.push(entry),
         }
@@ -425,12 +417,6 @@ impl FeatureState {
         }
     }
 
-    pub(super) fn all_states_changed(&self, states: &mut MessageStates) {
-        if let Some(groups) = self.groups() {
-            groups.all_states_changed(states);
-        }
-    }
-
     /// Counts a delivery of the previous leader.
     pub(super) fn recover_delivery(&mut self, seq: u64) {
         if let Some(tenants) = self.tenants_mut() {
@@ -438,12 +424,6 @@ impl FeatureState {
         }
         if let Some(keyed) = self.keyed.as_mut().filter(|keyed| keyed.groups.is_some()) {
             keyed.recovered.insert(seq);
-        }
-    }
-
-    pub(super) fn end_delivery(&mut self, seq: u64) {
-        if let Some(tenants) = self.tenants_mut() {
-            tenants.end_delivery(seq);
         }
     }
 

@@ -176,7 +176,7 @@ impl Tenants {
         usage.counts[1] += 1;
     }
 
-    pub(super) fn end_delivery(&mut self, seq: u64) {
+    pub(in crate::broker::queue) fn end_delivery(&mut self, seq: u64) {
         let usage = &mut self.usage[usize::from(priority_of(seq))];
         usage.unacked = usage.unacked.saturating_sub(1);
     }

@@ -86,6 +86,26 @@ impl SequenceChecker {
         (!self.with_new_gaps.is_empty()).then_some(self.gaps_checked_ms + GAP_CHECK_INTERVAL_MS)
     }
 
+    /// Reports a refusal, and the gaps that have reached [`GAP_AGE_MS`] since the last check, once for each producer.
+    pub(super) fn report(&mut self, producers: Option<&Producers>, now_ms: u64, effects: &mut Vec<Effect>) {
+        effects.extend(self.refusal.take().map(|notice| Effect::Notify(Box::new(notice))));
+        let is_due = self.due_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
+        let Some(producers) = producers.filter(|_| is_due) else { return };
+        let checked_ms = std::mem::replace(&mut self.gaps_checked_ms, now_ms);
+        self.with_new_gaps.retain(|name| {
+            let gaps = producers.get(name).into_iter().flat_map(|producer| producer.gaps().rev());
+            let unreported = gaps.take_while(|(.., since_ms)| since_ms + GAP_AGE_MS > checked_ms);
+            let (due, young): (Vec<_>, Vec<_>) =
+                unreported.partition(|(.., since_ms)| since_ms + GAP_AGE_MS <= now_ms);
+            if let (Some(&(from, ..)), Some(&(_, to, _))) = (due.last(), due.first()) {
+                let count = due.iter().map(|(from, to, _)| to - from + 1).sum();
+                let producer = String::from_utf8_lossy(name).into_owned();
+                effects.push(Effect::Notify(Box::new(Notice::SequenceGap { producer, from, to, count })));
+            }
+            !young.is_empty()
+        });
+    }
+
     pub(super) fn stats(&self, producers: &Producers, detects_gaps: bool) -> ProducerStats {
         let with_gaps = producers.iter().take_while(|_| detects_gaps);
         let missing = with_gaps.map(|(_, producer)| producer.missing_count()).fold(0, u64::saturating_add);
@@ -354,11 +374,8 @@ impl Sequences<'_> {
     /// Keeps a known producer from being forgotten while it sends no number that is accepted.
     fn mark_seen(&mut self, name: &[u8], now_ms: u64) {
         if self.producer(name).is_some_and(|known| known.last_seen_ms() < now_ms) {
-            self.tables.change(
-                self.states,
-                self.options,
-                Change::Sequences(name.into(), (&[]).into(), now_ms),
-            );
+            let change = Change::Sequences(name.into(), (&[]).into(), now_ms);
+            self.tables.change(self.states, self.options, change);
         }
     }
 
@@ -497,33 +514,5 @@ impl Sequences<'_> {
             self.tables.change(self.states, self.options, Change::ForgetProducer(name));
         }
         is_known
-    }
-
-    pub(super) fn report_refusal(&mut self, effects: &mut Vec<Effect>) {
-        if let Some(notice) = self.state.as_mut().and_then(|checker| checker.refusal.take()) {
-            effects.push(Effect::Notify(Box::new(notice)));
-        }
-    }
-
-    /// Reports the gaps that have reached [`GAP_AGE_MS`] since the last check, once for each producer.
-    pub(super) fn report_gaps(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let checker =
-            self.state.as_mut().filter(|checker| checker.due_at_ms().is_some_and(|at_ms| at_ms <= now_ms));
-        let Some((checker, producers)) = checker.zip(self.tables.producers()) else {
-            return;
-        };
-        let checked_ms = std::mem::replace(&mut checker.gaps_checked_ms, now_ms);
-        checker.with_new_gaps.retain(|name| {
-            let gaps = producers.get(name).into_iter().flat_map(|producer| producer.gaps().rev());
-            let unreported = gaps.take_while(|(.., since_ms)| since_ms + GAP_AGE_MS > checked_ms);
-            let (due, young): (Vec<_>, Vec<_>) =
-                unreported.partition(|(.., since_ms)| since_ms + GAP_AGE_MS <= now_ms);
-            if let (Some(&(from, ..)), Some(&(_, to, _))) = (due.last(), due.first()) {
-                let count = due.iter().map(|(from, to, _)| to - from + 1).sum();
-                let producer = String::from_utf8_lossy(name).into_owned();
-                effects.push(Effect::Notify(Box::new(Notice::SequenceGap { producer, from, to, count })));
-            }
-            !young.is_empty()
-        });
     }
 }

@@ -76,8 +76,7 @@ impl Stream {
             queue.tables.change(queue.states, queue.options, Change::BecomeStream);
         }
         // A consumer may have started after offsets that a failed commit had reserved. The log does not know these.
-        let stored = queue.tables.offsets().into_iter().flatten().map(|(_, stored)| stored.offset);
-        let floor = stored.fold(initial_offset, u64::max);
+        let floor = queue.offsets().map(|(_, stored)| stored.offset).fold(initial_offset, u64::max);
         queue.states.messages.lanes.raise_floor(floor);
         queue.states.messages.is_stream = true;
         self.retention.check_now();

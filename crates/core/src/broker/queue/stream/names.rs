@@ -73,6 +73,16 @@ impl Names {
     }
 }
 
+impl StreamQueue<'_> {
+    pub(super) fn offsets(&self) -> impl Iterator<Item = (&String, &StoredOffset)> {
+        self.tables.offsets().into_iter().flatten()
+    }
+
+    fn change_offset(&mut self, name: String, offset: Option<StoredOffset>) {
+        self.tables.change(self.states, self.options, Change::Offset(name, offset));
+    }
+}
+
 impl Stream {
     pub(super) fn cancel(&mut self, queue: &mut StreamQueue<'_>, id: ConsumerId, now_ms: u64) {
         let name = self.readers.get(&id).and_then(|reader| reader.name()).unwrap_or_default().to_owned();
@@ -128,11 +138,7 @@ impl Stream {
         let is_current =
             |stored: StoredOffset| stored.offset == offset && now_ms < stored.used_ms + CLEANUP_INTERVAL_MS;
         if !queue.tables.stored_offset(name).is_some_and(is_current) {
-            queue.tables.change(
-                queue.states,
-                queue.options,
-                Change::Offset(name.to_owned(), Some(StoredOffset { offset, used_ms: now_ms })),
-            );
+            queue.change_offset(name.to_owned(), Some(StoredOffset { offset, used_ms: now_ms }));
         }
     }
 
@@ -145,14 +151,9 @@ impl Stream {
         }
         // The first cleanup waits for one interval, so that consumers can return after a long stop of the broker.
         if (1..=now_ms).contains(&self.names.cleanup_at_ms) {
-            let unused = queue
-                .tables
-                .offsets()
-                .into_iter()
-                .flatten()
-                .filter(|(_, stored)| stored.used_ms + UNUSED_MS_MAX < now_ms);
+            let unused = queue.offsets().filter(|(_, stored)| stored.used_ms + UNUSED_MS_MAX < now_ms);
             for name in unused.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-                queue.tables.change(queue.states, queue.options, Change::Offset(name, None));
+                queue.change_offset(name, None);
             }
         }
         if self.names.cleanup_at_ms <= now_ms {
@@ -174,7 +175,7 @@ impl Stream {
                 consumer: self.names.in_use.get(name).and_then(|state| state.active),
             }
         };
-        queue.tables.offsets().into_iter().flatten().map(describe).collect()
+        queue.offsets().map(describe).collect()
     }
 
     /// Stores an offset for an operator, or deletes it.
@@ -198,7 +199,7 @@ impl Stream {
         }
         let stored =
             start.map(|start| StoredOffset { offset: offset_of(queue.states, start), used_ms: now_ms });
-        queue.tables.change(queue.states, queue.options, Change::Offset(name, stored));
+        queue.change_offset(name, stored);
         OperationResult::Done(1)
     }
 }
