@@ -9,7 +9,7 @@ use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
 use warren::broker::batch::{Batch, Message};
 use warren::broker::queue::{
-    ConsumerSpec, Effect, Options, Priorities, Queue, QueueCommand, SeqRange, SharedPrefetch,
+    ConsumerSpec, Effect, Options, Priorities, Queue, QueueCommand, SeqRange, Settlement, SharedPrefetch,
 };
 use warren::protocol::properties::{self, Properties};
 
@@ -51,7 +51,7 @@ fn deliver_and_ack(bencher: Bencher<'_, '_>, count: u16) {
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
         bench.apply(QueueCommand::Enqueue(batch.clone()));
         let delivered = bench.delivered();
-        bench.apply(QueueCommand::Ack(CONSUMER, vec![delivered]));
+        bench.apply(QueueCommand::Settle(Settlement::Ack, CONSUMER, vec![delivered]));
     });
     bench.check(0, 0);
 }
@@ -70,7 +70,7 @@ fn deliver_and_ack_by_priority(bencher: Bencher<'_, '_>, (priorities, count): (u
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
         bench.apply(QueueCommand::Enqueue(batch.clone()));
         let delivered = bench.delivered_ranges();
-        bench.apply(QueueCommand::Ack(CONSUMER, delivered));
+        bench.apply(QueueCommand::Settle(Settlement::Ack, CONSUMER, delivered));
     });
     bench.check(0, 0);
 }
@@ -96,7 +96,7 @@ fn deliver_and_ack_from_backlog(bencher: Bencher<'_, '_>, backlog: u64) {
     let batch = batch(BACKLOG_BATCH_SIZE, |_| None);
     bencher.counter(ItemsCount::new(BACKLOG_BATCH_SIZE)).bench_local(|| {
         bench.apply(QueueCommand::Enqueue(batch.clone()));
-        bench.apply(QueueCommand::Ack(CONSUMER, vec![delivered]));
+        bench.apply(QueueCommand::Settle(Settlement::Ack, CONSUMER, vec![delivered]));
         delivered = bench.delivered();
     });
     bench.check(backlog - u64::from(BACKLOG_BATCH_SIZE), u64::from(BACKLOG_BATCH_SIZE));

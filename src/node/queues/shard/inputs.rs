@@ -159,7 +159,9 @@ impl Shard {
             QueueRequest::Publish { batch, source } => {
                 return self.publish(id, batch, source, reply_to, now_ms);
             }
-            QueueRequest::Settle { consumer, kind, ranges } => apply(kind.command(consumer, ranges)),
+            QueueRequest::Settle { consumer, kind, ranges } => {
+                apply(QueueCommand::Settle(kind, consumer, ranges))
+            }
             QueueRequest::RecoverDeliveries { consumer, ranges } => {
                 apply(QueueCommand::RecoverDeliveries(consumer, ranges))
             }

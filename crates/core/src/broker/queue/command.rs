@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use super::delivery::Dispatcher;
 use super::segment::StoreState;
-use super::{ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange};
-use crate::broker::arguments::RequeueCause;
+use super::{
+    ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange, Settlement,
+};
 use crate::broker::batch::Batch;
 use crate::broker::deduplication::Id;
 use crate::broker::trace::Event;
@@ -37,15 +38,8 @@ pub enum QueueCommand {
     FillReservation(u64, Batch),
     /// Cancel the reservation that starts with this number.
     ReleaseReservation(u64),
-    Ack(ConsumerId, Vec<SeqRange>),
-    /// Requeue deliveries at their old positions because the client returned them.
-    Requeue(ConsumerId, Vec<SeqRange>),
-    /// Requeue deliveries because their consumer failed.
-    Fail(ConsumerId, Vec<SeqRange>),
-    /// Requeue deliveries because the consumer's node is not reachable. They do not count as failed.
-    Recall(ConsumerId, Vec<SeqRange>),
-    /// Dead-letter or drop deliveries.
-    Reject(ConsumerId, Vec<SeqRange>),
+    /// Acknowledge, reject or requeue deliveries. Requeued messages get their old positions.
+    Settle(Settlement, ConsumerId, Vec<SeqRange>),
     /// Add a consumer. The caller has checked [`Queue::may_consume`].
     Consume(ConsumerSpec),
     /// Stop deliveries to a consumer without removing it. Its messages are requeued before it ends and
@@ -166,17 +160,10 @@ impl Queue {
                 self.states.reservations.take(first);
                 self.sequences().release_ranges(first);
             }
-            QueueCommand::Ack(consumer, ranges) => {
-                self.counters.messages.ack += self.settling().ack(consumer, &ranges);
+            QueueCommand::Settle(settlement, consumer, ranges) => {
+                self.counters.messages.ack +=
+                    self.settling().settle(settlement, consumer, &ranges, now_ms, effects);
             }
-            QueueCommand::Requeue(consumer, ranges) => {
-                self.settling().requeue(consumer, &ranges, (RequeueCause::Returned, now_ms), effects);
-            }
-            QueueCommand::Fail(consumer, ranges) => {
-                self.settling().requeue(consumer, &ranges, (RequeueCause::Failed, now_ms), effects);
-            }
-            QueueCommand::Recall(consumer, ranges) => self.settling().recall(consumer, &ranges, effects),
-            QueueCommand::Reject(consumer, ranges) => self.settling().reject(consumer, &ranges, effects),
             QueueCommand::Consume(spec) => self.consumers.add(spec),
             QueueCommand::Suspend(consumer) => self.consumers.suspend(consumer),
             QueueCommand::Cancel(consumer) => {

@@ -9,7 +9,7 @@ use super::named::{FailedResolutions, NamedMessages, WaitingStats};
 use super::producers::{ProducerStats, Producers, SequenceChecker, Sequences};
 use super::stream::{Stream, StreamQueue, StreamStats, accepts_name, offset_of};
 use super::tables::Change;
-use super::{Effect, Operation, OperationResult, Queue, QueueCommand};
+use super::{Effect, Operation, OperationResult, Queue, QueueCommand, Settlement};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::trace::Event;
@@ -87,11 +87,9 @@ impl Queue {
             return rest.unwrap_or(QueueCommand::Tick);
         }
         let (event, ranges) = match command {
-            QueueCommand::Ack(_, ref ranges) => (Event::Acknowledged, ranges),
-            QueueCommand::Reject(_, ref ranges) => (Event::Rejected, ranges),
-            QueueCommand::Requeue(_, ref ranges)
-            | QueueCommand::Fail(_, ref ranges)
-            | QueueCommand::Recall(_, ref ranges) => (Event::Requeued, ranges),
+            QueueCommand::Settle(Settlement::Ack, _, ref ranges) => (Event::Acknowledged, ranges),
+            QueueCommand::Settle(Settlement::Reject, _, ref ranges) => (Event::Rejected, ranges),
+            QueueCommand::Settle(_, _, ref ranges) => (Event::Requeued, ranges),
             QueueCommand::DeadLettered(ref seqs) => {
                 for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
                     self.states.messages.trace(&self.options, Event::DeadLettered, *seq, effects);

@@ -99,6 +99,7 @@ pub use options::Options;
 pub use prefetch::SharedPrefetch;
 pub use priorities::Priorities;
 pub use producers::{ProducerInfo, ProducerStats};
+pub use settling::Settlement;
 pub use sizes::Sizes;
 pub use stream::{OffsetInfo, StreamStats};
 

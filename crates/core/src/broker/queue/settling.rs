@@ -1,5 +1,7 @@
 //! Settlement of deliveries: acknowledgements, requeues and rejections.
 
+use serde::{Deserialize, Serialize};
+
 use super::consumers::QueueConsumers;
 use super::dead_letters::DeadLetters;
 use super::segment::Segment;
@@ -7,6 +9,20 @@ use super::states::MessageStates;
 use super::{ConsumerId, DeathReason, Effect, Options, RequeueRun, SeqRange};
 use crate::broker::arguments::RequeueCause;
 use crate::broker::trace::Event;
+
+/// How a delivery is settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Settlement {
+    Ack,
+    /// Returned to the queue by the client.
+    Requeue,
+    /// Returned to the queue because the consumer failed.
+    Fail,
+    /// Dead-lettered or dropped.
+    Reject,
+    /// Returned to the queue because its node lost contact with the consumer's node. Never sent to another node.
+    Recall,
+}
 
 /// Settles the deliveries of one command.
 pub(super) struct Settler<'q> {
@@ -17,8 +33,37 @@ pub(super) struct Settler<'q> {
 }
 
 impl Settler<'_> {
-    /// Returns how many of the messages were unacknowledged.
-    pub(super) fn ack(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) -> u64 {
+    /// Returns the number of messages that count as acknowledged.
+    #[inline]
+    pub(super) fn settle(
+        &mut self,
+        settlement: Settlement,
+        consumer: ConsumerId,
+        ranges: &[SeqRange],
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> u64 {
+        let count = match settlement {
+            Settlement::Reject if self.options.dead_letters => self.dead_letter(ranges, effects),
+            Settlement::Ack | Settlement::Reject => self.ack(ranges),
+            Settlement::Requeue => self.requeue(ranges, RequeueCause::Returned, now_ms, effects),
+            Settlement::Fail => self.requeue(ranges, RequeueCause::Failed, now_ms, effects),
+            // They do not count as failed. Otherwise an unstable link between two nodes could use up the delivery limit
+            // of a message.
+            Settlement::Recall => {
+                self.for_each_unacked(ranges, |settler, seq| settler.states.requeue_delivery(seq, effects))
+            }
+        };
+        // In a replicated queue all of `ranges` free the consumer's capacity, because a previous leader may have
+        // delivered them or another client may have settled them.
+        let freed =
+            if self.options.replicated { ranges.iter().map(|(_, length)| length).sum() } else { count };
+        self.consumers.release(consumer, freed);
+        if settlement == Settlement::Ack { count } else { 0 }
+    }
+
+    /// Returns how many of the messages were unacknowledged, like the other settlements.
+    fn ack(&mut self, ranges: &[SeqRange]) -> u64 {
         let mut count = 0;
         for (first, length) in ranges.iter().copied() {
             let end = first.saturating_add(length);
@@ -31,17 +76,16 @@ impl Settler<'_> {
                 });
             }
         }
-        self.release_consumer(consumer, ranges, count);
         count
     }
 
-    pub(super) fn requeue(
+    fn requeue(
         &mut self,
-        consumer: ConsumerId,
         ranges: &[SeqRange],
-        (cause, now_ms): (RequeueCause, u64),
+        cause: RequeueCause,
+        now_ms: u64,
         effects: &mut Vec<Effect>,
-    ) {
+    ) -> u64 {
         let (mut runs, mut retries) = (Vec::new(), Vec::new());
         let count = self.for_each_unacked(ranges, |settler, seq| {
             if let Some(limit) = settler.options.requeue_limit()
@@ -61,21 +105,13 @@ impl Settler<'_> {
                 extend_runs(&mut retries, seq, due_at_ms);
             }
         });
-        self.release_consumer(consumer, ranges, count);
         if !runs.is_empty() {
             effects.push(Effect::LogRequeues(runs));
         }
         if !retries.is_empty() {
             effects.push(Effect::LogRetries(retries));
         }
-    }
-
-    /// Requeues deliveries at once and does not count them as failed. Otherwise an unstable link between two nodes
-    /// could use up the delivery limit of a message.
-    pub(super) fn recall(&mut self, consumer: ConsumerId, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
-        let count =
-            self.for_each_unacked(ranges, |settler, seq| settler.states.requeue_delivery(seq, effects));
-        self.release_consumer(consumer, ranges, count);
+        count
     }
 
     /// Ends retry delays now. Returns how many of the messages had one.
@@ -119,15 +155,11 @@ impl Settler<'_> {
         }
     }
 
-    pub(super) fn reject(&mut self, consumer: ConsumerId, ranges: &[SeqRange], effects: &mut Vec<Effect>) {
-        if !self.options.dead_letters {
-            self.ack(consumer, ranges);
-            return;
-        }
+    fn dead_letter(&mut self, ranges: &[SeqRange], effects: &mut Vec<Effect>) -> u64 {
         let reject = |settler: &mut Self, seq| settler.remove_delivery(seq, DeathReason::Rejected, effects);
         let count = self.for_each_unacked(ranges, reject);
         self.reject_ready(ranges, effects);
-        self.release_consumer(consumer, ranges, count);
+        count
     }
 
     /// Returns how many messages in `ranges` were unacknowledged. Clients can send wrong or repeated ranges.
@@ -140,14 +172,6 @@ impl Settler<'_> {
             }
         }
         count
-    }
-
-    /// Frees the consumer's capacity for settled deliveries. In a replicated queue all of `ranges` count,
-    /// because a previous leader may have delivered them or another client may have settled them.
-    fn release_consumer(&mut self, consumer: ConsumerId, ranges: &[SeqRange], count: u64) {
-        let count =
-            if self.options.replicated { ranges.iter().map(|(_, length)| length).sum() } else { count };
-        self.consumers.release(consumer, count);
     }
 
     /// Settles ready and withheld messages in `from..to` that a previous leader had delivered.

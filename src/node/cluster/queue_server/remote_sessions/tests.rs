@@ -192,7 +192,7 @@ fn settled(home: QueueHome, kind: Settlement, first: u64, count: u64) -> Vec<Str
     sessions.receive(RequestBatch { home, ..request_batch(1, 2, 2, vec![settle]) });
     let command = |input| match input {
         ShardInput::Request(_, QueueRequest::Settle { consumer, kind, ranges }, ReplyTo::None) => {
-            format!("{:?}", kind.command(consumer, ranges))
+            format!("{kind:?}({consumer}, {ranges:?})")
         }
         _ => panic!(),
     };

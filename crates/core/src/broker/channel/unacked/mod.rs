@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 
 use crate::broker::ids::{QueueId, TargetQueue};
-use crate::broker::queue::{ConsumerId, QueueCommand, SeqRange};
+pub use crate::broker::queue::Settlement;
+use crate::broker::queue::{ConsumerId, SeqRange};
 
 /// Settled deliveries that may stay in the list before it is compacted.
 const SETTLED_BEFORE_CLEANUP: u64 = 1024;
@@ -42,20 +43,6 @@ pub enum AckTimeout {
     NextCheckIn(u64),
 }
 
-/// How a delivery is settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum Settlement {
-    Ack,
-    /// Returned to the queue by the client.
-    Requeue,
-    /// Returned to the queue because the consumer failed.
-    Fail,
-    /// Dead-lettered or dropped.
-    Reject,
-    /// Returned to the queue because its node lost contact with the consumer's node. Never sent to another node.
-    Recall,
-}
-
 /// Deliveries that were settled in the same way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettledDeliveries {
@@ -63,21 +50,6 @@ pub struct SettledDeliveries {
     pub settlement: Settlement,
     /// Message numbers in the queue.
     pub ranges: Vec<SeqRange>,
-}
-
-impl Settlement {
-    /// Returns the command that settles these deliveries in their queue.
-    #[must_use]
-    #[inline]
-    pub fn command(self, consumer: ConsumerId, ranges: Vec<SeqRange>) -> QueueCommand {
-        match self {
-            Self::Ack => QueueCommand::Ack(consumer, ranges),
-            Self::Requeue => QueueCommand::Requeue(consumer, ranges),
-            Self::Fail => QueueCommand::Fail(consumer, ranges),
-            Self::Reject => QueueCommand::Reject(consumer, ranges),
-            Self::Recall => QueueCommand::Recall(consumer, ranges),
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -23,7 +23,7 @@ use super::counters::Counters;
 use super::lanes::SegmentPosition;
 use super::states::MessageStates;
 use super::tables::{Change, QueueTables};
-use super::{ConsumerId, ConsumerSpec, Effect, GetReply, Options, QueueCommand, SeqRange};
+use super::{ConsumerId, ConsumerSpec, Effect, GetReply, Options, QueueCommand, SeqRange, Settlement};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::Batch;
 use names::Names;
@@ -98,13 +98,9 @@ impl Stream {
     ) -> QueueCommand {
         match command {
             QueueCommand::Consume(spec) => self.add_consumer(queue, spec, now_ms, effects),
-            QueueCommand::Ack(id, ranges) | QueueCommand::Reject(id, ranges) => {
-                self.settle(queue, id, &ranges, false, now_ms);
-            }
-            QueueCommand::Requeue(id, ranges)
-            | QueueCommand::Fail(id, ranges)
-            | QueueCommand::Recall(id, ranges) => {
-                self.settle(queue, id, &ranges, true, now_ms);
+            QueueCommand::Settle(settlement, id, ranges) => {
+                let requeues = !matches!(settlement, Settlement::Ack | Settlement::Reject);
+                self.settle(queue, id, &ranges, requeues, now_ms);
             }
             QueueCommand::RecoverDeliveries(id, ranges) => {
                 let count = self.readers.get_mut(&id).map_or(0, |reader| reader.recover(&ranges));

@@ -42,7 +42,7 @@ fn browsing_returns_unsettled_messages_page_by_page() {
     let mut queue = filled(Options::default(), &[0; 7]);
     let (first, _) = get(&mut queue).unwrap();
     let (second, _) = get(&mut queue).unwrap();
-    apply(&mut queue, QueueCommand::Requeue(BASIC_GET_CONSUMER, vec![(second, 1)]));
+    apply(&mut queue, QueueCommand::Settle(Settlement::Requeue, BASIC_GET_CONSUMER, vec![(second, 1)]));
     let all = queue.browse(ALL);
     assert_eq!(all.messages.len(), 7);
     assert_eq!((all.next, &*all.ends), (None, &[7][..]));
@@ -132,10 +132,10 @@ fn a_late_acknowledgement_settles_a_claimed_message() {
     );
     // A dead letter of another message is in flight.
     assert_eq!(get(&mut queue), Some((0, false)));
-    apply(&mut queue, QueueCommand::Reject(BASIC_GET_CONSUMER, vec![(0, 1)]));
+    apply(&mut queue, QueueCommand::Settle(Settlement::Reject, BASIC_GET_CONSUMER, vec![(0, 1)]));
     assert_eq!(queue.claim(&[1]), [1]);
     // The consumer had received the message from a previous leader.
-    let effects = apply(&mut queue, QueueCommand::Ack(BASIC_GET_CONSUMER, vec![(1, 1)]));
+    let effects = apply(&mut queue, QueueCommand::Settle(Settlement::Ack, BASIC_GET_CONSUMER, vec![(1, 1)]));
     assert!(effects.contains(&Effect::LogSettle(vec![(1, 1)])), "{effects:?}");
     assert_eq!(queue.dead_letters.in_flight(&queue.states), 1);
     apply(&mut queue, QueueCommand::ReleaseClaims(vec![1]));

@@ -1,10 +1,10 @@
 //! Spilling, loading and checkpoints.
 
-use super::test_queue::{ExpectedState, Settlement, TestQueue, message};
+use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, bodies, default_queue, test_queue};
 use crate::broker::batch::Message;
 use crate::broker::queue::segment::StoreState;
-use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
+use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply, Settlement};
 
 const ALL: usize = usize::MAX;
 const HOUR_MS: u64 = 60 * 60 * 1000;

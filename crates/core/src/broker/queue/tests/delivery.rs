@@ -1,8 +1,8 @@
 //! Order of delivery and choice of consumers.
 
-use super::test_queue::{ExpectedState, Settlement};
+use super::test_queue::ExpectedState;
 use super::{Options, bodies, default_queue, test_queue};
-use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, QueueCommand, QueueCounts};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, QueueCommand, QueueCounts, Settlement};
 use std::sync::Arc;
 
 #[test]

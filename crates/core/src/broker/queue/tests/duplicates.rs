@@ -7,7 +7,7 @@ use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
-    BASIC_GET_CONSUMER, Effect, GetReply, MemoryPressure, Options, Queue, QueueCommand,
+    BASIC_GET_CONSUMER, Effect, GetReply, MemoryPressure, Options, Queue, QueueCommand, Settlement,
 };
 use crate::protocol::properties::{self, Edit};
 use crate::protocol::table;
@@ -221,8 +221,9 @@ fn an_id_is_free_again_when_its_message_has_left_the_queue() {
     };
     let (first, second) = (fetch(), fetch());
     assert_eq!(logged(&publish(&mut queue, &[1, 2, 3])), [0], "unacknowledged messages are in the queue");
-    apply(&mut queue, QueueCommand::Ack(BASIC_GET_CONSUMER, vec![(first, 1)]));
-    let dead_letters = apply(&mut queue, QueueCommand::Reject(BASIC_GET_CONSUMER, vec![(second, 1)]));
+    apply(&mut queue, QueueCommand::Settle(Settlement::Ack, BASIC_GET_CONSUMER, vec![(first, 1)]));
+    let dead_letters =
+        apply(&mut queue, QueueCommand::Settle(Settlement::Reject, BASIC_GET_CONSUMER, vec![(second, 1)]));
     assert!(dead_letters.iter().any(|effect| matches!(effect, Effect::DeadLetter { .. })));
     assert_eq!(logged(&publish(&mut queue, &[1, 2, 3])), [1, 2, 0]);
     assert_eq!(take_all(&mut queue), [3, 1, 2]);
@@ -337,5 +338,5 @@ fn recorded_ids_expire() {
     assert!(queue.has_seen_id(&[1], 1999) && queue.has_seen_id(&[2], 1999) && !queue.has_seen_id(&[1], 2000));
     apply(&mut queue, record_id(3, true));
     assert!(!queue.has_seen_id(&[1], 1999));
-    apply(&mut queue, QueueCommand::Ack(BASIC_GET_CONSUMER, vec![]));
+    apply(&mut queue, QueueCommand::Settle(Settlement::Ack, BASIC_GET_CONSUMER, vec![]));
 }

@@ -1,8 +1,8 @@
 //! Expiry of messages.
 
-use super::test_queue::{ExpectedState, Settlement, message};
+use super::test_queue::{ExpectedState, message};
 use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
-use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, QueueCommand};
+use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, QueueCommand, Settlement};
 
 fn with_ttl(ttl_ms: u64) -> super::TestQueue {
     test_queue(Options { message_ttl_ms: Some(ttl_ms), ..Options::default() })

@@ -1,13 +1,15 @@
 //! Length limits.
 
 use super::checks::expiry_of;
-use super::test_queue::{ExpectedMessage, ExpectedState, Settlement, StoreEvent, TestQueue, message};
+use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message};
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
 use crate::broker::queue::body_lengths::BodyLengths;
 use crate::broker::queue::segment::Segment;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue, Settlement,
+};
 
 const ALL: usize = usize::MAX;
 

@@ -157,7 +157,7 @@ fn requeued_migrated_messages_are_delivered_during_the_migration() {
     assert_eq!(queue.claim(&[x]), [x]);
     assert_eq!(queue.next_due_at_ms(), Some(NOW_MS + TTL_MS + 1), "y expires next because x is claimed");
     assert_eq!(apply_and_show(&mut queue, QueueCommand::ReleaseClaims(vec![x])), "");
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::Requeue(7, vec![(a, 1)])), "A");
+    assert_eq!(apply_and_show(&mut queue, QueueCommand::Settle(Settlement::Requeue, 7, vec![(a, 1)])), "A");
     assert_eq!(apply_and_show(&mut queue, complete(options())), "xy");
 }
 

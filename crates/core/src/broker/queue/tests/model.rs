@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::test_queue::{ExpectedState, Settlement, TestQueue, message};
+use super::test_queue::{ExpectedState, TestQueue, message};
 use crate::broker::arguments::{Overflow, RetrySchedule, RetrySettings, RetryType};
 use crate::broker::batch::Message;
 use crate::broker::queue::Priorities;
-use crate::broker::queue::{BASIC_GET_CONSUMER, Options, QueueCommand};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Options, QueueCommand, Settlement};
 
 /// Maximum retry delay in these histories.
 const RETRY_MAX_MS: u64 = 1000;

@@ -1,8 +1,7 @@
 //! Deletion of unused queues: `x-expires` and auto-delete.
 
-use super::test_queue::Settlement;
 use super::{Options, test_queue};
-use crate::broker::queue::{Effect, QueueCommand};
+use crate::broker::queue::{Effect, QueueCommand, Settlement};
 
 #[test]
 fn an_unused_queue_expires() {

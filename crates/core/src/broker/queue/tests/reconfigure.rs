@@ -1,11 +1,11 @@
 //! Changes of options at runtime, and work that takes several steps.
 
-use super::test_queue::{ExpectedState, Settlement, TestQueue};
+use super::test_queue::{ExpectedState, TestQueue};
 use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::queue::command::MESSAGES_PER_STEP;
 use crate::broker::queue::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
-use crate::broker::queue::{DeathReason, Effect, GetReply, QueueCommand};
+use crate::broker::queue::{DeathReason, Effect, GetReply, QueueCommand, Settlement};
 
 impl TestQueue {
     /// Sends ticks until the queue needs no more. Returns their number.

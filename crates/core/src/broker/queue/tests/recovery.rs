@@ -7,10 +7,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::model::{Step, options, step};
-use super::test_queue::{ExpectedMessage, ExpectedState, Settlement, StoreEvent, TestQueue};
+use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue};
 use crate::broker::batch::{self, Batch};
 use crate::broker::queue::Priorities;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ChunkWrite, Options, Queue};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ChunkWrite, Options, Queue, Settlement};
 
 /// The data that survives a crash.
 #[derive(Clone, Default)]

@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::model::{Step, options, step};
-use super::test_queue::{
-    ExpectedMessage, ExpectedState, Settlement, StoreEvent, TestQueue, message, read_chunk, split,
-};
+use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message, read_chunk, split};
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::Priorities;
 use crate::broker::queue::{
-    ChunkWrite, DeathReason, Digest, MemoryPressure, Queue, QueueCommand, QueueCounts,
+    ChunkWrite, DeathReason, Digest, MemoryPressure, Queue, QueueCommand, QueueCounts, Settlement,
 };
 
 /// A follower with its cold store.
@@ -220,14 +218,14 @@ fn an_ack_settles_deliveries_of_the_previous_leader() {
     let mut next = new_leader(&leader);
     assert_eq!(next.queue.counts(), QueueCounts { ready: 4, ..QueueCounts::default() });
     next.model.values_mut().take(2).for_each(|expected| expected.state = ExpectedState::Settled);
-    next.apply(QueueCommand::Ack(7, vec![(0, 2)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 2)]));
     assert_eq!(next.queue.counts(), QueueCounts { ready: 2, ..QueueCounts::default() });
     assert!(matches!(&next.events[..], [StoreEvent::Settle(ranges)] if *ranges == [(0, 2)]));
     next.consume(8, |_| {});
     assert_eq!(bodies(&next.take_delivered()), [3, 4]);
     // The message was delivered to another consumer in the meantime.
     next.model.get_mut(&2).unwrap().state = ExpectedState::Settled;
-    next.apply(QueueCommand::Ack(7, vec![(2, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(2, 1)]));
     assert_eq!(next.queue.counts(), QueueCounts { unacked: 1, consumers: 1, ..QueueCounts::default() });
 }
 
@@ -263,7 +261,7 @@ fn an_ack_of_the_previous_leaders_delivery_settles_expired_messages() {
     next.advance(501);
     assert_eq!(next.dead_letters.len(), 3);
     mark_all_settled(&mut next);
-    next.apply(QueueCommand::Ack(7, vec![(0, 3)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 3)]));
     assert!(matches!(next.events.last(), Some(StoreEvent::Settle(ranges)) if *ranges == [(0, 3)]));
     // Late results of the dead letters have no effect.
     next.apply(QueueCommand::DeadLettered(vec![0]));
@@ -278,11 +276,11 @@ fn an_ack_settles_dead_letters_that_must_be_loaded_first() {
     next.spill_under(MemoryPressure::High, usize::MAX);
     next.finish_writes(usize::MAX);
     next.model.values_mut().for_each(|expected| expected.state = ExpectedState::Withheld);
-    next.apply(QueueCommand::Reject(7, vec![(0, 3)]));
+    next.apply(QueueCommand::Settle(Settlement::Reject, 7, vec![(0, 3)]));
     assert_eq!((next.dead_letters.len(), next.queue.dead_letters.pending_count()), (0, 3));
     mark_all_settled(&mut next);
     // This consumer had received the messages from an earlier leader.
-    next.apply(QueueCommand::Ack(6, vec![(0, 3)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 6, vec![(0, 3)]));
     next.answer_loads();
     assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (0, 0));
     assert_empty_after_failover(&next);
@@ -295,10 +293,10 @@ fn dead_letters_are_loaded_although_earlier_ones_were_acknowledged() {
     queue.spill_under(MemoryPressure::High, usize::MAX);
     queue.finish_writes(usize::MAX);
     queue.model.values_mut().for_each(|expected| expected.state = ExpectedState::Withheld);
-    queue.apply(QueueCommand::Reject(7, vec![(0, 5)]));
+    queue.apply(QueueCommand::Settle(Settlement::Reject, 7, vec![(0, 5)]));
     assert_eq!(queue.loads, [0, 1, 2, 3], "only a few chunks may be loaded at a time");
     queue.model.values_mut().take(4).for_each(|expected| expected.state = ExpectedState::Settled);
-    queue.apply(QueueCommand::Ack(6, vec![(0, 4)]));
+    queue.apply(QueueCommand::Settle(Settlement::Ack, 6, vec![(0, 4)]));
     queue.answer_loads();
     assert_eq!(queue.dead_letters, [(4, DeathReason::Rejected)]);
     assert_eq!(queue.queue.dead_letters.pending_count(), 0);
@@ -311,9 +309,9 @@ fn messages_in_a_retry_delay_can_be_settled_by_their_previous_consumer() {
     next.settle(Settlement::Fail, 8, &[0, 1, 2]);
     assert_eq!(next.queue.counts().delayed, 3);
     next.model.get_mut(&0).unwrap().state = ExpectedState::Settled;
-    next.apply(QueueCommand::Ack(7, vec![(0, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 1)]));
     next.model.get_mut(&1).unwrap().state = ExpectedState::Withheld;
-    next.apply(QueueCommand::Reject(7, vec![(1, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Reject, 7, vec![(1, 1)]));
     assert_eq!(next.queue.counts().delayed, 1);
     assert_eq!(next.dead_letters, [(1, DeathReason::Rejected)]);
     next.advance(1000);
@@ -358,8 +356,8 @@ fn a_consumer_receives_the_next_message_if_another_settled_its_last() {
     let mut next = new_leader(&leader);
     next.consume(8, |spec| spec.prefetch = 1);
     next.model.get_mut(&0).unwrap().state = ExpectedState::Settled;
-    next.apply(QueueCommand::Ack(7, vec![(0, 1)]));
-    next.apply(QueueCommand::Ack(8, vec![(0, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Ack, 8, vec![(0, 1)]));
     assert_eq!(bodies(&next.take_delivered()), [1, 2]);
 }
 
@@ -369,10 +367,10 @@ fn deliveries_of_the_previous_leader_can_be_requeued_or_rejected() {
     leader.publish_bodies(&[1, 2]);
     leader.consume(7, |_| {});
     let mut next = new_leader(&leader);
-    next.apply(QueueCommand::Requeue(7, vec![(0, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Requeue, 7, vec![(0, 1)]));
     assert_eq!(next.queue.counts().ready, 2);
     next.model.get_mut(&1).unwrap().state = ExpectedState::Withheld;
-    next.apply(QueueCommand::Reject(7, vec![(1, 1)]));
+    next.apply(QueueCommand::Settle(Settlement::Reject, 7, vec![(1, 1)]));
     assert_eq!(next.dead_letters, [(1, DeathReason::Rejected)]);
     assert_eq!(next.queue.counts().ready, 1);
 }

@@ -1,10 +1,11 @@
 //! Requeue counts and delivery limits.
 
-use super::test_queue::{ExpectedState, Settlement, StoreEvent, TestQueue, message};
+use super::test_queue::{ExpectedState, StoreEvent, TestQueue, message};
 use super::{Options, default_queue, test_queue};
 use crate::broker::batch::{Batch, Message};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, DeathReason, DeliveryEntry, Effect, GetReply, Queue, QueueCommand, QueueCounts,
+    Settlement,
 };
 
 fn limited(limit: u64) -> Options {
@@ -49,7 +50,11 @@ fn recalled_deliveries_do_not_count_towards_the_delivery_limit() {
             panic!("{effects:?}")
         };
         assert_eq!(redelivered, round > 0);
-        queue.apply(QueueCommand::Recall(BASIC_GET_CONSUMER, vec![(seq, 1)]), 0, &mut effects);
+        queue.apply(
+            QueueCommand::Settle(Settlement::Recall, BASIC_GET_CONSUMER, vec![(seq, 1)]),
+            0,
+            &mut effects,
+        );
         assert_eq!((queue.counts().ready, queue.counts().unacked), (1, 0));
     }
 }

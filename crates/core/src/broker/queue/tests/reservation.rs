@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::model::random_messages;
-use super::test_queue::{ExpectedMessage, ExpectedState, Settlement, StoreEvent, TestQueue, message, split};
+use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message, split};
 use super::{bodies, default_queue, test_queue};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
 use crate::broker::queue::Priorities;
-use crate::broker::queue::{Options, QueueCommand};
+use crate::broker::queue::{Options, QueueCommand, Settlement};
 
 /// The messages of a transaction in batches with their first numbers.
 struct ReservedTransaction(Vec<(u64, Batch)>);

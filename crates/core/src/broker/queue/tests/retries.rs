@@ -1,10 +1,10 @@
 //! Delayed retry.
 
-use super::test_queue::{ExpectedState, Settlement, StoreEvent, TestQueue, message};
+use super::test_queue::{ExpectedState, StoreEvent, TestQueue, message};
 use super::{Options, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::Message;
-use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, QueueCounts};
+use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, GetReply, Queue, QueueCounts, Settlement};
 
 fn retrying(kind: RetryType) -> Options {
     let settings =

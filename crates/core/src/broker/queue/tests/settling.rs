@@ -1,9 +1,9 @@
 //! Settlement, purges and memory usage.
 
-use super::test_queue::{ExpectedState, Settlement, StoreEvent, message};
+use super::test_queue::{ExpectedState, StoreEvent, message};
 use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::broker::batch::Message;
-use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, QueueCommand, QueueCounts};
+use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, QueueCommand, QueueCounts, Settlement};
 
 #[test]
 fn a_purge_drops_only_ready_messages() {
@@ -70,16 +70,16 @@ fn settling_other_messages_has_no_effect() {
     queue.settle(Settlement::Requeue, 7, &[0]);
     queue.settle(Settlement::Reject, 7, &[1]);
     for ranges in [vec![(0, 2)], vec![(3, u64::MAX)], vec![(3, 2)], vec![(u64::MAX, 5)]] {
-        queue.apply(QueueCommand::Ack(7, ranges.clone()));
-        queue.apply(QueueCommand::Requeue(7, ranges.clone()));
-        queue.apply(QueueCommand::Reject(7, ranges));
+        queue.apply(QueueCommand::Settle(Settlement::Ack, 7, ranges.clone()));
+        queue.apply(QueueCommand::Settle(Settlement::Requeue, 7, ranges.clone()));
+        queue.apply(QueueCommand::Settle(Settlement::Reject, 7, ranges));
     }
     assert_eq!(
         queue.queue.counts(),
         QueueCounts { ready: 3, unacked: 1, dead_lettering: 1, ..QueueCounts::default() }
     );
     queue.model.get_mut(&2).unwrap().state = ExpectedState::Settled;
-    queue.apply(QueueCommand::Ack(7, vec![(0, 9)]));
+    queue.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 9)]));
     assert_eq!(queue.queue.counts(), QueueCounts { ready: 3, dead_lettering: 1, ..QueueCounts::default() });
 }
 

@@ -12,8 +12,8 @@ use crate::broker::arguments::{Overflow, RequeueCause};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, ChunkData, ChunkWrite, ConsumerId, ConsumerSpec, DeathReason, Delivery, DueRequest,
-    Effect, GetReply, Options, Queue, QueueCommand, RequeueRun, RetryRun, SeqRange, SharedPrefetch,
-    join_parts, part_count,
+    Effect, GetReply, Options, Queue, QueueCommand, RequeueRun, RetryRun, SeqRange, Settlement,
+    SharedPrefetch, join_parts, part_count,
 };
 
 /// Writes to the log and the cold store, in order.
@@ -297,18 +297,14 @@ impl TestQueue {
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
+                Settlement::Recall => unreachable!("the model does not recall deliveries"),
             };
         }
         if let Some(spec) = self.specs.get(&consumer) {
             spec.shared.release(seqs.len() as u64);
         }
         let ranges = seqs.iter().map(|seq| (*seq, 1)).collect();
-        self.apply(match settlement {
-            Settlement::Ack => QueueCommand::Ack(consumer, ranges),
-            Settlement::Requeue => QueueCommand::Requeue(consumer, ranges),
-            Settlement::Fail => QueueCommand::Fail(consumer, ranges),
-            Settlement::Reject => QueueCommand::Reject(consumer, ranges),
-        });
+        self.apply(QueueCommand::Settle(settlement, consumer, ranges));
     }
 
     pub(super) fn cancel(&mut self, consumer: ConsumerId) {
@@ -424,14 +420,6 @@ impl TestQueue {
         }
         is_adding
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Settlement {
-    Ack,
-    Requeue,
-    Fail,
-    Reject,
 }
 
 fn is_limited(options: &Options) -> bool {

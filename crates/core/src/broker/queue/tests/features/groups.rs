@@ -10,10 +10,8 @@ use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType};
 use crate::broker::queue::{
-    ConsumerId, Operation, OperationResult, Options, Priorities, Queue, QueueCommand, SeqRange,
+    ConsumerId, Operation, OperationResult, Options, Priorities, Queue, QueueCommand, Settlement,
 };
-
-type Settle = fn(ConsumerId, Vec<SeqRange>) -> QueueCommand;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -92,15 +90,15 @@ impl Model {
                 self.stored.apply(QueueCommand::Cancel(id));
                 self.check_deliveries();
                 let held = self.unacked.extract_if(.., |held| held.consumer == id).map(|held| (held.seq, 1));
-                self.stored.apply(QueueCommand::Fail(id, held.collect()));
+                self.stored.apply(QueueCommand::Settle(Settlement::Fail, id, held.collect()));
             }
             Step::Ack(which) => {
-                if let Some(number) = self.settle(which, QueueCommand::Ack) {
+                if let Some(number) = self.settle(which, Settlement::Ack) {
                     self.open.remove(&number);
                 }
             }
-            Step::Reject(which) => drop(self.settle(which, QueueCommand::Reject)),
-            Step::Requeue(which) => drop(self.settle(which, QueueCommand::Requeue)),
+            Step::Reject(which) => drop(self.settle(which, Settlement::Reject)),
+            Step::Requeue(which) => drop(self.settle(which, Settlement::Requeue)),
             Step::AddTenants(unacked_max) => add_tenants(&mut self.stored, unacked_max),
             Step::List => {
                 self.stored.inspect(Operation::Groups(1));
@@ -117,10 +115,10 @@ impl Model {
         self.check_deliveries();
     }
 
-    fn settle(&mut self, which: Index, command: Settle) -> Option<u64> {
+    fn settle(&mut self, which: Index, settlement: Settlement) -> Option<u64> {
         let held =
             (!self.unacked.is_empty()).then(|| self.unacked.remove(which.index(self.unacked.len())))?;
-        self.stored.apply(command(held.consumer, vec![(held.seq, 1)]));
+        self.stored.apply(QueueCommand::Settle(settlement, held.consumer, vec![(held.seq, 1)]));
         Some(held.number)
     }
 

@@ -10,7 +10,7 @@ use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
     BASIC_GET_CONSUMER, DeliveryEntry, Effect, GetReply, MigrationState, Notice, Operation, OperationResult,
-    Options, Priorities, QueueCommand, wrap_migrated,
+    Options, Priorities, QueueCommand, Settlement, wrap_migrated,
 };
 
 fn with_producers() -> Options {
@@ -67,7 +67,7 @@ fn get(stored: &mut StoredQueue) -> Option<(Batch, u64)> {
 }
 
 fn ack(stored: &mut StoredQueue, seq: u64) {
-    stored.apply(QueueCommand::Ack(BASIC_GET_CONSUMER, vec![(seq, 1)]));
+    stored.apply(QueueCommand::Settle(Settlement::Ack, BASIC_GET_CONSUMER, vec![(seq, 1)]));
 }
 
 struct Migration {
@@ -458,7 +458,7 @@ fn requeue_counts_continue_in_the_successor() {
     let mut migration = Migration::new(options);
     let requeue_first = |stored: &mut StoredQueue| {
         let (_, seq) = get(stored).unwrap();
-        stored.apply(QueueCommand::Fail(BASIC_GET_CONSUMER, vec![(seq, 1)]));
+        stored.apply(QueueCommand::Settle(Settlement::Fail, BASIC_GET_CONSUMER, vec![(seq, 1)]));
     };
     publish(&mut migration.predecessor, [1, 2]);
     (0..2).for_each(|_| requeue_first(&mut migration.predecessor));

@@ -9,7 +9,7 @@ use super::{Numbered, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSettings};
 use crate::broker::batch::{Batch, Role};
 use crate::broker::named::Failure;
-use crate::broker::queue::{Effect, Operation, OperationResult, Options, QueueCommand};
+use crate::broker::queue::{Effect, Operation, OperationResult, Options, QueueCommand, Settlement};
 
 fn exchange(transactions: Option<TransactionSettings>) -> StoredQueue {
     let options = options(Features { transactions, ..Features::default() });
@@ -211,7 +211,7 @@ fn a_released_retry_stays_released_after_a_crash() {
         stored.publish([Numbered::new(1), Numbered::new(2)]);
         stored.consume(7, 2, None);
         let seq = stored.received[0].seq;
-        stored.apply(QueueCommand::Fail(7, vec![(seq, 2)]));
+        stored.apply(QueueCommand::Settle(Settlement::Fail, 7, vec![(seq, 2)]));
         stored.undergo(Incident::Checkpoint);
         assert_eq!(stored.inspect(Operation::Release(vec![seq])), OperationResult::Done(1));
         (0..checkpoints).for_each(|_| stored.undergo(Incident::Checkpoint));

@@ -10,7 +10,7 @@ use crate::broker::batch::Batch;
 use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
 use crate::broker::queue::{
     ChunkWrite, ConsumerId, ConsumerSpec, Effect, FeatureStats, MemoryPressure, Operation, OperationResult,
-    Options, Queue, QueueCommand,
+    Options, Queue, QueueCommand, Settlement,
 };
 
 /// Something that happens to a queue without its clients.
@@ -132,7 +132,7 @@ impl StoredQueue {
     }
 
     pub(super) fn ack(&mut self, received: Received) {
-        self.apply(QueueCommand::Ack(received.consumer, vec![(received.seq, 1)]));
+        self.apply(QueueCommand::Settle(Settlement::Ack, received.consumer, vec![(received.seq, 1)]));
     }
 
     /// Acknowledges deliveries until there are no more. Returns their numbers.

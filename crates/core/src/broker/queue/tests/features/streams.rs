@@ -8,7 +8,7 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
 use crate::broker::arguments::{Features, StreamConsumer, StreamSettings, StreamStart};
-use crate::broker::queue::{Operation, OperationResult, QueueCommand};
+use crate::broker::queue::{Operation, OperationResult, QueueCommand, Settlement};
 
 fn stream(age_max_ms: Option<u64>, bytes_max: Option<u64>) -> StoredQueue {
     let stream = Some(StreamSettings { age_max_ms, bytes_max, initial_offset: 0 });
@@ -40,8 +40,8 @@ proptest! {
                 let at = which.index(stored.received.len().max(1));
                 let Some(received) = stored.received.remove(at) else { break };
                 prop_assert_eq!(received.seq, received.number);
-                let command = if is_ack { QueueCommand::Ack } else { QueueCommand::Requeue };
-                stored.apply(command(id, vec![(received.seq, 1)]));
+                let settlement = if is_ack { Settlement::Ack } else { Settlement::Requeue };
+                stored.apply(QueueCommand::Settle(settlement, id, vec![(received.seq, 1)]));
                 acked.extend(is_ack.then_some(received.number));
             }
             stored.undergo(incident);
