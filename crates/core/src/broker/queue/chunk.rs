@@ -184,7 +184,6 @@ impl Segment {
         self.transient = transient;
     }
 
-    /// Encodes the descriptor.
     pub(super) fn descriptor(&self) -> Vec<u8> {
         let due_index = self.due_index.as_ref().map(|index| index.saved());
         let descriptor = Descriptor {

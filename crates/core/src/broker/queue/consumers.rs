@@ -30,7 +30,6 @@ pub(super) trait MessageSource {
     fn take_run(&mut self, max: u64, bytes: u64, entries: &mut Vec<DeliveryEntry>) -> u64;
 }
 
-/// Properties of a consumer.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ConsumerSpec {
     pub id: ConsumerId,

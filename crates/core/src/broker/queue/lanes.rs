@@ -29,7 +29,6 @@ pub(super) fn ends_of_earlier_lanes(seq: u64) -> impl Iterator<Item = u64> {
     (0..seq >> COUNT_BITS).map(|lane| (lane << COUNT_BITS) | COUNT_MAX)
 }
 
-/// The position of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentPosition {
     pub(super) lane: usize,
@@ -88,7 +87,6 @@ impl Lane {
         keep
     }
 
-    /// Whether the lane contains no messages.
     pub(super) fn is_idle(&self) -> bool {
         self.segments.iter().all(|segment| segment.alive == 0)
     }
@@ -288,7 +286,6 @@ pub(super) fn base_of(priority: u8) -> u64 {
     u64::from(u8::MAX - priority) << COUNT_BITS
 }
 
-/// Returns the priority in a message number.
 pub(super) fn priority_of(seq: u64) -> u8 {
     !seq.to_be_bytes()[0]
 }

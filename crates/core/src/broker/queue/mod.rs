@@ -286,7 +286,6 @@ impl Queue {
         self.states.messages.is_alive(seq)
     }
 
-    /// Returns a page of messages.
     #[must_use]
     pub fn browse(&self, request: BrowseRequest) -> BrowsePage {
         BrowsePage::new(&self.states, request)

@@ -32,7 +32,6 @@ impl Requeues {
         self.by_position.is_none()
     }
 
-    /// Returns the requeue count of the message at this position.
     #[inline]
     pub(super) fn count(&self, position: u32) -> u32 {
         self.get(position).count
@@ -66,7 +65,6 @@ impl Requeues {
         all.filter(|(_, info)| info.due_at_ms > 0).map(|(position, info)| (*position, info.due_at_ms))
     }
 
-    /// Removes the entries in `from..to`.
     #[inline]
     pub(super) fn remove_range(&mut self, from: u32, to: u32) {
         if !self.is_empty() {

@@ -205,7 +205,6 @@ impl Segment {
         self.settled.get(self.position(seq))
     }
 
-    /// Returns the requeue count of a message.
     #[inline]
     pub(super) fn requeues(&self, seq: u64) -> u32 {
         if self.requeues.is_empty() { 0 } else { self.requeues.count(self.position(seq)) }

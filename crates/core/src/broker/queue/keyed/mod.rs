@@ -407,7 +407,6 @@ impl FeatureState {
         self.keyed.as_mut()?.tenants.as_mut()
     }
 
-    /// Sets the time of the current command.
     pub(super) fn set_time(&mut self, now_ms: u64) {
         if let Some(groups) = self.groups_mut() {
             groups.set_time(now_ms);

@@ -223,7 +223,6 @@ impl MessageStates {
         self.ready += 1;
     }
 
-    /// Withholds an unacknowledged message.
     pub(super) fn withhold_delivery(&mut self, seq: u64) {
         self.withheld.insert(seq);
         self.unacked -= 1;

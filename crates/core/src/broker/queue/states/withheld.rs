@@ -102,7 +102,6 @@ impl MessageStates {
         self.record_due_time(seq, effects);
     }
 
-    /// Delays the redelivery of an unacknowledged message.
     pub(in crate::broker::queue) fn delay_redelivery(&mut self, seq: u64, due_at_ms: u64) {
         self.count_body(seq, true);
         self.messages.record_retry(seq, due_at_ms);

@@ -27,7 +27,6 @@ pub(super) struct Reader {
     is_waiting: bool,
 }
 
-/// The result of a reader's turn.
 #[derive(Default)]
 pub(super) struct Turn {
     /// If above 0, the reader may be able to continue.
