@@ -430,6 +430,11 @@ impl Batch {
             persistent += u32::from(message.persistent);
             length += message.length();
         }
+        if count == 0 && read(&self.records).is_none() {
+            debug_assert_eq!(self.count, 0, "the batch contains fewer records than its count");
+            // Otherwise a loop over the parts would not end.
+            self.count = 0;
+        }
         self.has_excess_capacity |= (1..self.count).contains(&count);
         self.count -= count;
         self.persistent -= persistent;

@@ -53,27 +53,14 @@ impl MessageIds {
         rest: &mut Batch,
         now_ms: u64,
     ) -> (Batch, bool) {
-        let (mut run, mut at, mut is_new) = (Batch::default(), 0, None);
-        let mut ids = Set::default();
-        while let Some(record) = rest.records.get(at..)
-            && let Some((message, length)) = batch::read(record)
-        {
+        let (mut ids, mut is_new) = (Set::default(), None);
+        let run = rest.split_while(|message| {
             let id =
-                options.deduplication.as_ref().and_then(|settings| settings.message_id(headers_of(&message)));
+                options.deduplication.as_ref().and_then(|settings| settings.message_id(headers_of(message)));
             let is_duplicate = id.as_ref().is_some_and(|id| self.contains(states, id, now_ms));
             let is_repeated_in_run = id.is_some_and(|id| !is_duplicate && !ids.insert(id));
-            if is_repeated_in_run || *is_new.get_or_insert(!is_duplicate) == is_duplicate {
-                break;
-            }
-            run.count += 1;
-            run.persistent += u32::from(message.persistent);
-            at += length;
-        }
-        debug_assert!(run.count > 0, "the batch contains fewer records than its count");
-        run.has_excess_capacity = rest.has_excess_capacity || run.count < rest.count;
-        run.records = rest.records.split_to(at);
-        rest.count = if run.count == 0 { 0 } else { rest.count - run.count };
-        rest.persistent -= run.persistent;
+            !is_repeated_in_run && *is_new.get_or_insert(!is_duplicate) != is_duplicate
+        });
         (run, is_new.unwrap_or(true))
     }
 

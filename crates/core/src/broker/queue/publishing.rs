@@ -342,7 +342,7 @@ impl Queue {
             let position = position + batch.count - rest.count;
             let tenants = self.features.tenants().zip(self.options.max_length);
             let mut shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
-            let has_share = |record: &[u8]| shares.as_mut().is_none_or(|shares| shares.take(record));
+            let has_share = |message: &Message<'_>| shares.as_mut().is_none_or(|shares| shares.take(message));
             let (run, fits) = self.states.split_fitting(&mut rest, has_share);
             if fits {
                 self.enqueue_all(&run, now_ms, effects);

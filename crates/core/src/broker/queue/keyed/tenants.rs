@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::KeySettings;
-use crate::broker::batch::{self, Batch};
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::Map;
 use crate::broker::queue::Options;
 use crate::broker::queue::lanes::{Lane, SegmentPosition, priority_of};
@@ -376,11 +376,10 @@ pub(in crate::broker::queue) struct TenantShares<'q> {
 
 impl TenantShares<'_> {
     /// Counts the message at the start of `record`, unless its tenant has more than its share.
-    pub(in crate::broker::queue) fn take(&mut self, record: &[u8]) -> bool {
-        let Some((message, _)) = batch::read(record) else { return false };
+    pub(in crate::broker::queue) fn take(&mut self, message: &Message<'_>) -> bool {
         let Self { states, tenants, .. } = *self;
         let count =
-            self.counts.entry(tenants.settings.key.name(&message).into_owned()).or_insert_with_key(|name| {
+            self.counts.entry(tenants.settings.key.name(message).into_owned()).or_insert_with_key(|name| {
                 let tenant = tenants.by_name.get(&name[..]).filter(|tenant| tenant.has_messages(states));
                 tenant
                     .and_then(|tenant| states.lanes().find(tenant.lane))

@@ -5,7 +5,7 @@
 
 use super::{MessageStates, remove_due_time};
 use crate::broker::arguments::Overflow;
-use crate::broker::batch::{self, Batch};
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::queue::command::MESSAGES_PER_STEP;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::segment::Segment;
@@ -114,30 +114,17 @@ impl MessageStates {
     pub(in crate::broker::queue) fn split_fitting(
         &self,
         rest: &mut Batch,
-        mut has_share: impl FnMut(&[u8]) -> bool,
+        mut has_share: impl FnMut(&Message<'_>) -> bool,
     ) -> (Batch, bool) {
-        let (mut run, mut at, mut first) = (Batch::default(), 0, None);
-        let (mut ready, mut bytes) = self.usage_with_reservations();
-        while let Some(record) = rest.records.get(at..)
-            && let Some(summary) = batch::summarize(record)
-        {
-            let body = u64::from(batch::body_length(record));
-            let fits = !self.limits.exceeded_by(ready.saturating_add(1), bytes.saturating_add(body))
-                && has_share(record);
-            if *first.get_or_insert(fits) != fits {
-                break;
-            }
+        let ((mut ready, mut bytes), mut first) = (self.usage_with_reservations(), None);
+        let run = rest.split_while(|message| {
+            let with_message = (ready.saturating_add(1), bytes.saturating_add(message.body.len() as u64));
+            let fits = !self.limits.exceeded_by(with_message.0, with_message.1) && has_share(message);
             if fits {
-                (ready, bytes) = (ready + 1, bytes + body);
+                (ready, bytes) = with_message;
             }
-            run.count += 1;
-            run.persistent += u32::from(summary.persistent);
-            at += summary.length;
-        }
-        debug_assert!(run.count > 0, "the batch contains fewer records than its count");
-        run.records = rest.records.split_to(at);
-        rest.count = if run.count == 0 { 0 } else { rest.count - run.count };
-        rest.persistent -= run.persistent;
+            *first.get_or_insert(fits) == fits
+        });
         (run, first.unwrap_or(true))
     }
 

@@ -4,11 +4,11 @@ use super::checks::expiry_of;
 use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, message};
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::Overflow;
-use crate::broker::batch::{self, Message};
+use crate::broker::batch::{self, Batch, Message};
 use crate::broker::queue::body_lengths::BodyLengths;
 use crate::broker::queue::segment::Segment;
 use crate::broker::queue::{
-    BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue, Settlement,
+    BASIC_GET_CONSUMER, ChunkWrite, DeathReason, Effect, MemoryPressure, Queue, QueueCommand, Settlement,
 };
 
 const ALL: usize = usize::MAX;
@@ -324,4 +324,15 @@ fn rejected_messages_are_not_logged() {
     let batch = batch::Batch::parse(records.clone().into()).unwrap();
     queue.queue.apply(super::QueueCommand::Enqueue(batch), 1000, &mut effects);
     assert_eq!(effects, [Effect::PublishRejected { position: 0, count: 1, records: records.into() }]);
+}
+
+#[test]
+fn a_queue_that_rejects_publishes_does_not_keep_a_mostly_empty_buffer() {
+    let options = Options { max_length: Some(1), overflow: Overflow::RejectPublish, ..Options::default() };
+    let mut records = Vec::with_capacity(256 * 1024);
+    Message { body: &[0; 20_000], ..Message::default() }.encode(&mut records);
+    let (mut queue, batch) = (Queue::new(options, 0), Batch::new(records, 1, 0));
+    queue.apply(QueueCommand::Enqueue(batch.clone()), 0, &mut Vec::new());
+    assert_eq!(queue.counts().ready, 1);
+    assert!(batch.records.is_unique());
 }
