@@ -9,14 +9,14 @@ use tokio::sync::oneshot;
 use super::consumer_recovery::ConsumerRecovery;
 use super::disconnected_nodes::DisconnectedNodes;
 use super::entry;
-use super::pending_responses::{NodeResponses, PendingResponses};
+use super::pending_responses::PendingResponses;
 use super::replica::HandedOverReplica;
 use super::row::GroupRow;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch};
-use crate::node::cluster::queue_server::remote_sessions::RemoteSessions;
+use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
 use crate::node::inputs::{QueueStatsRequest, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest, ReplyTo};
@@ -157,8 +157,11 @@ impl Leader {
             self.shard.log().append(record::SESSION, marks, Bytes::new());
         }
         self.shard.finish_round(now_ms);
-        self.sessions.logged(self.shard.log().last_index());
-        self.collect_responses(out);
+        let index = self.shard.log().last_index();
+        self.sessions.logged(index);
+        let responses =
+            self.sessions.take_responses(self.committed_index, self.pending_responses.has_lease());
+        self.pending_responses.add(index, responses, out);
         let last_seen = self.pending_operator_replies.back().map(|(index, _)| *index);
         if self
             .pending_responses
@@ -206,14 +209,6 @@ impl Leader {
         if let Some(recovery) = &mut self.consumer_recovery {
             recovery.node_down(node);
         }
-    }
-
-    fn collect_responses(&mut self, out: &mut Vec<NodeResponses>) {
-        let mut responses = Vec::new();
-        let has_lease = self.pending_responses.has_lease();
-        self.sessions.take_responses(self.committed_index, has_lease, &mut responses);
-        let index = self.shard.log().last_index();
-        self.pending_responses.add(index, responses, out);
     }
 
     /// Sends committed responses while the lease is valid.
@@ -347,7 +342,7 @@ impl Leader {
     /// Ends this leadership. Sessions must send their open requests to the next leader.
     pub(super) fn step_down(self, out: &mut Vec<NodeResponses>) {
         self.shard.retain_all_counts();
-        self.sessions.resign(out);
+        out.extend(self.sessions.resign());
     }
 
     /// Returns when the next round is due without inputs, in Unix milliseconds; 0 means at once.

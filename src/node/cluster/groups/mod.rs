@@ -41,7 +41,6 @@ use tokio::sync::oneshot;
 
 use self::checkpoints::Checkpoints;
 use self::leader::Leader;
-use self::pending_responses::NodeResponses;
 use self::replica::{QueueEntries, Replica};
 use self::replica_removal::RemovalState;
 use self::row::GroupRow;
@@ -53,6 +52,7 @@ use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::QueueHome;
+use crate::node::cluster::queue_server::remote_sessions::NodeResponses;
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;

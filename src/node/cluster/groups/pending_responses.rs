@@ -9,9 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::broker::ids::NodeId;
 use crate::node::cluster::queue_requests::{Response, ResponseBatch};
-
-/// Responses and the node that receives them.
-pub(super) type NodeResponses = (NodeId, ResponseBatch);
+use crate::node::cluster::queue_server::remote_sessions::NodeResponses;
 
 /// Responses that wait to be sent.
 #[derive(Debug, Default)]
@@ -31,19 +29,17 @@ impl PendingResponses {
     pub(super) fn add(
         &mut self,
         index: u64,
-        node_responses: Vec<NodeResponses>,
+        node_responses: impl IntoIterator<Item = NodeResponses>,
         out: &mut Vec<NodeResponses>,
     ) {
-        for (node, mut responses) in node_responses {
-            let (mut now, mut delayed) = (Vec::new(), Vec::new());
-            for response in std::mem::take(&mut responses.responses) {
-                if self.must_wait(node, &response) { delayed.push(response) } else { now.push(response) }
-            }
-            if !now.is_empty() {
-                out.push((node, ResponseBatch { responses: now, ..responses }));
-            }
+        for (node, mut batch) in node_responses {
+            let delayed: Vec<_> =
+                batch.responses.extract_if(.., |response| self.must_wait(node, response)).collect();
             if !delayed.is_empty() {
-                self.waiting.push_back((index, (node, ResponseBatch { responses: delayed, ..responses })));
+                self.waiting.push_back((index, (node, ResponseBatch { responses: delayed, ..batch })));
+            }
+            if !batch.responses.is_empty() {
+                out.push((node, batch));
             }
         }
     }

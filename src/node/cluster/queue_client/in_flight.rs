@@ -1,6 +1,7 @@
 //! Incomplete requests by number.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::broker::batch::mark_as_duplicates;
@@ -185,10 +186,9 @@ impl InFlight {
         Some(pending)
     }
 
-    /// Removes the existing requests in this range.
-    pub(super) fn take_range(&mut self, first: u64, last: u64) -> Vec<PendingRequest> {
-        let numbers = first.max(self.completed_below())..last.saturating_add(1).min(self.next_number);
-        numbers.filter_map(|number| self.take(number)).collect()
+    /// Returns the numbers from `first` to `last` that incomplete requests may have.
+    pub(super) fn numbers(&self, first: u64, last: u64) -> Range<u64> {
+        first.max(self.completed_below())..last.saturating_add(1).min(self.next_number)
     }
 
     /// Removes and returns all requests that match, in order.

@@ -39,9 +39,7 @@ impl QueueClient {
                 }
             }
             Response::Done(first, last) | Response::PublishesDone(first, last) => {
-                for pending in self.in_flight.take_range(first, last) {
-                    self.complete(pending);
-                }
+                self.in_flight.numbers(first, last).for_each(|number| self.complete(number));
             }
             Response::Reply(number, reply) => self.handle_reply(number, reply),
             Response::Deliver(delivery) => self.deliver(delivery),
@@ -80,7 +78,8 @@ impl QueueClient {
         }
     }
 
-    fn complete(&mut self, pending: PendingRequest) {
+    fn complete(&mut self, number: u64) {
+        let Some(pending) = self.in_flight.take(number) else { return };
         self.remove_cancelled_consumer(&pending);
         match pending.reply {
             ReplyTo::Commit(part) if pending.rejected.is_empty() => part.done(),

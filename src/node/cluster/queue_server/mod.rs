@@ -11,10 +11,10 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::broker::ids::{Home, NodeId};
+use crate::broker::ids::Home;
 use crate::node::cluster::handle::{Cluster, QueueServerInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
-use crate::node::cluster::queue_requests::{QueueHome, ResponseBatch};
+use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
@@ -31,7 +31,6 @@ pub(crate) struct QueueServer {
     accepts_messages: bool,
     now_ms: u64,
     inputs: Vec<QueueServerInput>,
-    responses: Vec<(NodeId, ResponseBatch)>,
 }
 
 impl QueueServer {
@@ -47,7 +46,6 @@ impl QueueServer {
             accepts_messages: true,
             now_ms: 0,
             inputs: Vec::new(),
-            responses: Vec::new(),
         })
     }
 
@@ -117,8 +115,7 @@ impl QueueServer {
     }
 
     fn send_responses(&mut self) {
-        self.sessions.take_responses(0, true, &mut self.responses);
-        for (node, responses) in self.responses.drain(..) {
+        for (node, responses) in self.sessions.take_responses(0, true) {
             self.cluster.peers.send(node, PeerMessage::Responses(responses));
         }
     }

@@ -273,10 +273,8 @@ impl TestGroup {
             self.commit();
         }
         self.term += 1;
-        let mut out = Vec::new();
         if let Some(old) = self.leader.take() {
-            old.sessions.resign(&mut out);
-            self.responses.extend(out.into_iter().map(|(_, responses)| (old.node, responses)));
+            self.responses.extend(old.sessions.resign().map(|(_, responses)| (old.node, responses)));
         }
         self.leader = Some(TestLeader {
             node,
@@ -368,11 +366,10 @@ impl TestGroup {
     /// Sends the leader's responses.
     pub(in crate::node::cluster) fn respond(&mut self) {
         let Some(leader) = &mut self.leader else { return };
-        let mut out = Vec::new();
-        leader.sessions.take_responses(self.committed_index, true, &mut out);
+        let out = leader.sessions.take_responses(self.committed_index, true);
         let node = leader.node;
         let is_up = self.peers.is_up(node);
-        self.responses.extend(out.into_iter().filter(|_| is_up).map(|(_, responses)| (node, responses)));
+        self.responses.extend(out.filter(|_| is_up).map(|(_, responses)| (node, responses)));
     }
 
     /// Delivers the responses to the queue client. With `twice`, repeats the responses that may be repeated.

@@ -32,6 +32,9 @@ use session::{RemoteSession, ServerStatus};
 pub(crate) use table::SessionTable;
 pub(crate) use unacked::UnackedDeliveries;
 
+/// Responses and the node that receives them.
+pub(crate) type NodeResponses = (NodeId, ResponseBatch);
+
 /// All sessions with a group or with the local shards, at most one per node.
 #[derive(Debug)]
 pub(crate) struct RemoteSessions {
@@ -82,16 +85,14 @@ impl RemoteSessions {
         self.by_node.values_mut().for_each(|session| session.logged(index));
     }
 
-    /// Appends the responses that can be sent when the log is synced up to this index. `has_lease` says whether
+    /// Returns the responses that can be sent when the log is synced up to this index. `has_lease` says whether
     /// the leader's lease is valid.
     pub(crate) fn take_responses(
         &mut self,
         synced: u64,
         has_lease: bool,
-        out: &mut Vec<(NodeId, ResponseBatch)>,
-    ) {
-        let sessions = self.by_node.values_mut();
-        out.extend(sessions.filter_map(|session| session.take_responses(synced, has_lease)));
+    ) -> impl Iterator<Item = NodeResponses> {
+        self.by_node.values_mut().filter_map(move |session| session.take_responses(synced, has_lease))
     }
 
     /// Ends the attempt of a node's session. [`Self::take_requests`] then cancels its consumers and requeues
@@ -125,12 +126,10 @@ impl RemoteSessions {
         }
     }
 
-    /// Notifies all sessions that this node is no longer the leader.
-    pub(crate) fn resign(self, out: &mut Vec<(NodeId, ResponseBatch)>) {
+    /// Returns the notifications that this node is no longer the leader.
+    pub(crate) fn resign(self) -> impl Iterator<Item = NodeResponses> {
         let open_sessions = self.by_node.into_values().filter(RemoteSession::is_open);
-        out.extend(
-            open_sessions.map(|session| (session.node, session.response_batch(vec![Response::NotLeader]))),
-        );
+        open_sessions.map(|session| session.response_batch(vec![Response::NotLeader]))
     }
 
     /// Returns whether [`Self::take_requests`] or [`Self::take_responses`] has new output without new
@@ -151,8 +150,8 @@ impl RemoteSessions {
     }
 }
 
-/// Returns the response of a node that is not the leader, and its receiver.
-pub(crate) fn not_leader(batch: &RequestBatch) -> (NodeId, ResponseBatch) {
+/// Returns the response of a node that is not the leader.
+pub(crate) fn not_leader(batch: &RequestBatch) -> NodeResponses {
     let RequestBatch { session, home, attempt, .. } = *batch;
     (batch.from, ResponseBatch { session, home, attempt, responses: vec![Response::NotLeader] })
 }

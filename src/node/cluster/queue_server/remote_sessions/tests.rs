@@ -1,4 +1,4 @@
-//! Tests of sessions with the leader of a group. `tasks/queue_server` tests sessions with local shards.
+//! Tests of sessions with the leader of a group. `queue_server/tests.rs` tests sessions with local shards.
 
 use bytes::Bytes;
 
@@ -54,9 +54,7 @@ fn take(sessions: &mut RemoteSessions) -> Vec<ShardInput> {
 }
 
 fn responses_at(sessions: &mut RemoteSessions, synced: u64) -> Vec<Response> {
-    let mut out = Vec::new();
-    sessions.take_responses(synced, true, &mut out);
-    let all = out.into_iter().flat_map(|(_, batch)| batch.responses);
+    let all = sessions.take_responses(synced, true).flat_map(|(_, batch)| batch.responses);
     all.filter(|answer| !matches!(answer, Response::AcceptsMessages(true))).collect()
 }
 
@@ -151,8 +149,7 @@ fn all_sessions_are_notified_when_leadership_ends() {
     let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
     sessions.receive(request_batch(3, 1, 1, vec![settle()]));
     take(&mut sessions);
-    let mut out = Vec::new();
-    sessions.resign(&mut out);
+    let out: Vec<_> = sessions.resign().collect();
     assert_eq!(out.len(), 1);
     assert_eq!((out[0].0, out[0].1.attempt), (2, 3));
     assert!(matches!(out[0].1.responses[..], [Response::NotLeader]));

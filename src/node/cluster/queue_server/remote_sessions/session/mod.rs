@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 pub(crate) use self::consumers::AUTO_ACKED_DELIVERIES;
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;
+use super::NodeResponses;
 use super::dead_letters::{self, SessionDeadLetters};
 use super::session_publishes::{SessionPublishes, report_runs};
 use super::table::SessionRecord;
@@ -37,7 +38,7 @@ pub(super) const ROUND_BYTES_MAX: usize = 4 * 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct RemoteSession {
     home: QueueHome,
-    pub(super) node: NodeId,
+    node: NodeId,
     pub(super) id: SessionId,
     attempt: u64,
     state: AttemptState,
@@ -332,7 +333,7 @@ impl RemoteSession {
     }
 
     /// Returns the responses that can be sent now. Without a lease, those to publishes are separate.
-    pub(super) fn take_responses(&mut self, synced: u64, has_lease: bool) -> Option<(NodeId, ResponseBatch)> {
+    pub(super) fn take_responses(&mut self, synced: u64, has_lease: bool) -> Option<NodeResponses> {
         // Check for replies first but send them last, so that earlier deliveries arrive before them.
         let replied: Vec<_> = self.shard_requests.extract_if(.., |request| request.is_answered()).collect();
         self.drain_mailbox();
@@ -347,11 +348,11 @@ impl RemoteSession {
             return None;
         }
         let responses = self.responses.take(has_lease);
-        (!responses.is_empty()).then(|| (self.node, self.response_batch(responses)))
+        (!responses.is_empty()).then(|| self.response_batch(responses))
     }
 
-    pub(super) fn response_batch(&self, responses: Vec<Response>) -> ResponseBatch {
-        ResponseBatch { session: self.id, home: self.home, attempt: self.attempt, responses }
+    pub(super) fn response_batch(&self, responses: Vec<Response>) -> NodeResponses {
+        (self.node, ResponseBatch { session: self.id, home: self.home, attempt: self.attempt, responses })
     }
 
     /// Handles the messages from the shard.
