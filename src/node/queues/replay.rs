@@ -19,12 +19,18 @@ pub(crate) trait ReplayQueues {
     fn update_queue(&mut self, id: u64, change: impl FnOnce(&mut Queue)) -> Result<(), StorageError>;
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReplayOutcome {
-    Applied,
+#[derive(Debug)]
+pub(crate) enum ReplayError {
     /// The record does not change messages.
     NotAMessageRecord,
     Malformed,
+    Storage(StorageError),
+}
+
+impl From<StorageError> for ReplayError {
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
+    }
 }
 
 /// Replays one record. `read_batch` turns the messages in the payload into a batch.
@@ -33,85 +39,54 @@ pub(crate) fn replay(
     payload: &[u8],
     read_batch: &impl Fn(&[u8]) -> Option<Batch>,
     queues: &mut impl ReplayQueues,
-) -> Result<ReplayOutcome, StorageError> {
-    let replayed = match kind {
-        record::ENQUEUE => replay_enqueue(payload, read_batch, queues)?,
-        record::ENQUEUE_WITH_IDS => replay_enqueue_with_ids(payload, read_batch, queues)?,
-        record::IDS => replay_ids(payload, queues)?,
-        record::SETTLE => replay_settle(payload, queues)?,
-        record::REQUEUED => replay_requeued(payload, queues)?,
-        record::RETRY => replay_retry(payload, queues)?,
-        record::TRANSACTION => replay_transaction(payload, read_batch, queues)?,
-        _ => return Ok(ReplayOutcome::NotAMessageRecord),
-    };
-    Ok(replayed.map_or(ReplayOutcome::Malformed, |()| ReplayOutcome::Applied))
-}
+) -> Result<(), ReplayError> {
+    use ReplayError::Malformed;
 
-/// `None` if the record is malformed.
-type ReplayResult = Result<Option<()>, StorageError>;
-
-fn replay_enqueue(
-    payload: &[u8],
-    read_batch: &impl Fn(&[u8]) -> Option<Batch>,
-    queues: &mut impl ReplayQueues,
-) -> ReplayResult {
-    let Some((queue, first, records)) = record::read_u64_pair(payload) else { return Ok(None) };
-    let Some(batch) = read_batch(records) else { return Ok(None) };
-    queues.update_queue(queue, |queue| queue.replay_enqueue(first, &batch)).map(Some)
-}
-
-fn replay_enqueue_with_ids(
-    payload: &[u8],
-    read_batch: &impl Fn(&[u8]) -> Option<Batch>,
-    queues: &mut impl ReplayQueues,
-) -> ReplayResult {
-    let Some((queue, first, ids, records)) = record::read_enqueue_with_ids(payload) else { return Ok(None) };
-    let Some(batch) = read_batch(records) else { return Ok(None) };
-    let mut result = Some(());
-    // In one update, because after each a follower forgets IDs whose messages it does not have.
-    queues.update_queue(queue, |queue| {
-        result = queue.replay_ids(ids).map(|()| queue.replay_enqueue(first, &batch));
-    })?;
-    Ok(result)
-}
-
-fn replay_ids(payload: &[u8], queues: &mut impl ReplayQueues) -> ReplayResult {
-    let Some((queue, ids)) = record::read_ids(payload) else { return Ok(None) };
-    let mut result = Some(());
-    queues.update_queue(queue, |queue| result = queue.replay_ids(ids))?;
-    Ok(result)
-}
-
-fn replay_settle(payload: &[u8], queues: &mut impl ReplayQueues) -> ReplayResult {
-    let Some((queue, ranges)) = record::read_settle(payload) else { return Ok(None) };
-    queues.update_queue(queue.0, |queue| queue.replay_settle(&ranges)).map(Some)
-}
-
-fn replay_requeued(payload: &[u8], queues: &mut impl ReplayQueues) -> ReplayResult {
-    let Some((queue, runs)) = record::read_changes(payload) else { return Ok(None) };
-    queues.update_queue(queue.0, |queue| queue.replay_requeues(&runs)).map(Some)
-}
-
-fn replay_retry(payload: &[u8], queues: &mut impl ReplayQueues) -> ReplayResult {
-    let Some((queue, runs)) = record::read_changes(payload) else { return Ok(None) };
-    queues.update_queue(queue.0, |queue| queue.replay_retries(&runs)).map(Some)
-}
-
-/// Replays a commit. It is complete because the whole transaction is one record.
-fn replay_transaction(
-    payload: &[u8],
-    read_batch: &impl Fn(&[u8]) -> Option<Batch>,
-    queues: &mut impl ReplayQueues,
-) -> ReplayResult {
-    let Some((publishes, settled)) = record::read_transaction(payload) else { return Ok(None) };
-    for (queue, first, records) in publishes {
-        let Some(batch) = read_batch(records) else { return Ok(None) };
-        queues.update_queue(queue.0, |queue| queue.replay_transaction(first, &batch))?;
+    let mut ids_result = Some(());
+    match kind {
+        record::ENQUEUE => {
+            let (queue, first, records) = record::read_u64_pair(payload).ok_or(Malformed)?;
+            let batch = read_batch(records).ok_or(Malformed)?;
+            queues.update_queue(queue, |queue| queue.replay_enqueue(first, &batch))?;
+        }
+        record::ENQUEUE_WITH_IDS => {
+            let (queue, first, ids, records) = record::read_enqueue_with_ids(payload).ok_or(Malformed)?;
+            let batch = read_batch(records).ok_or(Malformed)?;
+            // In one update, because after each a follower forgets IDs whose messages it does not have.
+            queues.update_queue(queue, |queue| {
+                ids_result = queue.replay_ids(ids).map(|()| queue.replay_enqueue(first, &batch));
+            })?;
+        }
+        record::IDS => {
+            let (queue, ids) = record::read_ids(payload).ok_or(Malformed)?;
+            queues.update_queue(queue, |queue| ids_result = queue.replay_ids(ids))?;
+        }
+        record::SETTLE => {
+            let (queue, ranges) = record::read_settle(payload).ok_or(Malformed)?;
+            queues.update_queue(queue.0, |queue| queue.replay_settle(&ranges))?;
+        }
+        record::REQUEUED => {
+            let (queue, runs) = record::read_changes(payload).ok_or(Malformed)?;
+            queues.update_queue(queue.0, |queue| queue.replay_requeues(&runs))?;
+        }
+        record::RETRY => {
+            let (queue, runs) = record::read_changes(payload).ok_or(Malformed)?;
+            queues.update_queue(queue.0, |queue| queue.replay_retries(&runs))?;
+        }
+        // The commit is complete, because the whole transaction is one record.
+        record::TRANSACTION => {
+            let (publishes, settled) = record::read_transaction(payload).ok_or(Malformed)?;
+            for (queue, first, records) in publishes {
+                let batch = read_batch(records).ok_or(Malformed)?;
+                queues.update_queue(queue.0, |queue| queue.replay_transaction(first, &batch))?;
+            }
+            for (queue, ranges) in settled {
+                queues.update_queue(queue.0, |queue| queue.replay_settle(&ranges))?;
+            }
+        }
+        _ => return Err(ReplayError::NotAMessageRecord),
     }
-    for (queue, ranges) in settled {
-        queues.update_queue(queue.0, |queue| queue.replay_settle(&ranges))?;
-    }
-    Ok(Some(()))
+    ids_result.ok_or(Malformed)
 }
 
 /// Returns a function that reads batches from a payload without copying it. Queues must not keep them, because
@@ -145,8 +120,7 @@ mod tests {
         let mut payload = record::enqueue_with_ids(QueueId(1), 0, &ids);
         Message { persistent: true, ..Message::default() }.encode(&mut payload);
         let (payload, mut follower) = (Bytes::from(payload), Follower(Queue::default()));
-        let outcome = replay(record::ENQUEUE_WITH_IDS, &payload, &batches_in(&payload), &mut follower);
-        assert_eq!(outcome.unwrap(), ReplayOutcome::Applied);
+        replay(record::ENQUEUE_WITH_IDS, &payload, &batches_in(&payload), &mut follower).unwrap();
         assert!(follower.0.has_seen_id(&[7], 0));
     }
 }

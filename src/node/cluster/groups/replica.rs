@@ -11,7 +11,7 @@ use crate::broker::topology::QueueEntry;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
-use crate::node::queues::replay::{ReplayOutcome, ReplayQueues, batches_in, replay};
+use crate::node::queues::replay::{ReplayQueues, batches_in, replay};
 use crate::node::queues::shard::{queue_options, record};
 use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
 use crate::replication::CommittedEntry;
@@ -151,7 +151,7 @@ impl Replica {
             self.row.metadata_index = self.row.metadata_index.max(needed);
             for record in records {
                 let (kind, payload) = record.ok_or_else(|| malformed(index))?;
-                self.replay_record(declared, kind, &payload).ok_or_else(|| malformed(index))??;
+                self.replay_record(declared, kind, &payload).ok_or_else(|| malformed(index))?;
             }
         }
         self.row.applied = index;
@@ -159,35 +159,22 @@ impl Replica {
         Ok(true)
     }
 
-    fn replay_record(
-        &mut self,
-        declared: &QueueEntries,
-        kind: u8,
-        payload: &bytes::Bytes,
-    ) -> Option<Result<(), StorageError>> {
+    /// Returns `None` if the record is malformed. Nothing else can fail, because all queues are in memory.
+    fn replay_record(&mut self, declared: &QueueEntries, kind: u8, payload: &bytes::Bytes) -> Option<()> {
         match kind {
-            record::SESSION => return self.row.table.apply(payload).map(Ok),
+            record::SESSION => self.row.table.apply(payload)?,
             record::DELIVERED => {
                 let (queue, below) = record::read_changes(payload)?;
                 self.clean_stop.delivered_below.insert(queue, below);
-                return Some(Ok(()));
             }
-            record::CLEAN_STOP => {
-                self.clean_stop.is_valid = true;
-                return Some(Ok(()));
+            record::CLEAN_STOP => self.clean_stop.is_valid = true,
+            record::STARTED => self.clean_stop = CleanStop::default(),
+            _ => {
+                let mut queues = DeclaredQueues { replica: self, declared };
+                replay(kind, payload, &batches_in(payload), &mut queues).ok()?;
             }
-            record::STARTED => {
-                self.clean_stop = CleanStop::default();
-                return Some(Ok(()));
-            }
-            _ => {}
         }
-        let mut queues = DeclaredQueues { replica: self, declared };
-        match replay(kind, payload, &batches_in(payload), &mut queues) {
-            Ok(ReplayOutcome::Applied) => Some(Ok(())),
-            Ok(ReplayOutcome::Malformed | ReplayOutcome::NotAMessageRecord) => None,
-            Err(error) => Some(Err(error)),
-        }
+        Some(())
     }
 
     fn update_memory(&mut self, id: QueueId) {

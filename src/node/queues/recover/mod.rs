@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::replay::{ReplayOutcome, ReplayQueues, replay};
+use super::replay::{ReplayError, ReplayQueues, replay};
 use crate::broker::batch::Batch;
 use crate::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
 use crate::broker::maps::Map;
@@ -131,14 +131,14 @@ impl<'a> Replay<'a> {
                 self.change_queue(queue.0, |queue_state| queue_state.delivered_below = Some(below))
             }
             record::STARTED | record::CLEAN_STOP => Ok(()),
-            kind => match replay(kind, entry.payload, &read_batch, self)? {
-                ReplayOutcome::Applied => Ok(()),
-                ReplayOutcome::Malformed => Err(malformed()),
-                ReplayOutcome::NotAMessageRecord => {
+            kind => replay(kind, entry.payload, &read_batch, self).map_err(|error| match error {
+                ReplayError::Storage(error) => error,
+                ReplayError::Malformed => malformed(),
+                ReplayError::NotAMessageRecord => {
                     let reason = format!("unknown record kind {kind}; was it written by a newer version?");
-                    Err(StorageError::invalid_entry(entry.shard, entry.index, reason))
+                    StorageError::invalid_entry(entry.shard, entry.index, reason)
                 }
-            },
+            }),
         }
     }
 
