@@ -31,35 +31,14 @@ pub(super) fn encode(metadata_index: u64, appends: &[Append]) -> Bytes {
     entry.into()
 }
 
-/// Returns the required metadata index and the records, or `None` if the entry is malformed.
-pub(super) fn decode(entry: &Bytes) -> Option<(u64, Records)> {
-    let (front, _) = entry.split_first_chunk::<HEADER_BYTES>()?;
-    let (version, metadata_index) = front.split_first()?;
-    let metadata_index = u64::from_le_bytes(metadata_index.try_into().ok()?);
-    (*version == VERSION).then(|| (metadata_index, Records { rest: entry.slice(HEADER_BYTES..) }))
+/// Returns the required metadata index and the encoded records, or `None` if the entry is malformed.
+pub(super) fn decode(entry: &Bytes) -> Option<(u64, Bytes)> {
+    let ([version, metadata_index @ ..], _) = entry.split_first_chunk::<HEADER_BYTES>()?;
+    (*version == VERSION).then(|| (u64::from_le_bytes(*metadata_index), entry.slice(HEADER_BYTES..)))
 }
 
-/// Iterator over kind and payload of records. Ends with `None` if a record is malformed.
-pub(super) struct Records {
-    rest: Bytes,
-}
-
-impl Iterator for Records {
-    type Item = Option<(u8, Bytes)>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        let record = take_record(&mut self.rest);
-        if record.is_none() {
-            self.rest.clear();
-        }
-        Some(record)
-    }
-}
-
-fn take_record(rest: &mut Bytes) -> Option<(u8, Bytes)> {
+/// Removes the first record and returns its kind and payload, or `None` if it is malformed.
+pub(super) fn take_record(rest: &mut Bytes) -> Option<(u8, Bytes)> {
     let (front, _) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
     let [kind, a, b, c, d, e, f, g, h] = *front;
     let head = usize::try_from(u32::from_le_bytes([a, b, c, d])).ok()?;
@@ -83,6 +62,15 @@ fn encode_length(length: usize) -> [u8; 4] {
 mod tests {
     use super::*;
 
+    fn read_all(entry: &Bytes) -> Option<(u64, Vec<(u8, Bytes)>)> {
+        let (metadata_index, mut rest) = decode(entry)?;
+        let mut records = Vec::new();
+        while !rest.is_empty() {
+            records.push(take_record(&mut rest)?);
+        }
+        Some((metadata_index, records))
+    }
+
     #[test]
     fn entries_round_trip() {
         let append = |kind, head: &[u8], body: &'static [u8]| Append {
@@ -93,15 +81,13 @@ mod tests {
         };
         let appends = [append(1, b"head", b"body"), append(2, b"", b""), append(3, b"only a head", b"")];
         let entry = encode(77, &appends);
-        let (metadata_index, records) = decode(&entry).unwrap();
-        let read: Vec<_> = records.map(Option::unwrap).collect();
+        let (metadata_index, read) = read_all(&entry).unwrap();
         let expected = [(1, &b"headbody"[..]), (2, b""), (3, b"only a head")]
             .map(|(kind, all)| (kind, Bytes::from(all)));
         assert_eq!((metadata_index, read.as_slice()), (77, &expected[..]));
         let ends = [HEADER_BYTES, HEADER_BYTES + 17, HEADER_BYTES + 26];
         for cut in (0..entry.len()).filter(|cut| !ends.contains(cut)) {
-            let cut = decode(&entry.slice(..cut));
-            assert!(cut.is_none_or(|(_, mut records)| records.any(|record| record.is_none())));
+            assert_eq!(read_all(&entry.slice(..cut)), None);
         }
         assert!(decode(&Bytes::from_static(b"\x02 another version")).is_none());
     }

@@ -144,13 +144,13 @@ impl Replica {
         let Some(next) = self.pending_entries.front() else { return Ok(false) };
         let (index, data) = (next.index, next.data.clone());
         if !data.is_empty() {
-            let (needed, records) = entry::decode(&data).ok_or_else(|| malformed(index))?;
+            let (needed, mut records) = entry::decode(&data).ok_or_else(|| malformed(index))?;
             if needed > metadata_index {
                 return Ok(false);
             }
             self.row.metadata_index = self.row.metadata_index.max(needed);
-            for record in records {
-                let (kind, payload) = record.ok_or_else(|| malformed(index))?;
+            while !records.is_empty() {
+                let (kind, payload) = entry::take_record(&mut records).ok_or_else(|| malformed(index))?;
                 self.replay_record(declared, kind, &payload).ok_or_else(|| malformed(index))?;
             }
         }
