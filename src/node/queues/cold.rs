@@ -9,6 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::shard::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
 use crate::node::cluster::snapshots;
@@ -47,7 +48,7 @@ impl DeletedSpace {
 /// Requests to the writer thread, executed in order.
 pub(crate) enum WriteRequest {
     /// Writes a batch, then reports which chunks are stored.
-    Batch(ColdBatch, Vec<StoredChunk>),
+    Batch(Writes),
     /// Makes all earlier writes durable and records the applied log indexes.
     Checkpoint(Vec<(u16, u64)>, oneshot::Sender<()>),
     /// Runs a function after all earlier writes.
@@ -60,7 +61,12 @@ pub(crate) enum WriteRequest {
 
 pub(crate) type WriterJob = Box<dyn FnOnce(&Arc<ColdStore>) -> Result<(), StorageError> + Send>;
 
-pub(crate) struct StoredChunk {
+pub(crate) struct Writes {
+    batch: ColdBatch,
+    stored: Vec<StoredChunk>,
+}
+
+struct StoredChunk {
     shard: Arc<Mailbox<ShardInput>>,
     queue: QueueId,
     first: u64,
@@ -227,7 +233,7 @@ pub(crate) struct ColdLink {
     batch: ColdBatch,
     stored: Vec<StoredChunk>,
     /// Writes that must wait until this index is committed.
-    uncommitted: VecDeque<(u64, ColdBatch, Vec<StoredChunk>)>,
+    uncommitted: VecDeque<(u64, Writes)>,
 }
 
 impl ColdLink {
@@ -283,31 +289,29 @@ impl ColdLink {
     /// Holds the collected writes back until [`Self::send_committed`] is called with this index. Returns
     /// false if there are none.
     pub(crate) fn hold_until_committed(&mut self, index: u64) -> bool {
-        if self.batch.is_empty() {
-            return false;
-        }
-        let (batch, stored) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.stored));
-        self.uncommitted.push_back((index, batch, stored));
+        let Some(writes) = self.take_writes() else { return false };
+        self.uncommitted.push_back((index, writes));
         true
     }
 
     /// Sends the writes that were held back up to this index.
     pub(crate) fn send_committed(&mut self, index: u64) {
-        while self.uncommitted.front().is_some_and(|(held_index, ..)| *held_index <= index) {
-            if let Some((_, batch, stored)) = self.uncommitted.pop_front() {
-                let _ = self.write.send(WriteRequest::Batch(batch, stored));
-            }
+        for writes in take_up_to(&mut self.uncommitted, index) {
+            let _ = self.write.send(WriteRequest::Batch(writes));
         }
     }
 
     /// Sends the collected writes.
     pub(crate) fn send(&mut self) {
-        if !self.batch.is_empty() {
-            let write =
-                WriteRequest::Batch(std::mem::take(&mut self.batch), std::mem::take(&mut self.stored));
+        if let Some(writes) = self.take_writes() {
             // If the thread has ended, it has reported why, and the node is stopping.
-            let _ = self.write.send(write);
+            let _ = self.write.send(WriteRequest::Batch(writes));
         }
+    }
+
+    fn take_writes(&mut self) -> Option<Writes> {
+        let Self { batch, stored, .. } = self;
+        (!batch.is_empty()).then(|| Writes { batch: std::mem::take(batch), stored: std::mem::take(stored) })
     }
 
     /// Runs a function on the writer thread, after all earlier and before all later writes. It delays other
@@ -393,7 +397,7 @@ fn execute_write(
     start_snapshot: impl FnOnce(snapshots::SnapshotRequest),
 ) -> Result<bool, StorageError> {
     match write {
-        WriteRequest::Batch(batch, stored) => store.write(batch).map(|()| notify_stored(stored))?,
+        WriteRequest::Batch(writes) => store.write(writes.batch).map(|()| notify_stored(writes.stored))?,
         WriteRequest::Checkpoint(applied, reply) => {
             checkpoint(store, &applied)?;
             // The requester may be gone.

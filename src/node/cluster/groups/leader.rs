@@ -20,7 +20,7 @@ use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteS
 use crate::node::inputs::{QueueStatsRequest, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest, ReplyTo};
-use crate::node::queues::shard::{RecordSink, Shard, ShardStart, record};
+use crate::node::queues::shard::{RecordSink, Shard, ShardStart, record, take_up_to};
 use crate::node::shared::Shared;
 use crate::replication::{Group, shard_of};
 
@@ -114,11 +114,7 @@ impl Leader {
 
     /// Handles the commit of entries up to this index.
     pub(super) fn committed(&mut self, index: u64) {
-        while self.proposed.front().is_some_and(|(proposed, _)| *proposed <= index)
-            && let Some((_, shard_index)) = self.proposed.pop_front()
-        {
-            self.committed_index = shard_index;
-        }
+        self.committed_index = take_up_to(&mut self.proposed, index).last().unwrap_or(self.committed_index);
         // Entries not proposed here are membership changes, which do not affect the store. They must count as
         // applied, otherwise the log could not be released until the next proposal.
         self.row.applied = self.row.applied.max(index);
@@ -218,14 +214,7 @@ impl Leader {
         self.pending_responses.set_lease(now_ms < lease_until_ms);
         if now_ms < lease_until_ms {
             self.pending_responses.release(self.committed_index, out);
-            while self
-                .pending_operator_replies
-                .front()
-                .is_some_and(|(index, _)| *index <= self.committed_index)
-                && let Some((_, send)) = self.pending_operator_replies.pop_front()
-            {
-                send();
-            }
+            take_up_to(&mut self.pending_operator_replies, self.committed_index).for_each(|send| send());
         }
     }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::broker::ids::NodeId;
 use crate::node::cluster::queue_requests::{Response, ResponseBatch};
 use crate::node::cluster::queue_server::remote_sessions::NodeResponses;
+use crate::node::queues::shard::take_up_to;
 
 /// Responses that wait to be sent.
 #[derive(Debug, Default)]
@@ -58,22 +59,14 @@ impl PendingResponses {
     pub(super) fn release(&mut self, synced: u64, out: &mut Vec<NodeResponses>) {
         #[cfg(test)]
         let synced = if self.responds_early { u64::MAX } else { synced };
-        while self.waiting.front().is_some_and(|(index, _)| *index <= synced)
-            && let Some((_, node_responses)) = self.waiting.pop_front()
-        {
-            for response in &node_responses.1.responses {
+        for (node, batch) in take_up_to(&mut self.waiting, synced) {
+            for response in &batch.responses {
                 if let Response::Reply(number, _) = response {
-                    self.pending_replies.remove(&(node_responses.0, *number));
+                    self.pending_replies.remove(&(node, *number));
                 }
             }
-            out.push(node_responses);
+            out.push((node, batch));
         }
-    }
-
-    /// Returns the index that the first response waits for.
-    #[cfg(test)]
-    pub(super) fn first_index(&self) -> Option<u64> {
-        self.waiting.front().map(|(index, _)| *index)
     }
 
     /// Returns the index that the last response waits for.
@@ -143,7 +136,7 @@ mod tests {
         pending.add(8, node_responses(vec![Response::Done(5, 6), Response::ConsumerCancelled(9)]), &mut out);
         assert_eq!(names(&mut out), ["Done(5, 6)"]);
         pending.release(6, &mut out);
-        assert!(out.is_empty() && pending.first_index() == Some(7) && pending.last_index() == Some(8));
+        assert!(out.is_empty() && pending.waiting[0].0 == 7 && pending.last_index() == Some(8));
         pending.release(7, &mut out);
         assert_eq!(names(&mut out), ["Reply(4, Purge(Some(1)))", "Done(3, 4)"]);
         pending.release(8, &mut out);

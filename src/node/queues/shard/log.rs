@@ -222,7 +222,7 @@ impl ShardLog {
 }
 
 /// Removes the first entries as long as their index is at most `index`.
-pub(super) fn take_up_to<T>(entries: &mut VecDeque<(u64, T)>, index: u64) -> impl Iterator<Item = T> {
+pub(crate) fn take_up_to<T>(entries: &mut VecDeque<(u64, T)>, index: u64) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || {
         entries.front().filter(|(at, _)| *at <= index)?;
         entries.pop_front().map(|(_, entry)| entry)

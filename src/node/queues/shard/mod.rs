@@ -56,8 +56,8 @@ use exchange_dedup::ExchangeDedup;
 use history_replay::HistoryReplays;
 use inputs::Reconfiguration;
 pub(crate) use inputs::queue_options;
-pub(crate) use log::RecordSink;
 use log::ShardLog;
+pub(crate) use log::{RecordSink, take_up_to};
 use memory::MemoryAccount;
 use message_ids::MessageIdAccount;
 

@@ -337,9 +337,7 @@ impl RemoteSession {
         // Check for replies first but send them last, so that earlier deliveries arrive before them.
         let replied: Vec<_> = self.shard_requests.extract_if(.., |request| request.is_answered()).collect();
         self.drain_mailbox();
-        while let Some(numbers) = self.progress.take_durable(synced) {
-            self.responses.completed.extend(numbers);
-        }
+        self.responses.completed.extend(self.progress.take_durable(synced));
         for request in replied {
             self.reply(request);
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::node::cluster::queue_requests::SessionId;
 use crate::node::cluster::queue_server::remote_sessions::table::{BatchRanges, SessionRecord};
+use crate::node::queues::shard::take_up_to;
 
 #[derive(Debug, Default)]
 pub(super) struct SessionProgress {
@@ -127,9 +128,8 @@ impl SessionProgress {
         }
     }
 
-    /// Removes and returns the requests of the oldest log entry, if it is synced.
-    pub(super) fn take_durable(&mut self, synced: u64) -> Option<Vec<u64>> {
-        self.logged.front().filter(|(index, _)| *index <= synced)?;
-        self.logged.pop_front().map(|(_, numbers)| numbers)
+    /// Removes and returns the requests whose log entries are synced.
+    pub(super) fn take_durable(&mut self, synced: u64) -> impl Iterator<Item = u64> {
+        take_up_to(&mut self.logged, synced).flatten()
     }
 }
