@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -82,14 +83,34 @@ enum ReadRequest {
     Stop,
 }
 
-/// The threads of the cold store.
-pub(crate) struct ColdThreads {
+/// The senders of requests to the threads. If a thread has ended, it has reported why and the node is stopping, so
+/// errors of sending are ignored.
+#[derive(Clone)]
+struct Channels {
     write: Sender<WriteRequest>,
-    deleted_space: Arc<DeletedSpace>,
     read: Sender<ReadRequest>,
     /// Requests for due messages. They take longer than reading a chunk, for which consumers wait.
     read_due: Sender<ReadRequest>,
-    threads: Vec<std::thread::JoinHandle<()>>,
+    deleted_space: Arc<DeletedSpace>,
+}
+
+impl Channels {
+    fn link(&self, shard: Arc<Mailbox<ShardInput>>) -> ColdLink {
+        let channels = self.clone();
+        ColdLink {
+            shard,
+            channels,
+            batch: ColdBatch::new(),
+            stored: Vec::new(),
+            uncommitted: VecDeque::new(),
+        }
+    }
+}
+
+/// The threads of the cold store.
+pub(crate) struct ColdThreads {
+    channels: Channels,
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl ColdThreads {
@@ -104,47 +125,36 @@ impl ColdThreads {
         let (write, writes) = channel();
         let (read, reads) = channel();
         let (read_due, due_reads) = channel();
-        let writer = Arc::clone(&store);
-        let on_writer_failure = on_failure.clone();
-        let mut threads =
-            vec![std::thread::Builder::new().name("cold-writer".to_owned()).spawn(move || {
-                run_guarded(&on_writer_failure, || run_writer(&writer, &writes, &on_writer_failure));
-            })?];
+        let (writer, mut snapshots) = (Arc::clone(&store), SnapshotThreads::default());
+        let execute = move |write| execute_write(&writer, write, |request| snapshots.start(&writer, request));
+        let mut threads = vec![start_thread("cold-writer", writes, execute, on_failure.clone())?];
         for (name, reads) in [("cold-reader", reads), ("cold-due-reader", due_reads)] {
-            let (store, on_failure) = (Arc::clone(&store), on_failure.clone());
-            threads.push(
-                std::thread::Builder::new()
-                    .name(name.to_owned())
-                    .spawn(move || run_guarded(&on_failure, || run_reader(&store, &reads, &on_failure)))?,
-            );
+            let store = Arc::clone(&store);
+            threads.push(start_thread(
+                name,
+                reads,
+                move |read| execute_read(&store, read),
+                on_failure.clone(),
+            )?);
         }
-        Ok(Self { write, deleted_space: Arc::default(), read, read_due, threads })
+        Ok(Self { channels: Channels { write, read, read_due, deleted_space: Arc::default() }, threads })
     }
 
     /// Returns a link for a shard or, with an unused mailbox, for the metadata task.
     pub(crate) fn link(&self, shard: Arc<Mailbox<ShardInput>>) -> ColdLink {
-        ColdLink {
-            shard,
-            write: self.write.clone(),
-            deleted_space: Arc::clone(&self.deleted_space),
-            read: self.read.clone(),
-            read_due: self.read_due.clone(),
-            batch: ColdBatch::new(),
-            stored: Vec::new(),
-            uncommitted: VecDeque::new(),
-        }
+        self.channels.link(shard)
     }
 
     /// Returns a link for checkpoints.
     pub(crate) fn checkpoints(&self) -> CheckpointLink {
-        CheckpointLink { write: self.write.clone(), deleted_space: Arc::clone(&self.deleted_space) }
+        CheckpointLink { channels: self.channels.clone() }
     }
 
     /// Lets the threads finish pending requests, and waits for them.
     pub(crate) fn stop(self) {
-        let _ = self.write.send(WriteRequest::Stop);
-        let _ = self.read.send(ReadRequest::Stop);
-        let _ = self.read_due.send(ReadRequest::Stop);
+        let _ = self.channels.write.send(WriteRequest::Stop);
+        let _ = self.channels.read.send(ReadRequest::Stop);
+        let _ = self.channels.read_due.send(ReadRequest::Stop);
         for thread in self.threads {
             if thread.join().is_err() {
                 tracing::error!("a thread of the cold store panicked");
@@ -170,8 +180,9 @@ impl SteppedColdThreads {
         let (write, writes) = channel();
         let (read, reads) = channel();
         let (read_due, due_reads) = channel();
+        let channels = Channels { write, read, read_due, deleted_space: Arc::default() };
         (
-            ColdThreads { write, deleted_space: Arc::default(), read, read_due, threads: Vec::new() },
+            ColdThreads { channels, threads: Vec::new() },
             Self { store, writes, reads, due_reads, snapshots: std::cell::RefCell::default() },
         )
     }
@@ -201,35 +212,31 @@ impl SteppedColdThreads {
 
 /// Link for checkpoints.
 pub(crate) struct CheckpointLink {
-    write: Sender<WriteRequest>,
-    deleted_space: Arc<DeletedSpace>,
+    channels: Channels,
 }
 
 impl CheckpointLink {
     /// Returns the size of deleted messages that may still take space on disk, in log and cold store.
     pub(crate) fn deleted_bytes(&self) -> u64 {
-        self.deleted_space.bytes.load(Ordering::Relaxed)
+        self.channels.deleted_space.bytes.load(Ordering::Relaxed)
     }
 
     /// Must be called before the checkpoint that frees their space.
     pub(crate) fn reset_deleted_bytes(&self) {
-        self.deleted_space.bytes.store(0, Ordering::Relaxed);
+        self.channels.deleted_space.bytes.store(0, Ordering::Relaxed);
     }
 
     /// Waits until all earlier writes are durable. Returns false if the store has failed.
     pub(crate) async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
         let (reply, done) = oneshot::channel();
-        self.write.send(WriteRequest::Checkpoint(applied, reply)).is_ok() && done.await.is_ok()
+        self.channels.write.send(WriteRequest::Checkpoint(applied, reply)).is_ok() && done.await.is_ok()
     }
 }
 
 /// A task's link to the cold store. Writes are collected until [`Self::send`].
 pub(crate) struct ColdLink {
     shard: Arc<Mailbox<ShardInput>>,
-    write: Sender<WriteRequest>,
-    deleted_space: Arc<DeletedSpace>,
-    read: Sender<ReadRequest>,
-    read_due: Sender<ReadRequest>,
+    channels: Channels,
     batch: ColdBatch,
     stored: Vec<StoredChunk>,
     /// Writes that must wait until this index is committed.
@@ -239,7 +246,7 @@ pub(crate) struct ColdLink {
 impl ColdLink {
     pub(crate) fn store_chunk(&mut self, queue: QueueId, chunk: ChunkWrite, is_spilled: bool) {
         let first = chunk.first;
-        chunk.parts.iter().for_each(|part| self.deleted_space.part_stored(part.length()));
+        chunk.parts.iter().for_each(|part| self.channels.deleted_space.part_stored(part.length()));
         if put_chunk(&mut self.batch, queue, chunk) {
             self.stored.push(StoredChunk { shard: Arc::clone(&self.shard), queue, first, is_spilled });
         }
@@ -255,11 +262,11 @@ impl ColdLink {
 
     /// Notes that messages of this size were deleted, so that their space is freed soon.
     pub(crate) fn count_deleted(&self, bytes: u64) {
-        self.deleted_space.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.channels.deleted_space.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn delete_chunk(&mut self, queue: QueueId, first: u64) {
-        self.deleted_space.part_deleted();
+        self.channels.deleted_space.part_deleted();
         self.batch.delete_chunk(queue.0, first);
     }
 
@@ -274,16 +281,7 @@ impl ColdLink {
 
     /// Returns a link for another mailbox.
     pub(crate) fn for_mailbox(&self, shard: Arc<Mailbox<ShardInput>>) -> Self {
-        Self {
-            shard,
-            write: self.write.clone(),
-            deleted_space: Arc::clone(&self.deleted_space),
-            read: self.read.clone(),
-            read_due: self.read_due.clone(),
-            batch: ColdBatch::new(),
-            stored: Vec::new(),
-            uncommitted: VecDeque::new(),
-        }
+        self.channels.link(shard)
     }
 
     /// Holds the collected writes back until [`Self::send_committed`] is called with this index. Returns
@@ -297,15 +295,14 @@ impl ColdLink {
     /// Sends the writes that were held back up to this index.
     pub(crate) fn send_committed(&mut self, index: u64) {
         for writes in take_up_to(&mut self.uncommitted, index) {
-            let _ = self.write.send(WriteRequest::Batch(writes));
+            let _ = self.channels.write.send(WriteRequest::Batch(writes));
         }
     }
 
     /// Sends the collected writes.
     pub(crate) fn send(&mut self) {
         if let Some(writes) = self.take_writes() {
-            // If the thread has ended, it has reported why, and the node is stopping.
-            let _ = self.write.send(WriteRequest::Batch(writes));
+            let _ = self.channels.write.send(WriteRequest::Batch(writes));
         }
     }
 
@@ -320,7 +317,7 @@ impl ColdLink {
         &self,
         job: impl FnOnce(&Arc<ColdStore>) -> Result<(), StorageError> + Send + 'static,
     ) {
-        let _ = self.write.send(WriteRequest::Run(Box::new(job)));
+        let _ = self.channels.write.send(WriteRequest::Run(Box::new(job)));
     }
 
     /// Makes all earlier writes durable, then calls `then`. If the store fails, `then` is not called and the
@@ -337,26 +334,27 @@ impl ColdLink {
         on_piece: impl Fn(Piece) + Send + 'static,
     ) -> SnapshotLink {
         let (link, request) = snapshots::SnapshotRequest::new(scope, Box::new(on_piece));
-        let _ = self.write.send(WriteRequest::Snapshot(request));
+        let _ = self.channels.write.send(WriteRequest::Snapshot(request));
         link
     }
 
     /// Returns a link to restore a snapshot of another node. Delete the stored data of its queues first.
     pub(crate) fn restore(&self) -> RestoreLink {
-        RestoreLink::new(self.write.clone())
+        RestoreLink::new(self.channels.write.clone())
     }
 
     pub(crate) fn load_chunk(&self, queue: QueueId, first: u64) {
-        let _ = self.read.send(ReadRequest::Chunk(Arc::clone(&self.shard), queue, first));
+        let _ = self.channels.read.send(ReadRequest::Chunk(Arc::clone(&self.shard), queue, first));
     }
 
     /// Reads a chunk for a requester other than its queue.
     pub(crate) fn read_chunk(&self, queue: QueueId, first: u64, reply: oneshot::Sender<Option<Bytes>>) {
-        let _ = self.read.send(ReadRequest::Browse(queue, first, reply));
+        let _ = self.channels.read.send(ReadRequest::Browse(queue, first, reply));
     }
 
     pub(crate) fn load_due_messages(&self, queue: QueueId, request: DueRequest) {
-        let _ = self.read_due.send(ReadRequest::DueMessages(Arc::clone(&self.shard), queue, request));
+        let _ =
+            self.channels.read_due.send(ReadRequest::DueMessages(Arc::clone(&self.shard), queue, request));
     }
 }
 
@@ -372,22 +370,31 @@ pub(crate) fn put_chunk(batch: &mut ColdBatch, queue: QueueId, chunk: ChunkWrite
     has_data
 }
 
-/// Reports a panic as a failure, so that no task waits for the thread indefinitely.
-fn run_guarded(on_failure: &impl Fn(StorageError), run: impl FnOnce()) {
-    if std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_err() {
-        on_failure(StorageError::Cold { action: "continue", reason: "its thread panicked".to_owned() });
-    }
-}
-
-fn run_writer(store: &Arc<ColdStore>, writes: &Receiver<WriteRequest>, on_failure: &impl Fn(StorageError)) {
-    let mut snapshots = SnapshotThreads::default();
-    while let Ok(write) = writes.recv() {
-        match execute_write(store, write, |request| snapshots.start(store, request)) {
-            Ok(true) => {}
-            Ok(false) => return,
-            Err(error) => return on_failure(error),
+/// Starts a thread that executes requests until `execute` returns false or fails. A panic is reported as a failure too,
+/// so that no task waits for the thread indefinitely.
+fn start_thread<T: Send + 'static>(
+    name: &str,
+    requests: Receiver<T>,
+    mut execute: impl FnMut(T) -> Result<bool, StorageError> + Send + 'static,
+    on_failure: impl Fn(StorageError) + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let run = || -> Result<(), StorageError> {
+            for request in &requests {
+                if !execute(request)? {
+                    break;
+                }
+            }
+            Ok(())
+        };
+        let panicked =
+            |_| Err(StorageError::Cold { action: "continue", reason: "its thread panicked".to_owned() });
+        if let Err(error) =
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(panicked)
+        {
+            on_failure(error);
         }
-    }
+    })
 }
 
 /// Returns false when the thread must end.
@@ -424,16 +431,6 @@ fn checkpoint(store: &ColdStore, applied: &[(u16, u64)]) -> Result<(), StorageEr
     store.write(batch)?;
     store.flush()?;
     store.compact_deleted()
-}
-
-fn run_reader(store: &ColdStore, reads: &Receiver<ReadRequest>, on_failure: &impl Fn(StorageError)) {
-    while let Ok(read) = reads.recv() {
-        match execute_read(store, read) {
-            Ok(true) => {}
-            Ok(false) => return,
-            Err(error) => return on_failure(error),
-        }
-    }
 }
 
 /// Returns false when the thread must end.
