@@ -10,6 +10,7 @@ use super::cold::CheckpointLink;
 use crate::broker::ids::METADATA_GROUP;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
+use crate::node::mailbox::Mailbox;
 use crate::node::resources::resource_alarm::Resource;
 use crate::node::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
 use crate::replication::shard_of;
@@ -34,7 +35,7 @@ pub(crate) async fn run(
     former_shards: Vec<(u16, u64)>,
     is_damaged: bool,
 ) {
-    if is_damaged && !checkpoint(&shared, &log, &cold, &former_shards).await {
+    if is_damaged && checkpoint(&shared, &log, &cold, &former_shards).await.is_none() {
         return;
     }
     let (mut schedule, mut checks_since_flush) = (Schedule::default(), 0);
@@ -51,7 +52,7 @@ pub(crate) async fn run(
         let live_bytes = log.live_bytes();
         if schedule.is_due(live_bytes, shared.config.storage.log_bytes_max, cold.deleted_bytes()) {
             cold.reset_deleted_bytes();
-            if !checkpoint(&shared, &log, &cold, &former_shards).await {
+            if checkpoint(&shared, &log, &cold, &former_shards).await.is_none() {
                 return;
             }
             schedule.checkpoint_done(log.live_bytes(), shared.config.storage.segment_bytes);
@@ -85,56 +86,46 @@ impl Schedule {
     }
 }
 
-/// Runs a checkpoint. Returns false if the node is stopping or the cold store has failed.
-pub(crate) async fn checkpoint(
+/// Runs a checkpoint. Returns `None` if the node is stopping or the cold store has failed.
+async fn checkpoint(
     shared: &Shared,
     log: &LogHandle,
     cold: &CheckpointLink,
     former_shards: &[(u16, u64)],
-) -> bool {
+) -> Option<()> {
     let mut applied = former_shards.to_vec();
-    let (reply, answer) = oneshot::channel();
-    shared.metadata.push(MetadataInput::Checkpoint(reply));
-    let Ok(index) = answer.await else { return false };
-    applied.push((METADATA_SHARD, index));
+    applied.push((METADATA_SHARD, request_index(&shared.metadata, MetadataInput::Checkpoint).await?));
     // Before the shards: everything the transactions task has sent them is then included in their checkpoint.
-    let (reply, answer) = oneshot::channel();
-    shared.transactions.push(TransactionInput::Checkpoint(reply));
-    let Ok(index) = answer.await else { return false };
+    let index = request_index(&shared.transactions, TransactionInput::Checkpoint).await?;
     applied.push((TRANSACTIONS_SHARD, index));
     for (number, shard) in (1u16..).zip(shared.local_shards()) {
-        let (reply, answer) = oneshot::channel();
-        shard.push(ShardInput::Checkpoint(reply));
-        let Ok(index) = answer.await else { return false };
-        applied.push((number, index));
+        applied.push((number, request_index(shard, ShardInput::Checkpoint).await?));
     }
     let groups = shared.cluster.as_ref().map_or(&[][..], |cluster| &cluster.groups);
     for group in groups {
-        let (reply, answer) = oneshot::channel();
-        group.push(GroupInput::Checkpoint(reply));
         // The group reports the index it needs after the flush, below.
-        if answer.await.is_err() {
-            return false;
-        }
+        request_index(group, GroupInput::Checkpoint).await?;
     }
     if !cold.flush(applied.clone()).await {
-        return false;
+        return None;
     }
     for (number, group) in (1..).zip(groups) {
-        let (reply, answer) = oneshot::channel();
-        group.push(GroupInput::Flushed(reply));
-        let Ok(index) = answer.await else { return false };
-        applied.push((shard_of(number), index));
+        applied.push((shard_of(number), request_index(group, GroupInput::Flushed).await?));
     }
     if shared.cluster.is_some() {
-        let (reply, answer) = oneshot::channel();
-        shared.metadata.push(MetadataInput::Flushed(reply));
-        let Ok(index) = answer.await else { return false };
-        applied.push((shard_of(METADATA_GROUP), index));
+        applied
+            .push((shard_of(METADATA_GROUP), request_index(&shared.metadata, MetadataInput::Flushed).await?));
     }
     let synced: Vec<_> = applied.into_iter().map(|(shard, index)| LogPosition { shard, index }).collect();
     let log = log.clone();
-    tokio::task::spawn_blocking(move || log.release(&synced)).await.is_ok()
+    tokio::task::spawn_blocking(move || log.release(&synced)).await.ok().map(drop)
+}
+
+/// Waits for the log index with which a task answers. Returns `None` if the task has ended.
+async fn request_index<T>(task: &Mailbox<T>, request: fn(oneshot::Sender<u64>) -> T) -> Option<u64> {
+    let (reply, index) = oneshot::channel();
+    task.push(request(reply));
+    index.await.ok()
 }
 
 #[cfg(test)]

@@ -50,8 +50,6 @@ impl DeletedSpace {
 pub(crate) enum WriteRequest {
     /// Writes a batch, then reports which chunks are stored.
     Batch(Writes),
-    /// Makes all earlier writes durable and records the applied log indexes.
-    Checkpoint(Vec<(u16, u64)>, oneshot::Sender<()>),
     /// Runs a function after all earlier writes.
     Run(WriterJob),
     /// Takes a snapshot after all earlier writes.
@@ -226,10 +224,12 @@ impl CheckpointLink {
         self.channels.deleted_space.bytes.store(0, Ordering::Relaxed);
     }
 
-    /// Waits until all earlier writes are durable. Returns false if the store has failed.
+    /// Records the applied log indexes, and waits until all writes are durable. Returns false if the store has failed.
     pub(crate) async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
         let (reply, done) = oneshot::channel();
-        self.channels.write.send(WriteRequest::Checkpoint(applied, reply)).is_ok() && done.await.is_ok()
+        // The requester may be gone.
+        let job: WriterJob = Box::new(move |store| checkpoint(store, &applied).map(|()| _ = reply.send(())));
+        self.channels.write.send(WriteRequest::Run(job)).is_ok() && done.await.is_ok()
     }
 }
 
@@ -405,11 +405,6 @@ fn execute_write(
 ) -> Result<bool, StorageError> {
     match write {
         WriteRequest::Batch(writes) => store.write(writes.batch).map(|()| notify_stored(writes.stored))?,
-        WriteRequest::Checkpoint(applied, reply) => {
-            checkpoint(store, &applied)?;
-            // The requester may be gone.
-            let _ = reply.send(());
-        }
         WriteRequest::Run(job) => job(store)?,
         WriteRequest::Snapshot(request) => start_snapshot(request),
         WriteRequest::Stop => return Ok(false),
