@@ -10,7 +10,6 @@ use super::consumer_recovery::ConsumerRecovery;
 use super::disconnected_nodes::DisconnectedNodes;
 use super::entry;
 use super::pending_responses::PendingResponses;
-use super::replica::HandedOverReplica;
 use super::row::GroupRow;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
@@ -20,9 +19,8 @@ use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteS
 use crate::node::inputs::{QueueStatsRequest, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest, ReplyTo};
-use crate::node::queues::shard::{RecordSink, Shard, ShardStart, record, take_up_to};
-use crate::node::shared::Shared;
-use crate::replication::{Group, shard_of};
+use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
+use crate::replication::Group;
 
 /// State of one leadership.
 pub(super) struct Leader {
@@ -62,23 +60,13 @@ struct Checkpoint {
 impl Leader {
     /// Takes over the queues of a replica.
     pub(super) fn new(
-        shared: Arc<Shared>,
         group: GroupId,
         term: u64,
-        replica: HandedOverReplica,
+        row: GroupRow,
+        start: ShardStart,
         recovery: ConsumerRecovery,
     ) -> Self {
-        let HandedOverReplica { row, mailbox, cold, queues, spilling_chunks } = replica;
-        let start = ShardStart {
-            shared,
-            mailbox: Arc::clone(&mailbox),
-            log_shard: shard_of(group),
-            record_sink: RecordSink::Group(Vec::new()),
-            cold,
-            index: 0,
-            spilling: spilling_chunks,
-            queues,
-        };
+        let mailbox = Arc::clone(&start.mailbox);
         let mut shard = Shard::new(start);
         // The next leader must not rely on what the previous one has recorded at its end.
         let delivers_from = shard.log().append(record::STARTED, Vec::new(), Bytes::new());

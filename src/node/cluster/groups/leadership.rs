@@ -41,39 +41,29 @@ impl GroupTask {
     }
 
     fn become_leader(&mut self, term: u64) {
-        let Stage::Replica(replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
-        let handed_over = replica.hand_over(&self.queues, self.now_ms);
+        let Stage::Replica(mut replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
+        let (group, row) = (self.raft.number(), std::mem::take(&mut replica.row));
         #[cfg(test)]
-        let handed_over = self.with_faults(handed_over);
+        let row =
+            if self.faults.forgets_sessions { GroupRow { table: Default::default(), ..row } } else { row };
+        let start = replica.hand_over(Arc::clone(&self.shared), group, &self.queues, self.now_ms);
         let others: Vec<_> = self.connected_nodes().collect();
         let recovery = ConsumerRecovery::new(
             others.iter().copied().chain([self.cluster.own_node()]).collect(),
             self.now_ms,
         );
-        let leader = Leader::new(Arc::clone(&self.shared), self.raft.number(), term, handed_over, recovery);
+        let leader = Leader::new(group, term, row, start, recovery);
         #[cfg(test)]
         let leader = leader.with_faults(self.faults);
         self.stage = Stage::Leader(Box::new(leader));
         self.checkpoints.restart();
-        tracing::info!(group = self.raft.number(), term, queues = self.queues.len(), "became leader");
+        tracing::info!(group, term, queues = self.queues.len(), "became leader");
         self.announce_leader(Some(self.cluster.own_node()), term);
         others.into_iter().for_each(|node| self.announce_leadership_to(node));
     }
 
     fn connected_nodes(&self) -> impl Iterator<Item = NodeId> {
         (1..NODES_MAX).filter(|node| *node != self.cluster.own_node() && self.cluster.peers.is_up(*node))
-    }
-
-    #[cfg(test)]
-    fn with_faults(
-        &self,
-        mut handed_over: super::replica::HandedOverReplica,
-    ) -> super::replica::HandedOverReplica {
-        if self.faults.forgets_sessions {
-            handed_over.row.table =
-                crate::node::cluster::queue_server::remote_sessions::SessionTable::default();
-        }
-        handed_over
     }
 
     /// Ends the leadership. Uncommitted changes may be lost, so the replica is loaded again from the

@@ -5,16 +5,17 @@ use std::sync::Arc;
 
 use super::entry;
 use super::row::GroupRow;
-use crate::broker::ids::QueueId;
+use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::queue::{MemoryPressure, Queue};
 use crate::broker::topology::QueueEntry;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::replay::{ReplayQueues, batches_in, replay};
-use crate::node::queues::shard::{queue_options, record};
+use crate::node::queues::shard::{RecordSink, ShardStart, queue_options, record};
 use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
-use crate::replication::CommittedEntry;
+use crate::node::shared::Shared;
+use crate::replication::{CommittedEntry, shard_of};
 use crate::storage::StorageError;
 
 /// Delay before another attempt to free memory.
@@ -58,15 +59,6 @@ struct ReplicaQueue {
 struct Checkpoint {
     row: GroupRow,
     remaining: Vec<QueueId>,
-}
-
-/// State that a replica hands over when its node becomes leader.
-pub(super) struct HandedOverReplica {
-    pub(super) row: GroupRow,
-    pub(super) mailbox: Arc<Mailbox<ShardInput>>,
-    pub(super) cold: ColdLink,
-    pub(super) queues: Vec<(Arc<QueueEntry>, Queue)>,
-    pub(super) spilling_chunks: usize,
 }
 
 impl Replica {
@@ -263,8 +255,14 @@ impl Replica {
         self.cold.delete_queue(id);
     }
 
-    /// Converts the replica to the state that a leader starts with.
-    pub(super) fn hand_over(mut self, declared: &QueueEntries, now_ms: u64) -> HandedOverReplica {
+    /// Converts the replica to the state that the shard of a leader starts with.
+    pub(super) fn hand_over(
+        mut self,
+        shared: Arc<Shared>,
+        group: GroupId,
+        declared: &QueueEntries,
+        now_ms: u64,
+    ) -> ShardStart {
         let CleanStop { is_valid, delivered_below } = std::mem::take(&mut self.clean_stop);
         let queue_of = |(id, entry): (&QueueId, &Arc<QueueEntry>)| {
             let queue = self.queues.remove(id).map(|slot| slot.queue);
@@ -279,9 +277,11 @@ impl Replica {
             (Arc::clone(entry), queue)
         };
         let queues = declared.iter().map(queue_of).collect();
-        let Self { row, mailbox, mut cold, memory, .. } = self;
+        let Self { mailbox, mut cold, memory, .. } = self;
         cold.send();
-        HandedOverReplica { row, mailbox, cold, queues, spilling_chunks: memory.spilling_chunks() }
+        let (log_shard, record_sink) = (shard_of(group), RecordSink::Group(Vec::new()));
+        let spilling = memory.spilling_chunks();
+        ShardStart { shared, mailbox, log_shard, record_sink, cold, index: 0, spilling, queues }
     }
 
     /// Returns digests of all queues. `read` loads chunks that are only in the cold store.
