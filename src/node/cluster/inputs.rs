@@ -13,7 +13,7 @@ use crate::node::cluster::groups::LoadedReplica;
 use crate::node::cluster::groups::snapshot_transfer::SnapshotEvent;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::GroupMember;
-use crate::node::inputs::{QueueStatsRequest, ShardInput};
+use crate::node::inputs::ShardInput;
 use crate::replication::MembersChange;
 
 /// Inputs of a group's task (`tasks/group`).
@@ -55,8 +55,6 @@ pub(crate) enum GroupControl {
     /// Changes the members. Replies at once whether this node leads the group and has started the change.
     SetMembers(MembersChange, oneshot::Sender<bool>),
     Status(oneshot::Sender<GroupStatus>),
-    /// Requests queue statistics; only the leader replies.
-    Statistics(Box<QueueStatsRequest>),
     /// Makes this node the only member, because the others were lost for good. Replies whether it has the
     /// group's data. Otherwise the group continues without data, except for the metadata group.
     ContinueAlone(oneshot::Sender<bool>),

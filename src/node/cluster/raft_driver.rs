@@ -166,7 +166,7 @@ impl RaftDriver {
             }
             GroupControl::DiskStalled(stalls) => group.set_disk_stalled(stalls),
             // Answered by the caller, which has more information.
-            GroupControl::Status(_) | GroupControl::Statistics(_) => {}
+            GroupControl::Status(_) => {}
         }
     }
 

@@ -171,7 +171,7 @@ fn send(shared: &Shared, owner: QueueOwner, request: QueueStatsRequest) {
         }
         QueueOwner::Group(group) => {
             if let Some(mailbox) = shared.cluster.as_ref().and_then(|cluster| cluster.group(group)) {
-                mailbox.push(GroupInput::Control(GroupControl::Statistics(Box::new(request))));
+                mailbox.push(GroupInput::Inspect(Box::new(ShardInput::Statistics(Box::new(request)))));
             }
         }
     }

@@ -16,7 +16,7 @@ impl GroupTask {
                 Stage::Leader(leader) => {
                     self.forwarded_metadata_index =
                         self.forwarded_metadata_index.max(requests.metadata_index);
-                    leader.receive(requests);
+                    leader.sessions.receive(requests);
                 }
                 Stage::AwaitsMetadata(_) | Stage::Loading | Stage::Replica(_) => {
                     self.responses.push(not_leader(&requests));
@@ -88,11 +88,6 @@ impl GroupTask {
     fn handle_control(&mut self, control: GroupControl) {
         match control {
             GroupControl::Status(reply) => drop(reply.send(self.status())),
-            GroupControl::Statistics(request) => {
-                if let Stage::Leader(leader) = &mut self.stage {
-                    leader.send_statistics(request, self.now_ms);
-                }
-            }
             GroupControl::ContinueAlone(reply) => {
                 let has_data = self.raft.group.continue_alone().is_ok();
                 if !has_data {

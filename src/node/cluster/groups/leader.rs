@@ -14,9 +14,9 @@ use super::row::GroupRow;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
-use crate::node::cluster::queue_requests::{QueueHome, RequestBatch};
+use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
-use crate::node::inputs::{QueueStatsRequest, ShardInput};
+use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest, ReplyTo};
 use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
@@ -94,10 +94,6 @@ impl Leader {
     pub(super) fn with_faults(mut self, faults: super::InjectedFaults) -> Self {
         self.pending_responses.responds_early = faults.responds_early;
         self
-    }
-
-    pub(super) fn receive(&mut self, requests: RequestBatch) {
-        self.sessions.receive(requests);
     }
 
     /// Handles the commit of entries up to this index.
@@ -269,7 +265,7 @@ impl Leader {
         );
     }
 
-    /// Handles an operator's request to browse, claim or settle messages.
+    /// Handles an operator's request for statistics, or to browse, claim or settle messages.
     pub(super) fn inspect(&mut self, input: ShardInput, now_ms: u64) {
         match input {
             ShardInput::Browse(id, request, reply) => {
@@ -299,11 +295,6 @@ impl Leader {
             let send = move || drop(reply.send(answer));
             self.pending_operator_replies.push_back((self.shard.log().last_index(), Box::new(send)));
         }
-    }
-
-    /// Answers a statistics request.
-    pub(super) fn send_statistics(&mut self, request: Box<QueueStatsRequest>, now_ms: u64) {
-        self.shard.handle(ShardInput::Statistics(request), now_ms);
     }
 
     /// Prepares the transfer of the leadership: records which messages were never delivered, so that the next
