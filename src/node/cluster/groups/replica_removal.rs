@@ -37,31 +37,16 @@ impl GroupTask {
         }
         tracing::info!(group = self.raft.number(), "removed from the group: deleting the local replica");
         self.removal = Some(RemovalState::AwaitsStore);
-        self.drop_queues();
-        self.snapshots.transfers.accept(&self.raft, None);
-        self.cold.batch().put_group(self.raft.number(), RESTORING_ROW, &[1]);
-        self.report_when_durable(SnapshotEvent::Removal(RemovalStep::MarkerStored));
-    }
-
-    /// Drops the queues in memory.
-    pub(super) fn drop_queues(&mut self) {
-        if matches!(self.stage, Stage::Leader(_)) {
-            self.step_down();
-        }
-        self.load_attempt += 1;
-        self.stage = Stage::AwaitsMetadata(0);
-        self.checkpoints.restart();
+        self.give_up_replica(None, SnapshotEvent::Removal(RemovalStep::MarkerStored));
     }
 
     pub(super) fn removal_step_done(&mut self, step: RemovalStep) {
         match step {
             RemovalStep::MarkerStored => {
-                self.queues.keys().for_each(|id| self.cold.delete_queue(*id));
                 // The log of a new group begins after entry 1.
                 let row = GroupRow { applied: u64::from(self.recreates_group), ..GroupRow::default() };
                 self.cold.batch().put_group(self.raft.number(), STATE_ROW, &row.encode());
-                self.cold.send();
-                self.delete_undeclared_queues();
+                self.delete_stored_queues();
                 self.report_when_durable(SnapshotEvent::Removal(RemovalStep::StoreCleared));
             }
             RemovalStep::StoreCleared => {

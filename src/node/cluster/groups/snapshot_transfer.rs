@@ -14,7 +14,9 @@ use super::{GroupTask, Stage};
 use crate::broker::ids::NodeId;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::SnapshotPiece;
-use crate::node::cluster::snapshot_transfer::{Received, SnapshotSource, SnapshotTransfers};
+use crate::node::cluster::snapshot_transfer::{
+    IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
+};
 use crate::node::cluster::snapshots::{Piece, RestoreLink};
 use crate::replication::Work;
 use crate::storage::{ColdBatch, SnapshotScope};
@@ -121,11 +123,8 @@ impl GroupTask {
                     index = new.meta.index,
                     "receiving snapshot"
                 );
-                let id = new.id;
-                self.drop_queues();
-                self.snapshots.transfers.accept(&self.raft, Some(new));
-                self.cold.batch().put_group(self.raft.number(), RESTORING_ROW, &[1]);
-                self.report_when_durable(SnapshotEvent::MarkerStored(id));
+                let event = SnapshotEvent::MarkerStored(new.id);
+                self.give_up_replica(Some(new), event);
             }
             Some(Received::Rows(incoming, rows)) => {
                 let (id, Some(link)) = (incoming.id, &incoming.data) else { return };
@@ -182,16 +181,32 @@ impl GroupTask {
         }
     }
 
+    /// Drops the queues in memory, and marks the stored replica as incomplete. `snapshot` will replace it. `event`
+    /// follows when the marker is durable.
+    pub(super) fn give_up_replica(
+        &mut self,
+        snapshot: Option<IncomingSnapshot<Option<RestoreLink>>>,
+        event: SnapshotEvent,
+    ) {
+        if matches!(self.stage, Stage::Leader(_)) {
+            self.step_down();
+        }
+        self.load_attempt += 1;
+        self.stage = Stage::AwaitsMetadata(0);
+        self.checkpoints.restart();
+        self.snapshots.transfers.accept(&self.raft, snapshot);
+        self.cold.batch().put_group(self.raft.number(), RESTORING_ROW, &[1]);
+        self.report_when_durable(event);
+    }
+
     /// Deletes the old replica. The marker is durable, so a restart would know that the replica is
     /// incomplete.
     fn clear_replica(&mut self, id: u64) {
         if self.snapshots.transfers.incoming(id).is_none() {
             return;
         }
-        self.queues.keys().for_each(|id| self.cold.delete_queue(*id));
         self.cold.batch().delete_group(self.raft.number(), STATE_ROW);
-        self.cold.send();
-        self.delete_undeclared_queues();
+        self.delete_stored_queues();
         // The flush deletes the files of large messages, whose space the snapshot needs.
         self.cold.flush(|| ());
         let link = self.cold.restore();
@@ -200,9 +215,11 @@ impl GroupTask {
         incoming.acknowledge(&self.raft, 0);
     }
 
-    /// Deletes queues left by an interrupted snapshot whose declarations have not reached this node. They are
-    /// recognized by their IDs. Declared queues are deleted through their declarations.
-    pub(super) fn delete_undeclared_queues(&self) {
+    /// Deletes the group's queues from the cold store, and sends the collected writes. An interrupted snapshot may
+    /// have left queues whose declarations have not reached this node. They are recognized by their IDs.
+    pub(super) fn delete_stored_queues(&mut self) {
+        self.queues.keys().for_each(|id| self.cold.delete_queue(*id));
+        self.cold.send();
         let (group, groups) = (u64::from(self.raft.number()), u64::from(self.cluster.layout.groups));
         let mut number = self.shared.topology().next_queue_id().0;
         self.cold.run_after_writes(move |store| {
