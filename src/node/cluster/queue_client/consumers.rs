@@ -18,7 +18,7 @@ pub(super) struct AttachedConsumer {
     pub(super) queue: QueueId,
     /// The values that the server knows.
     spec: ConsumerSpec,
-    pub(super) client: Arc<ClientLink>,
+    client: Arc<ClientLink>,
     /// Prefetch limit of the consumer itself.
     own_prefetch: u16,
     /// Bytes that were not written to the client's socket yet.
@@ -46,6 +46,11 @@ pub(super) enum ConsumerState {
 impl AttachedConsumer {
     pub(super) fn needs_ack(&self) -> bool {
         !self.spec.no_ack
+    }
+
+    /// Notifies the client that the server has ended its consumer.
+    pub(super) fn report_cancelled(self) {
+        self.client.mailbox.push(ClientInput::ConsumerCancelled(self.spec.id));
     }
 
     /// Sends a delivery to the client, or withholds it.
@@ -200,18 +205,18 @@ impl AttachedConsumers {
         self.by_arrival.get_mut(self.by_id.get(&id)?)
     }
 
+    fn get(&self, id: ConsumerId) -> Option<&AttachedConsumer> {
+        self.by_arrival.get(self.by_id.get(&id)?)
+    }
+
     /// Returns whether the consumer exists and is not confirmed yet.
     pub(super) fn is_requested(&self, id: ConsumerId) -> bool {
-        let attached = self.by_id.get(&id).and_then(|arrival| self.by_arrival.get(arrival));
-        attached.is_some_and(|attached| attached.state == ConsumerState::Requested)
+        self.get(id).is_some_and(|attached| attached.state == ConsumerState::Requested)
     }
 
     /// Whether the client knows that its consumer has started.
     pub(super) fn is_confirmed(&self, id: ConsumerId) -> bool {
-        self.by_id
-            .get(&id)
-            .and_then(|arrival| self.by_arrival.get(arrival))
-            .is_some_and(|attached| attached.is_confirmed)
+        self.get(id).is_some_and(|attached| attached.is_confirmed)
     }
 
     pub(super) fn remove(&mut self, id: ConsumerId) -> Option<AttachedConsumer> {
@@ -241,14 +246,13 @@ impl AttachedConsumers {
     }
 
     /// Returns the confirmed consumers, which must be restored on a new server, oldest first.
-    pub(super) fn active(&self) -> impl Iterator<Item = (ConsumerId, &AttachedConsumer)> {
-        let taken = self.by_arrival.values().filter(|attached| attached.state == ConsumerState::Active);
-        taken.map(|attached| (attached.spec.id, attached))
+    pub(super) fn active(&self) -> impl Iterator<Item = &AttachedConsumer> {
+        self.by_arrival.values().filter(|attached| attached.state == ConsumerState::Active)
     }
 
     /// Removes and returns all consumers.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = (ConsumerId, AttachedConsumer)> + use<> {
+    pub(super) fn take(&mut self) -> impl Iterator<Item = AttachedConsumer> + use<> {
         self.by_id.clear();
-        std::mem::take(&mut self.by_arrival).into_values().map(|attached| (attached.spec.id, attached))
+        std::mem::take(&mut self.by_arrival).into_values()
     }
 }

@@ -83,7 +83,7 @@ impl PendingRequest {
     }
 
     fn dead_letter_bytes(&self) -> usize {
-        if self.has_dead_letters() { self.bytes } else { 0 }
+        if self.request.has_dead_letters() { self.bytes } else { 0 }
     }
 
     fn is_same_commit(&self, other: &Self) -> bool {
@@ -94,12 +94,7 @@ impl PendingRequest {
     }
 
     pub(super) fn has_publishes(&self) -> bool {
-        self.request.batch().is_some() && !self.has_dead_letters()
-    }
-
-    /// Returns whether the request publishes dead letters. Their source queue waits for the result.
-    pub(super) fn has_dead_letters(&self) -> bool {
-        self.request.has_dead_letters()
+        self.request.batch().is_some() && !self.request.has_dead_letters()
     }
 }
 
@@ -182,7 +177,9 @@ impl InFlight {
         let pending = self.requests.remove(&number)?;
         self.bytes -= pending.bytes;
         self.dead_letter_bytes -= pending.dead_letter_bytes();
-        self.skip_completed();
+        // Skip completed requests at the start, sent or not. Every batch tells the server the number below which all
+        // are complete.
+        self.next_unsent = self.next_unsent.max(self.completed_below());
         Some(pending)
     }
 
@@ -195,11 +192,7 @@ impl InFlight {
     pub(super) fn take_if(&mut self, fits: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
         let fitting = self.requests.iter().filter(|(_, pending)| fits(pending));
         let numbers: Vec<_> = fitting.map(|(number, _)| *number).collect();
-        let removed: Vec<_> = numbers.iter().filter_map(|number| self.requests.remove(number)).collect();
-        self.bytes -= removed.iter().map(|pending| pending.bytes).sum::<usize>();
-        self.dead_letter_bytes -= removed.iter().map(PendingRequest::dead_letter_bytes).sum::<usize>();
-        self.skip_completed();
-        removed
+        numbers.into_iter().filter_map(|number| self.take(number)).collect()
     }
 
     /// Marks the dead letters that were sent, before they are sent again. The server may have forgotten the session,
@@ -233,10 +226,6 @@ impl InFlight {
         removed
     }
 
-    pub(super) fn any(&self, fits: impl Fn(&PendingRequest) -> bool) -> bool {
-        self.all().any(fits)
-    }
-
     pub(super) fn all(&self) -> impl Iterator<Item = &PendingRequest> {
         self.requests.values()
     }
@@ -267,11 +256,5 @@ impl InFlight {
         }
         self.next_unsent += requests.len() as u64;
         (first, requests)
-    }
-
-    /// Skips completed requests at the start, sent or not. Every batch tells the server the number below
-    /// which all are complete.
-    fn skip_completed(&mut self) {
-        self.next_unsent = self.next_unsent.max(self.completed_below());
     }
 }

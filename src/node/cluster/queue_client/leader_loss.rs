@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::QueueClient;
-use super::consumers::ConsumerState;
+use super::consumers::{AttachedConsumer, ConsumerState};
 use super::in_flight::{InFlight, PendingRequest};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::Home;
@@ -76,7 +76,7 @@ impl LeaderLoss {
     /// Blocks publishers after the timeout. Without publishers there is no reason for an alarm.
     fn raise_alarm_if_due(&mut self, shared: &Shared, in_flight: &InFlight) {
         let is_due = self.is_publish_timed_out && self.minority == Minority::Block && !self.has_alarm;
-        if !is_due || !in_flight.any(PendingRequest::has_publishes) {
+        if !is_due || !in_flight.all().any(PendingRequest::has_publishes) {
             return;
         }
         self.has_alarm = true;
@@ -116,23 +116,16 @@ impl QueueClient {
             return self.node_lost();
         }
         // Clients that disconnect do not wait for a new leader.
-        let is_consumer_end = |pending: &PendingRequest| {
+        self.fail_all(|pending| {
             matches!(pending.request, QueueRequest::Suspend(_) | QueueRequest::Cancel(_))
-        };
-        for pending in self.in_flight.take_if(is_consumer_end) {
-            self.fail(pending);
-        }
+        });
     }
 
     /// Handles the loss of a home node together with its session state. Dead letters are kept, because their
     /// source queues wait for the result.
     fn node_lost(&mut self) {
-        for (id, attached) in self.consumers.take() {
-            attached.client.mailbox.push(ClientInput::ConsumerCancelled(id));
-        }
-        for pending in self.in_flight.take_if(|pending| !pending.has_dead_letters()) {
-            self.fail(pending);
-        }
+        self.consumers.take().for_each(AttachedConsumer::report_cancelled);
+        self.fail_all(|pending| !pending.request.has_dead_letters());
         self.renew_session();
     }
 
@@ -153,7 +146,7 @@ impl QueueClient {
         let topology = self.shared.topology();
         let is_lost = |pending: &PendingRequest| {
             let queue = topology.queue_by_id(pending.queue);
-            pending.has_dead_letters() && queue.is_none_or(|queue| queue.home != Home::Node(node))
+            pending.request.has_dead_letters() && queue.is_none_or(|queue| queue.home != Home::Node(node))
         };
         let lost = self.in_flight.take_if(is_lost);
         drop(topology);
@@ -163,16 +156,11 @@ impl QueueClient {
     /// Takes the measures that are due.
     pub(super) fn check_leader_timeout(&mut self) {
         while self.leader_loss.timeout_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) {
-            if !std::mem::replace(&mut self.leader_loss.is_publish_timed_out, true) {
-                if self.leader_loss.rejects_publishes() {
-                    self.in_flight
-                        .take_if(can_be_rejected)
-                        .into_iter()
-                        .for_each(|pending| self.fail(pending));
-                }
-            } else {
+            if std::mem::replace(&mut self.leader_loss.is_publish_timed_out, true) {
                 self.leader_loss.is_reply_timed_out = true;
                 self.fail_reply_requests();
+            } else if self.leader_loss.rejects_publishes() {
+                self.fail_all(can_be_rejected);
             }
         }
         self.leader_loss.raise_alarm_if_due(&self.shared, &self.in_flight);
@@ -183,11 +171,9 @@ impl QueueClient {
     /// returned.
     fn fail_reply_requests(&mut self) {
         let is_connected = self.discovery.has_leader();
-        for pending in self.in_flight.take_if(|pending| {
+        self.fail_all(|pending| {
             expects_reply(pending) && !(is_connected && pending.request.affects_deliveries())
-        }) {
-            self.fail(pending);
-        }
+        });
         for pending in self.in_flight.all_mut().filter(|pending| pending.request.affects_deliveries()) {
             let mut response = QueueResponse::Unavailable;
             if let QueueRequest::Suspend(consumer) | QueueRequest::Cancel(consumer) = pending.request {
@@ -203,7 +189,7 @@ impl QueueClient {
     /// Returns whether a request must fail at once.
     pub(super) fn rejects(&self, pending: &PendingRequest) -> bool {
         match self.home {
-            QueueHome::Node(_) => !self.discovery.is_connected() && !pending.has_dead_letters(),
+            QueueHome::Node(_) => !self.discovery.is_connected() && !pending.request.has_dead_letters(),
             QueueHome::Group(_) => {
                 self.leader_loss.is_reply_timed_out && expects_reply(pending)
                     || self.leader_loss.rejects_publishes() && can_be_rejected(pending)
@@ -216,6 +202,11 @@ impl QueueClient {
             QueueHome::Node(_) => !self.discovery.is_connected(),
             QueueHome::Group(_) => self.leader_loss.rejects_publishes(),
         }
+    }
+
+    /// Ends the incomplete requests that match, in order.
+    pub(super) fn fail_all(&mut self, fits: impl Fn(&PendingRequest) -> bool) {
+        self.in_flight.take_if(fits).into_iter().for_each(|pending| self.fail(pending));
     }
 
     /// Ends a request that cannot reach its queue.

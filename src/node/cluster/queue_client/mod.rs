@@ -71,7 +71,7 @@ pub(crate) struct QueueClient {
     /// them from here.
     unacked: UnackedDeliveries,
     server_accepts_messages: bool,
-    /// All nodes know [`super::queue_requests::PublishSource::Connection`].
+    /// All nodes know [`crate::node::queues::requests::PublishSource::Connection`].
     names_publishers: bool,
     bytes_max: usize,
     now_us: u64,
@@ -124,7 +124,7 @@ impl QueueClient {
     pub(crate) fn is_settled(&self, queue: QueueId, seq: u64) -> bool {
         let covers = |(first, length): &(u64, u64)| (*first..first + length).contains(&seq);
         self.requests.is_empty()
-            && !self.in_flight.any(|pending| {
+            && !self.in_flight.all().any(|pending| {
                 let QueueRequest::Settle { ranges, .. } = &pending.request else { return false };
                 pending.queue == queue && ranges.iter().any(covers)
             })
@@ -255,7 +255,7 @@ impl QueueClient {
         }
         self.consumers.clear_withheld(&mut self.unacked);
         let repeated = self.in_flight.rewind();
-        for (_, attached) in self.consumers.active() {
+        for attached in self.consumers.active() {
             let operation = attached.to_request(true);
             self.in_flight.push(PendingRequest::new(attached.queue, operation, ReplyTo::None));
         }

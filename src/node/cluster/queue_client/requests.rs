@@ -163,8 +163,7 @@ impl QueueClient {
         if self.discovery.has_leader() {
             return self.in_flight.push(pending);
         }
-        let is_consume = |pending: &PendingRequest| pending.request.started_consumer() == Some(consumer);
-        self.in_flight.take_if(is_consume).into_iter().for_each(|pending| self.fail(pending));
+        self.fail_all(|pending| pending.request.started_consumer() == Some(consumer));
         self.fail(pending);
     }
 

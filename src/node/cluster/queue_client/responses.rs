@@ -8,7 +8,6 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, GetReply};
 use crate::node::cluster::queue_requests::{Response, ResponseBatch};
-use crate::node::inputs::ClientInput;
 use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
@@ -51,7 +50,7 @@ impl QueueClient {
             Response::ConsumerCancelled(id) => {
                 self.requeue_withheld(id);
                 if let Some(attached) = self.consumers.remove(id) {
-                    attached.client.mailbox.push(ClientInput::ConsumerCancelled(id));
+                    attached.report_cancelled();
                 }
             }
             Response::AcceptsMessages(accepts_messages) => self.server_accepts_messages = accepts_messages,
@@ -115,7 +114,7 @@ impl QueueClient {
         match (pending.request.clone(), response) {
             (QueueRequest::Consume(spec), QueueResponse::Consume(Err(_))) => {
                 if let Some(attached) = self.consumers.remove(spec.id).filter(|_| spec.is_recovered) {
-                    attached.client.mailbox.push(ClientInput::ConsumerCancelled(spec.id));
+                    attached.report_cancelled();
                 }
             }
             (QueueRequest::Consume(spec), _) if !spec.is_recovered => {
