@@ -1,10 +1,11 @@
 //! Queues whose publishers must wait although the shard has capacity.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Set;
+use crate::node::lock;
 
 /// The full queues of all shards of this node.
 #[derive(Debug)]
@@ -24,7 +25,7 @@ impl Default for FullQueues {
 impl FullQueues {
     /// Notes that a queue has become full or has capacity again.
     pub(crate) fn set_full(&self, id: QueueId, is_full: bool) {
-        let mut ids = self.lock();
+        let mut ids = lock(&self.ids);
         if is_full && ids.insert(id) {
             self.count(id).fetch_add(1, Ordering::Relaxed);
         } else if !is_full && ids.remove(&id) {
@@ -34,17 +35,13 @@ impl FullQueues {
 
     #[inline]
     pub(crate) fn contains(&self, id: QueueId) -> bool {
-        self.count(id).load(Ordering::Relaxed) > 0 && self.lock().contains(&id)
+        self.count(id).load(Ordering::Relaxed) > 0 && lock(&self.ids).contains(&id)
     }
 
     #[inline]
     fn count(&self, id: QueueId) -> &AtomicUsize {
         let [lowest, ..] = id.0.to_le_bytes();
         &self.counts[usize::from(lowest)]
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Set<QueueId>> {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

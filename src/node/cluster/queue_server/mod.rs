@@ -19,6 +19,7 @@ use crate::node::cluster::queue_server::remote_sessions::{RemoteSessions, Sessio
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::shared::Shared;
+use crate::node::timer::Timer;
 
 /// Interval for checking whether overloaded shards accept messages again.
 const BACKPRESSURE_CHECK_MS: u64 = 20;
@@ -51,26 +52,23 @@ impl QueueServer {
 
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
+        let mut timer = Timer::default();
         loop {
-            self.wait().await;
+            self.wait(&mut timer).await;
             let now_ms = self.shared.clock.now_ms();
             self.round(now_ms);
             tokio::task::consume_budget().await;
         }
     }
 
-    async fn wait(&mut self) {
+    async fn wait(&mut self, timer: &mut Timer) {
         let due = self.next_due_ms().map(|due_ms| self.shared.clock.instant_of(due_ms));
         let Self { mailbox, sessions, .. } = self;
-        let mut filled = poll_fn(|cx| {
+        poll_fn(|cx| {
             let is_filled = mailbox.poll_filled(cx).is_ready() | sessions.poll(cx).is_ready();
-            if is_filled { Poll::Ready(()) } else { Poll::Pending }
-        });
-        match due {
-            // After a timeout, the shards are checked again.
-            Some(due) => drop(tokio::time::timeout_at(due, &mut filled).await),
-            None => filled.await,
-        }
+            if is_filled { Poll::Ready(()) } else { timer.poll(due, cx) }
+        })
+        .await;
     }
 
     /// Returns when [`Self::round`] must run even without inputs.
