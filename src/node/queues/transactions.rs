@@ -187,7 +187,7 @@ impl Transactions {
         self.publishing.insert(number, commit);
         let task = CommitReceiver::Task(Arc::clone(&self.shared.transactions), number);
         let responder = Arc::new(CommitResponder::new(task));
-        first.into_iter().for_each(|part| self.apply_remotely(part, &responder));
+        first.into_iter().for_each(|part| self.apply_part(part, &responder));
     }
 
     /// Removes the parts for other nodes that must be stored before anything is settled.
@@ -200,10 +200,10 @@ impl Transactions {
     }
 
     /// Logs the durable changes of this node's queues.
-    fn log_commit(&mut self, mut parts: Vec<ShardPart>, reply: CommitReply) {
+    fn log_commit(&mut self, parts: Vec<ShardPart>, reply: CommitReply) {
         let (publishes, settled) = durable_part(&parts);
         if publishes.is_empty() && settled.is_empty() {
-            return self.apply(&mut parts, reply);
+            return self.apply(parts, reply);
         }
         let (head, body) = record::transaction(&publishes, &settled);
         if head.len() + body.len() > PAYLOAD_BYTES_MAX {
@@ -219,47 +219,42 @@ impl Transactions {
 
     /// The log is synced up to this index, so the commits up to it are final.
     fn on_synced(&mut self, index: u64) {
-        while self.unsynced.front().is_some_and(|(log_index, ..)| *log_index <= index) {
-            if let Some((index, mut parts, reply)) = self.unsynced.pop_front() {
-                self.apply(&mut parts, reply);
-                self.applied = index;
-            }
+        while self.unsynced.front().is_some_and(|(log_index, ..)| *log_index <= index)
+            && let Some((index, parts, reply)) = self.unsynced.pop_front()
+        {
+            self.apply(parts, reply);
+            self.applied = index;
         }
     }
 
     /// Sends the commit to the shards, messages before settlements. The client gets its reply when all parts
     /// are done.
-    fn apply(&self, parts: &mut Vec<ShardPart>, reply: CommitReply) {
+    fn apply(&self, parts: Vec<ShardPart>, reply: CommitReply) {
         let responder = Arc::new(CommitResponder::new(CommitReceiver::Client(reply)));
-        for part in parts.drain(..) {
-            if part.shard >= self.shared.local_shards().len() {
-                self.apply_remotely(part, &responder);
-                continue;
-            }
-            let shard_responder = part.reserved.logs_dedup_ids.then(|| Arc::clone(&responder));
-            let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
+        parts.into_iter().for_each(|part| self.apply_part(part, &responder));
+    }
+
+    /// Sends a part to its shard. For a queue that another task or node leads, the leader assigns the sequence numbers.
+    fn apply_part(&self, part: ShardPart, responder: &Arc<CommitResponder>) {
+        let is_local = part.shard < self.shared.local_shards().len();
+        let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
+        let mut inputs: Vec<_> = if is_local {
             let ids = part.publishes.iter().map(|publishes| publishes.target.id);
             let enqueue = ids.zip(part.reserved.publishes).flat_map(|(id, batches)| {
                 batches.into_iter().map(move |(first, batch)| {
                     ShardInput::Command(id, QueueCommand::FillReservation(first, batch))
                 })
             });
-            let mut inputs: Vec<_> = enqueue.collect();
-            inputs.extend(part.settled.into_iter().map(ShardInput::settle));
-            self.shared.shards[part.shard].push_counted(ShardInput::Apply(inputs, shard_responder), bytes);
-        }
-    }
-
-    /// Sends a part to a queue that another task or node leads. The leader assigns the sequence numbers.
-    fn apply_remotely(&self, part: ShardPart, responder: &Arc<CommitResponder>) {
-        let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
-        let enqueue = |publishes: QueuePublishes| {
-            ShardInput::publish(publishes.target.id, publishes.batch, ReplyTo::None)
+            enqueue.collect()
+        } else {
+            let enqueue = |publishes: QueuePublishes| {
+                ShardInput::publish(publishes.target.id, publishes.batch, ReplyTo::None)
+            };
+            part.publishes.into_iter().map(enqueue).collect()
         };
-        let mut inputs: Vec<_> = part.publishes.into_iter().map(enqueue).collect();
         inputs.extend(part.settled.into_iter().map(ShardInput::settle));
-        let input = ShardInput::Apply(inputs, Some(Arc::clone(responder)));
-        self.shared.shards[part.shard].push_counted(input, bytes);
+        let responder = (!is_local || part.reserved.logs_dedup_ids).then(|| Arc::clone(responder));
+        self.shared.shards[part.shard].push_counted(ShardInput::Apply(inputs, responder), bytes);
     }
 
     /// Rejects the commit, which closes the channel. Requeues the deliveries that it would have settled.
