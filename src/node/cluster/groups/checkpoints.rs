@@ -15,10 +15,15 @@ use crate::node::queues::cold::ColdLink;
 #[derive(Default)]
 pub(super) struct Checkpoints {
     waiting: Vec<oneshot::Sender<u64>>,
-    /// Replies for the running checkpoint.
-    running: Option<Vec<oneshot::Sender<u64>>>,
+    running: Option<RunningCheckpoint>,
     /// Last entry in the last checkpoint, until the cold store has been flushed.
     handed_over_index: Option<u64>,
+}
+
+struct RunningCheckpoint {
+    /// The group's row at the start. It is stored after all queues.
+    row: GroupRow,
+    replies: Vec<oneshot::Sender<u64>>,
 }
 
 impl Checkpoints {
@@ -28,7 +33,7 @@ impl Checkpoints {
 
     /// Aborts the running checkpoint and requests it again.
     pub(super) fn restart(&mut self) {
-        self.waiting.extend(self.running.take().into_iter().flatten());
+        self.waiting.extend(self.running.take().into_iter().flat_map(|running| running.replies));
     }
 
     /// Returns whether a checkpoint is requested but not started.
@@ -47,22 +52,17 @@ impl Checkpoints {
         if self.running.is_some() {
             return;
         }
-        let has_begun = match stage {
+        let row = match stage {
             // The store already contains everything.
             Stage::AwaitsMetadata(_) | Stage::Loading => {
                 let released = raft.released_index();
                 self.waiting.drain(..).for_each(|reply| _ = reply.send(released));
-                false
+                None
             }
-            Stage::Replica(replica) => {
-                replica.start_checkpoint();
-                true
-            }
+            Stage::Replica(replica) => Some(replica.start_checkpoint()),
             Stage::Leader(leader) => leader.start_checkpoint(&mut raft.group, metadata_index, now_ms),
         };
-        if has_begun {
-            self.running = Some(std::mem::take(&mut self.waiting));
-        }
+        self.running = row.map(|row| RunningCheckpoint { row, replies: std::mem::take(&mut self.waiting) });
     }
 
     /// Continues the running checkpoint. Returns the group's row when everything was sent to the cold store.
@@ -73,22 +73,16 @@ impl Checkpoints {
         cold: &mut ColdLink,
         metadata_index: u64,
     ) -> Option<GroupRow> {
-        self.running.as_ref()?;
-        let mut row = match stage {
-            Stage::AwaitsMetadata(_) | Stage::Loading => None,
-            Stage::Replica(replica) => {
-                let done = replica.continue_checkpoint();
-                replica.cold.send();
-                done
-            }
+        let RunningCheckpoint { mut row, replies } = self.running.take_if(|_| match stage {
+            Stage::AwaitsMetadata(_) | Stage::Loading => false,
+            Stage::Replica(replica) => replica.continue_checkpoint(),
             Stage::Leader(leader) => leader.continue_checkpoint(),
-        }?;
+        })?;
         // The store may contain queues declared since the checkpoint began, so a reader must know their
         // declarations.
         row.metadata_index = row.metadata_index.max(metadata_index);
         cold.batch().put_group(raft.number(), STATE_ROW, &row.encode());
         cold.send();
-        let replies = self.running.take().unwrap_or_default();
         if !replies.is_empty() {
             self.handed_over_index = Some(row.applied);
         }

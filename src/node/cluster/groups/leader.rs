@@ -47,15 +47,11 @@ pub(super) struct Leader {
     /// Replies to operators, with the index of the shard record that must be committed first.
     pending_operator_replies: VecDeque<(u64, SendReply)>,
     inputs: Vec<ShardInput>,
-    checkpoint: Option<Checkpoint>,
+    /// Gets a reply when the running checkpoint is complete.
+    checkpoint: Option<oneshot::Receiver<u64>>,
 }
 
 type SendReply = Box<dyn FnOnce() + Send>;
-
-struct Checkpoint {
-    row: GroupRow,
-    done: oneshot::Receiver<u64>,
-}
 
 impl Leader {
     /// Takes over the queues of a replica.
@@ -226,25 +222,28 @@ impl Leader {
         }
     }
 
-    /// Starts a checkpoint. Returns false if it cannot start yet.
-    pub(super) fn start_checkpoint(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) -> bool {
+    /// Starts a checkpoint and returns the group's row for it; `None` if it cannot start yet.
+    pub(super) fn start_checkpoint(
+        &mut self,
+        group: &mut Group,
+        metadata_index: u64,
+        now_ms: u64,
+    ) -> Option<GroupRow> {
         self.shard.log().flush();
         // Propose at once. Under load, every round adds records, and the backlog would never be empty.
         self.propose(group, metadata_index);
         if !self.backlog.is_empty() || self.shard.log().has_appends() {
-            return false;
+            return None;
         }
         let (reply, done) = oneshot::channel();
         self.shard.handle(ShardInput::Checkpoint(reply), now_ms);
-        self.checkpoint = Some(Checkpoint { row: self.row.clone(), done });
-        true
+        self.checkpoint = Some(done);
+        Some(self.row.clone())
     }
 
-    /// Returns the group row to store when the checkpoint is complete.
-    pub(super) fn continue_checkpoint(&mut self) -> Option<GroupRow> {
-        let checkpoint = self.checkpoint.as_mut()?;
-        checkpoint.done.try_recv().ok()?;
-        self.checkpoint.take().map(|checkpoint| checkpoint.row)
+    /// Returns true once, when the checkpoint is complete.
+    pub(super) fn continue_checkpoint(&mut self) -> bool {
+        self.checkpoint.take_if(|done| done.try_recv().is_ok()).is_some()
     }
 
     /// Creates or reconfigures a queue.

@@ -29,13 +29,14 @@ pub(super) struct Replica {
     /// State that the store will have after everything replayed so far.
     pub(super) row: GroupRow,
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
-    pub(super) cold: ColdLink,
+    cold: ColdLink,
     queues: BTreeMap<QueueId, ReplicaQueue>,
     memory: QueueMemory,
     next_spill_ms: u64,
     /// Committed entries that have not been replayed.
     pending_entries: VecDeque<CommittedEntry>,
-    checkpoint: Option<Checkpoint>,
+    /// Queues that the running checkpoint has not written yet.
+    checkpoint: Option<Vec<QueueId>>,
     clean_stop: CleanStop,
 }
 
@@ -54,11 +55,6 @@ struct ReplicaQueue {
     hot_bytes: usize,
     /// The queue's row in the last checkpoint.
     row: Vec<u8>,
-}
-
-struct Checkpoint {
-    row: GroupRow,
-    remaining: Vec<QueueId>,
 }
 
 impl Replica {
@@ -208,23 +204,24 @@ impl Replica {
         if self.checkpoint.is_some() { Some(0) } else { is_over.then_some(self.next_spill_ms) }
     }
 
-    /// Starts a checkpoint.
-    pub(super) fn start_checkpoint(&mut self) {
-        let remaining = self.queues.keys().copied().collect();
-        self.checkpoint = Some(Checkpoint { row: self.row.clone(), remaining });
+    /// Starts a checkpoint and returns the group's row for it.
+    pub(super) fn start_checkpoint(&mut self) -> GroupRow {
+        self.checkpoint = Some(self.queues.keys().copied().collect());
+        self.row.clone()
     }
 
-    /// Writes the next part of the checkpoint. Returns the group row to store when the checkpoint is
-    /// complete.
-    pub(super) fn continue_checkpoint(&mut self) -> Option<GroupRow> {
-        let mut checkpoint = self.checkpoint.take()?;
+    /// Writes the next part of the checkpoint. Returns true once, when it is complete.
+    pub(super) fn continue_checkpoint(&mut self) -> bool {
+        let Some(mut remaining) = self.checkpoint.take() else { return false };
         let mut bytes = 0;
-        while bytes < CHECKPOINT_ROUND_BYTES {
-            let Some(id) = checkpoint.remaining.pop() else { return Some(checkpoint.row) };
+        while bytes < CHECKPOINT_ROUND_BYTES
+            && let Some(id) = remaining.pop()
+        {
             bytes += CHECKPOINT_QUEUE_BYTES + self.checkpoint_queue(id).unwrap_or(0);
         }
-        self.checkpoint = Some(checkpoint);
-        None
+        self.cold.send();
+        self.checkpoint = (bytes >= CHECKPOINT_ROUND_BYTES).then_some(remaining);
+        self.checkpoint.is_none()
     }
 
     fn checkpoint_queue(&mut self, id: QueueId) -> Option<usize> {
