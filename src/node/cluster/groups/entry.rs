@@ -14,7 +14,6 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 9;
 const RECORD_HEADER_BYTES: usize = 9;
 
-/// Encodes an entry.
 pub(super) fn encode(metadata_index: u64, appends: &[Append]) -> Bytes {
     let records: usize =
         appends.iter().map(|append| RECORD_HEADER_BYTES + append.head.len() + append.body.len()).sum();

@@ -256,7 +256,6 @@ impl Leader {
         self.shard.handle(input, now_ms);
     }
 
-    /// Deletes a queue.
     pub(super) fn delete_queue(&mut self, id: QueueId, now_ms: u64) {
         self.shard.handle(
             ShardInput::Request(id, QueueRequest::Delete(DeleteCondition::default()), ReplyTo::None),
@@ -332,7 +331,6 @@ impl Leader {
         self.backlog.is_empty() && self.proposed.is_empty() && !self.shard.log().has_appends()
     }
 
-    /// Returns the number of queues.
     pub(super) fn queues(&self) -> usize {
         self.shard.queue_count()
     }

@@ -109,7 +109,6 @@ impl GroupTask {
         });
     }
 
-    /// Handles the loaded replica.
     pub(super) fn replica_loaded(&mut self, loaded: LoadedReplica) {
         if loaded.attempt != self.load_attempt || !matches!(self.stage, Stage::Loading) {
             return;

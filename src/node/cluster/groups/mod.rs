@@ -127,7 +127,6 @@ pub(crate) struct LoadedReplica {
     queues: Vec<(QueueId, Queue)>,
 }
 
-/// Parameters of a new [`GroupTask`].
 pub(crate) struct GroupTaskParams {
     pub(crate) shared: Arc<Shared>,
     pub(crate) cluster: Arc<Cluster>,
@@ -246,7 +245,6 @@ impl GroupTask {
         self.continue_stop();
     }
 
-    /// Runs one round of the queues.
     fn run_queues(&mut self, metadata_index: u64) {
         let result = match &mut self.stage {
             Stage::AwaitsMetadata(_) | Stage::Loading => Ok(()),

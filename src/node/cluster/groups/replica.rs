@@ -85,7 +85,6 @@ impl Replica {
         replica
     }
 
-    /// Adds committed entries to be replayed.
     pub(super) fn add_committed(&mut self, committed: impl Iterator<Item = CommittedEntry>) {
         self.pending_entries.extend(committed);
     }
@@ -243,7 +242,6 @@ impl Replica {
         }
     }
 
-    /// Deletes a queue.
     pub(super) fn delete(&mut self, id: QueueId) {
         if let Some(slot) = self.queues.remove(&id) {
             self.memory.queue_changed(id, slot.hot_bytes, 0);

@@ -19,7 +19,6 @@ pub(crate) struct GroupRow {
     pub(crate) applied: u64,
     /// Metadata index that must be applied before the queues can be loaded.
     pub(crate) metadata_index: u64,
-    /// Session state.
     pub(crate) table: SessionTable,
 }
 

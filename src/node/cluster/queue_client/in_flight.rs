@@ -20,7 +20,6 @@ const RECENT_REQUESTS: usize = 8;
 const SEND_BYTES_MAX: usize = 1024 * 1024;
 const SEND_REQUESTS_MAX: usize = 1024;
 
-/// An incomplete request.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub(super) queue: QueueId,
@@ -103,7 +102,6 @@ impl PendingRequest {
 #[derive(Debug)]
 pub(super) struct InFlight {
     requests: BTreeMap<u64, PendingRequest>,
-    /// Number of the next request.
     next_number: u64,
     /// Number of the next request to send.
     next_unsent: u64,
@@ -122,7 +120,6 @@ impl InFlight {
         self.requests.first_key_value().map_or(self.next_number, |(number, _)| *number)
     }
 
-    /// Returns the number of the next request.
     pub(super) fn next_number(&self) -> u64 {
         self.next_number
     }

@@ -24,7 +24,6 @@ const STREAM_ROUND_MS_MIN: u64 = 2;
 /// Minimum number of batches in a round that count as a stream.
 const STREAM_BATCHES: u32 = 3;
 
-/// Urgency of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
     /// The sender does not wait for the result.

@@ -15,13 +15,11 @@ impl UnackedDeliveries {
         numbers.extend(seqs);
     }
 
-    /// Adds ranges.
     pub(super) fn add_ranges(&mut self, queue: QueueId, consumer: ConsumerId, ranges: &[SeqRange]) {
         let numbers = self.0.entry((queue, consumer)).or_default();
         ranges.iter().for_each(|(first, count)| numbers.insert(*first, first.saturating_add(*count)));
     }
 
-    /// Removes ranges.
     pub(crate) fn discard(&mut self, queue: QueueId, consumer: ConsumerId, ranges: &[SeqRange]) {
         let Some(numbers) = self.0.get_mut(&(queue, consumer)) else { return };
         for (first, count) in ranges {

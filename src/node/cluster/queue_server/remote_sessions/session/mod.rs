@@ -161,7 +161,6 @@ impl RemoteSession {
         self.state != AttemptState::Closed
     }
 
-    /// Returns the queues of the session's consumers.
     pub(super) fn consumed_queues(&self) -> BTreeSet<QueueId> {
         self.consumers.queues()
     }
@@ -185,7 +184,6 @@ impl RemoteSession {
         self.consumers.end_attempt(self.shard_requests.drain(..));
     }
 
-    /// Receives a batch of requests.
     pub(super) fn receive(&mut self, batch: RequestBatch) {
         if batch.attempt > self.attempt {
             self.close();
