@@ -177,7 +177,9 @@ impl ColdStorage<'_> {
             (0..state.position_from(state.cursor)).map(move |index| SegmentPosition { lane, index })
         });
         let all = self.states.messages.undelivered_segments().rev().chain(delivered);
-        self.states.messages.take_spillable(all.filter(|at| !kept.contains(at)), bytes_to_free)
+        // Most segments of a backlog are cold, so that is checked before the list is searched.
+        let hot = all.filter(|at| self.states.messages.get(*at).is_some_and(Segment::is_hot));
+        self.states.messages.take_spillable(hot.filter(|at| !kept.contains(at)), bytes_to_free)
     }
 
     /// Returns the segments with the next messages. Segments that only contain withheld messages are skipped.

@@ -48,8 +48,8 @@ impl Settler<'_> {
             Settlement::Ack | Settlement::Reject => self.ack(ranges),
             Settlement::Requeue => self.requeue(ranges, RequeueCause::Returned, now_ms, effects),
             Settlement::Fail => self.requeue(ranges, RequeueCause::Failed, now_ms, effects),
-            // They do not count as failed. Otherwise an unstable link between two nodes could use up the delivery limit
-            // of a message.
+            // Recalled deliveries do not count as failed. Otherwise an unstable link between two nodes could use up the
+            // delivery limit of a message.
             Settlement::Recall => {
                 self.for_each_unacked(ranges, |settler, seq| settler.states.requeue_delivery(seq, effects))
             }
