@@ -14,7 +14,7 @@ use super::broker_node::lock;
 use super::random::Random;
 use crate::config::Config;
 use crate::node::cluster::formation::{
-    ClusterRole, NodeAddresses, SeedTransport, answer_without_cluster, designated_creator, form,
+    NodeAddresses, SeedTransport, answer_without_cluster, designated_creator, form,
 };
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, NodeIdentity, decode, encode,
@@ -53,9 +53,10 @@ impl FormationNetwork {
         let config = Config::load(Some(&file)).unwrap();
         let own = NodeAddresses { peers: address.to_owned(), clients: String::new() };
         sleep(Duration::from_millis(random.skewed(0, 5000))).await;
-        let creator = designated_creator(config.cluster.as_ref().unwrap(), &own);
+        let cluster = config.cluster.as_ref().unwrap();
+        let creator = designated_creator(cluster, &own);
         lock(&self.nodes).insert(own.peers.clone(), FormingNode::Searching { creator });
-        let Ok(ClusterRole::Member(member)) = form(&config, &dir, &own, self, false).await else { panic!() };
+        let member = form(&config.node.name, cluster, &dir, &own, self, false).await.unwrap();
         // A node answers nothing while it opens its stores.
         lock(&self.nodes).remove(address);
         sleep(Duration::from_millis(random.skewed(0, 5000))).await;

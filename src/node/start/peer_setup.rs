@@ -8,7 +8,7 @@ use crate::broker::ids::MailboxLayout;
 use crate::config::{ClusterConfig, Config};
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::formation::{
-    ClusterRole, NodeAddresses, SeedTransport, answer_without_cluster, check_log, cluster_time,
+    NodeAddresses, SeedTransport, answer_without_cluster, check_log, check_not_member, cluster_time,
     designated_creator, form,
 };
 use crate::node::cluster::manager::admin_requests::LogEnd;
@@ -36,10 +36,7 @@ impl PeerSetup {
     pub(super) async fn prepare(config: &Config, salvage: bool) -> Result<Option<Self>, StartError> {
         let data_dir = &config.node.data_dir;
         let Some(cluster) = &config.cluster else {
-            let no_addresses = NodeAddresses { peers: String::new(), clients: String::new() };
-            form(config, data_dir, &no_addresses, &NoSeeds, salvage)
-                .await
-                .map_err(|error| StartError::Cluster(error.0))?;
+            check_not_member(data_dir).map_err(|error| StartError::Cluster(error.0))?;
             return Ok(None);
         };
         let listen_error = |error| StartError::Listen(cluster.bind, "cluster.bind", error);
@@ -61,17 +58,12 @@ impl PeerSetup {
             if is_new { answer_requests.await } else { std::future::pending().await }
         };
         let joined = tokio::select! {
-            joined = form(config, data_dir, &addresses, &seeds, salvage) => joined,
+            joined = form(&config.node.name, cluster, data_dir, &addresses, &seeds, salvage) => joined,
             never = listen => match never {},
         };
-        match joined {
-            Ok(ClusterRole::Member(membership)) => {
-                let cluster_now_ms = cluster_time(&membership, cluster, &addresses, &seeds).await;
-                Ok(Some(Self { membership, listener, options, addresses, cluster_now_ms }))
-            }
-            Ok(ClusterRole::Alone) => Ok(None),
-            Err(error) => Err(StartError::Cluster(error.0)),
-        }
+        let membership = joined.map_err(|error| StartError::Cluster(error.0))?;
+        let cluster_now_ms = cluster_time(&membership, cluster, &addresses, &seeds).await;
+        Ok(Some(Self { membership, listener, options, addresses, cluster_now_ms }))
     }
 
     /// Checks with the other members that this node's log is complete.
@@ -122,14 +114,5 @@ struct SeedClient<'a> {
 impl SeedTransport for SeedClient<'_> {
     async fn request(&self, address: &str, message: Bytes) -> Result<Bytes, String> {
         send_request(self.options, &self.own, address, &message).await.map_err(|error| error.to_string())
-    }
-}
-
-/// Used by nodes that are not clustered.
-struct NoSeeds;
-
-impl SeedTransport for NoSeeds {
-    async fn request(&self, _: &str, _: Bytes) -> Result<Bytes, String> {
-        Err("this node is not clustered".to_owned())
     }
 }

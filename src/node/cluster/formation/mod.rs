@@ -28,13 +28,6 @@ const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between log lines about the same problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ClusterRole {
-    /// The configuration has no `[cluster]` section.
-    Alone,
-    Member(Membership),
-}
-
 /// Reason why a cluster node cannot start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FormationError(pub(crate) String);
@@ -67,33 +60,35 @@ pub(crate) fn answer_without_cluster(creator: &str, request: &[u8]) -> Vec<u8> {
     })
 }
 
+/// Checks the data directory of a node whose configuration has no `[cluster]` section.
+///
+/// # Errors
+/// If the directory belongs to a member of a cluster.
+pub(crate) fn check_not_member(data_dir: &Path) -> Result<(), FormationError> {
+    let Some(known) = Membership::read(data_dir)? else { return Ok(()) };
+    Err(FormationError(format!(
+        "{} belongs to node {} ({}) of the cluster {}, but the configuration has no [cluster]",
+        data_dir.display(),
+        known.node,
+        known.name,
+        known.cluster
+    )))
+}
+
 /// Determines the node's membership and writes it to disk; queries seeds until one responds. Requires a
 /// locked data directory in which no store is open. With `salvage`, a copy of the directory is accepted.
 ///
 /// # Errors
 /// If configuration, data directory and cluster contradict each other.
 pub(crate) async fn form(
-    config: &Config,
+    name: &str,
+    cluster: &ClusterConfig,
     data_dir: &Path,
     addresses: &NodeAddresses,
     seeds: &impl SeedTransport,
     salvage: bool,
-) -> Result<ClusterRole, FormationError> {
-    let known = Membership::read(data_dir)?;
-    let Some(cluster) = &config.cluster else {
-        return match known {
-            None => Ok(ClusterRole::Alone),
-            Some(known) => Err(FormationError(format!(
-                "{} belongs to node {} ({}) of the cluster {}, but the configuration has no [cluster]",
-                data_dir.display(),
-                known.node,
-                known.name,
-                known.cluster
-            ))),
-        };
-    };
-    let name = &config.node.name;
-    let membership = match known {
+) -> Result<Membership, FormationError> {
+    let membership = match Membership::read(data_dir)? {
         Some(known) => {
             check_not_copied(&known, data_dir, salvage)?;
             let known = check_membership(known, name, data_dir)?;
@@ -109,7 +104,7 @@ pub(crate) async fn form(
     };
     let membership = Membership { used_directory: Membership::directory_id(data_dir), ..membership };
     membership.write(data_dir)?;
-    Ok(ClusterRole::Member(membership))
+    Ok(membership)
 }
 
 /// Asks the other members whether this node has acknowledged entries to them that its log does not contain.

@@ -69,16 +69,14 @@ fn joined() -> AdminResponse {
     })
 }
 
-async fn form_in(dir: &Path, seeds: &[&str], script: &ScriptedSeeds) -> Result<ClusterRole, FormationError> {
-    form(&config(seeds), dir, &addresses(), script, false).await
+async fn form_in(dir: &Path, seeds: &[&str], script: &ScriptedSeeds) -> Result<Membership, FormationError> {
+    form("node1", &config(seeds).cluster.unwrap(), dir, &addresses(), script, false).await
 }
 
-#[tokio::test]
-async fn without_a_cluster_section_a_node_is_single() {
+#[test]
+fn without_a_cluster_section_a_node_is_single() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::load(None).unwrap();
-    let formed = form(&config, dir.path(), &addresses(), &ScriptedSeeds::default(), false).await;
-    assert_eq!(formed, Ok(ClusterRole::Alone));
+    assert_eq!(check_not_member(dir.path()), Ok(()));
     assert!(!dir.path().join("cluster.toml").exists());
 }
 
@@ -86,13 +84,9 @@ async fn without_a_cluster_section_a_node_is_single() {
 async fn a_node_without_seeds_creates_a_cluster_and_returns_to_it() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("log")).unwrap();
-    let Ok(ClusterRole::Member(first)) = form_in(dir.path(), &[], &ScriptedSeeds::default()).await else {
-        panic!()
-    };
+    let first = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
     assert_eq!((first.node, first.run, first.groups, first.is_founder), (1, 1, 16, true));
-    let Ok(ClusterRole::Member(second)) = form_in(dir.path(), &[], &ScriptedSeeds::default()).await else {
-        panic!()
-    };
+    let second = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
     assert_eq!(second, Membership { run: 2, ..first });
 }
 
@@ -104,7 +98,7 @@ async fn the_first_seed_creates_the_cluster_after_a_majority_has_confirmed_that_
     let script = ScriptedSeeds::of([rejected(), rejected(), rejected(), no_cluster()]);
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three, &script).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { is_founder: true, .. }))), "{formed:?}");
+    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
     assert_eq!(
         script.queried_seeds(),
         ["127.0.0.1:1002", "127.0.0.1:1003", "127.0.0.1:1002", "127.0.0.1:1003"]
@@ -113,12 +107,12 @@ async fn the_first_seed_creates_the_cluster_after_a_majority_has_confirmed_that_
     let dir = tempfile::tempdir().unwrap();
     let script = ScriptedSeeds { unanswered: AtomicU32::new(3), ..ScriptedSeeds::of([no_cluster()]) };
     let formed = form_in(dir.path(), &three[..2], &script).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { is_founder: true, .. }))), "{formed:?}");
+    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
     assert_eq!(script.queried_seeds().len(), 4);
     // A single seed is its own majority.
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three[..1], &ScriptedSeeds::default()).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { is_founder: true, .. }))), "{formed:?}");
+    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +125,7 @@ async fn the_same_node_creates_the_cluster_whatever_the_order_of_the_seeds() {
         let script = ScriptedSeeds::of([other(), other(), other(), no_cluster()]);
         let dir = tempfile::tempdir().unwrap();
         let formed = form_in(dir.path(), &seeds, &script).await;
-        assert!(matches!(formed, Ok(ClusterRole::Member(Membership { is_founder: true, .. }))), "{formed:?}");
+        assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
         assert_eq!(script.queried_seeds().len(), 4);
     }
     // Nodes that list only the others agree, too.
@@ -153,7 +147,7 @@ async fn the_first_seed_joins_an_existing_cluster() {
     let identity = identity("00000000000000aa");
     let script = ScriptedSeeds::of([AdminResponse::Identity(identity), joined()]);
     let formed = form_in(dir.path(), &["127.0.0.1:1001", "127.0.0.1:1002"], &script).await;
-    let Ok(ClusterRole::Member(member)) = formed else { panic!("{formed:?}") };
+    let member = formed.unwrap();
     assert_eq!((member.node, member.groups, member.is_founder), (4, 8, false));
     assert_eq!(Membership::read(dir.path()).unwrap(), Some(member));
 }
@@ -168,7 +162,7 @@ async fn a_node_queries_its_seeds_until_one_accepts_it() {
         joined(),
     ]);
     let formed = form_in(dir.path(), &["127.0.0.1:1000", "127.0.0.1:1002"], &script).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { node: 4, run: 1, .. }))), "{formed:?}");
+    assert!(matches!(formed, Ok(Membership { node: 4, run: 1, .. })), "{formed:?}");
     assert_eq!(
         script.queried_seeds(),
         ["127.0.0.1:1000", "127.0.0.1:1002", "127.0.0.1:1000", "127.0.0.1:1002"]
@@ -204,12 +198,8 @@ async fn a_node_with_data_does_not_join() {
 #[tokio::test]
 async fn a_data_directory_of_another_node_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let Ok(ClusterRole::Member(member)) = form_in(dir.path(), &[], &ScriptedSeeds::default()).await else {
-        panic!()
-    };
-    let alone = Config::load(None).unwrap();
-    let problem =
-        form(&alone, dir.path(), &addresses(), &ScriptedSeeds::default(), false).await.unwrap_err().0;
+    let member = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
+    let problem = check_not_member(dir.path()).unwrap_err().0;
     assert!(problem.contains("the configuration has no [cluster]"), "{problem}");
     Membership { name: "other".to_owned(), ..member.clone() }.write(dir.path()).unwrap();
     let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err().0;
@@ -232,8 +222,8 @@ async fn a_node_that_joined_before_its_first_start_is_a_member() {
     let again =
         join_before_start(&config, &cluster, &addresses(), &ScriptedSeeds::of([joined()])).await.unwrap_err();
     assert!(again.0.contains("already"), "{again}");
-    let formed = form(&config, dir.path(), &addresses(), &ScriptedSeeds::default(), false).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { node: 4, run: 1, .. }))), "{formed:?}");
+    let formed = form("node1", &cluster, dir.path(), &addresses(), &ScriptedSeeds::default(), false).await;
+    assert!(matches!(formed, Ok(Membership { node: 4, run: 1, .. })), "{formed:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -247,12 +237,12 @@ async fn the_first_seed_creates_no_cluster_while_other_seeds_do_not_respond() {
         ..ScriptedSeeds::of([AdminResponse::Identity(identity), joined()])
     };
     let formed = form_in(dir.path(), &seeds, &script).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { is_founder: false, .. }))), "{formed:?}");
+    assert!(matches!(formed, Ok(Membership { is_founder: false, .. })), "{formed:?}");
     // No cluster exists: the other seed looks for one as well.
     let dir = tempfile::tempdir().unwrap();
     let script = ScriptedSeeds { unanswered: AtomicU32::new(60), ..ScriptedSeeds::of([no_cluster()]) };
     let formed = form_in(dir.path(), &seeds, &script).await;
-    assert!(matches!(formed, Ok(ClusterRole::Member(Membership { is_founder: true, .. }))), "{formed:?}");
+    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
     assert!(script.queried_seeds().len() > 60);
 }
 
@@ -271,9 +261,7 @@ fn a_node_without_a_cluster_reports_this_and_accepts_no_joins() {
 #[tokio::test]
 async fn a_node_that_lost_its_log_does_not_return_under_its_id() {
     let dir = tempfile::tempdir().unwrap();
-    let Ok(ClusterRole::Member(member)) = form_in(dir.path(), &[], &ScriptedSeeds::default()).await else {
-        panic!()
-    };
+    let member = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
     Membership { has_log: true, ..member }.write(dir.path()).unwrap();
     for lost in [true, false] {
         let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err().0;
@@ -290,9 +278,7 @@ async fn a_node_that_lost_its_log_does_not_return_under_its_id() {
 #[tokio::test(start_paused = true)]
 async fn a_shorter_election_timeout_applies_after_the_previous_one_has_passed() {
     let dir = tempfile::tempdir().unwrap();
-    let Ok(ClusterRole::Member(member)) = form_in(dir.path(), &[], &ScriptedSeeds::default()).await else {
-        panic!()
-    };
+    let member = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
     Membership { election_ms: 2000, ..member }.write(dir.path()).unwrap();
     for waits_ms in [2000, 0] {
         let started = Instant::now();
@@ -307,7 +293,7 @@ async fn a_removed_node_learns_of_its_removal_at_its_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let seeds = ["127.0.0.1:1000", "127.0.0.1:1002"];
     let script = ScriptedSeeds::of([joined()]);
-    let Ok(ClusterRole::Member(member)) = form_in(dir.path(), &seeds, &script).await else { panic!() };
+    let member = form_in(dir.path(), &seeds, &script).await.unwrap();
     // The first member still knows the node, so it starts.
     let script = ScriptedSeeds::of(
         [MembershipStatus::Member, MembershipStatus::Removed].map(AdminResponse::Membership),
@@ -349,9 +335,7 @@ async fn a_starting_node_learns_the_time_of_a_running_node_of_its_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let seeds = ["127.0.0.1:1001", "127.0.0.1:1002", "127.0.0.1:1003"];
     let config = config(&seeds);
-    let Ok(ClusterRole::Member(own)) = form_in(dir.path(), &[], &ScriptedSeeds::default()).await else {
-        panic!()
-    };
+    let own = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
     for (answers, expected) in [
         (vec![no_cluster(), AdminResponse::Identity(identity(&own.cluster))], Some(77)),
         (vec![AdminResponse::Identity(identity("another")), no_cluster()], None),
@@ -380,7 +364,9 @@ async fn a_copy_of_a_used_data_directory_is_rejected() {
     }
     let problem = form_in(copy, &[], &ScriptedSeeds::default()).await.unwrap_err().0;
     assert!(problem.contains("is a copy of the data of node 1 (node1)"), "{problem}");
-    form(&config(&[]), copy, &addresses(), &ScriptedSeeds::default(), true).await.unwrap();
+    form("node1", &config(&[]).cluster.unwrap(), copy, &addresses(), &ScriptedSeeds::default(), true)
+        .await
+        .unwrap();
     // After a kill the directory is still the same one; after a clean stop it may be copied.
     form_in(original, &[], &ScriptedSeeds::default()).await.unwrap();
     Membership::record_stop(original).unwrap();
