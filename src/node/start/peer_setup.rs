@@ -1,6 +1,5 @@
 //! Determines the node's role in its cluster before the data directory is opened.
 
-use bytes::Bytes;
 use tokio::net::TcpListener;
 
 use super::failure::StartError;
@@ -8,13 +7,13 @@ use crate::broker::ids::MailboxLayout;
 use crate::config::{ClusterConfig, Config};
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::formation::{
-    NodeAddresses, SeedTransport, answer_without_cluster, check_log, check_not_member, cluster_time,
+    NodeAddresses, SeedClient, answer_without_cluster, check_log, check_not_member, cluster_time,
     designated_creator, form,
 };
 use crate::node::cluster::manager::admin_requests::LogEnd;
 use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::security::Security;
-use crate::node::cluster::transport::{LinkOptions, answer_all, send_request};
+use crate::node::cluster::transport::{LinkOptions, answer_all};
 
 /// Everything needed to link to other nodes.
 pub(super) struct PeerSetup {
@@ -47,7 +46,7 @@ impl PeerSetup {
             peers: cluster.advertise(bound),
             clients: cluster.client_address(config.listener.bind, bound),
         };
-        let seeds = SeedClient { options: &options, own: non_member_identity(&config.node.name) };
+        let seeds = SeedClient::new(&options, &config.node.name);
         // While it looks for a cluster, this node answers other seeds that it has none. A seed creates a
         // cluster only after all others have said so.
         let creator = designated_creator(cluster, &addresses);
@@ -71,7 +70,7 @@ impl PeerSetup {
     /// # Errors
     /// If the data directory is outdated.
     pub(super) async fn check_log(&self, config: &Config, log_ends: Vec<LogEnd>) -> Result<(), StartError> {
-        let seeds = SeedClient { options: &self.options, own: non_member_identity(&config.node.name) };
+        let seeds = SeedClient::new(&self.options, &config.node.name);
         let checked = check_log(&self.membership, log_ends, config, &self.addresses, &seeds).await;
         checked.map_err(|error| StartError::Cluster(error.0))
     }
@@ -99,20 +98,4 @@ fn link_options(config: &Config, cluster: &ClusterConfig) -> Result<LinkOptions,
     // A commit is sent in one piece.
     let body_bytes_max = body_bytes_max.max(config.limits.transaction_bytes_max);
     Ok(LinkOptions::new(security, body_bytes_max))
-}
-
-/// Returns the identity of a node that is not a member yet.
-fn non_member_identity(name: &str) -> PeerIdentity {
-    PeerIdentity { cluster: String::new(), node: 0, name: name.to_owned(), run: 0 }
-}
-
-struct SeedClient<'a> {
-    options: &'a LinkOptions,
-    own: PeerIdentity,
-}
-
-impl SeedTransport for SeedClient<'_> {
-    async fn request(&self, address: &str, message: Bytes) -> Result<Bytes, String> {
-        send_request(self.options, &self.own, address, &message).await.map_err(|error| error.to_string())
-    }
 }

@@ -18,6 +18,8 @@ use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, LogEnd, MembershipStatus, decode, encode,
 };
+use crate::node::cluster::transport::handshake::PeerIdentity;
+use crate::node::cluster::transport::{LinkOptions, send_request};
 use crate::storage::Log;
 
 /// Timeout for asking another member whether this node is still in the cluster.
@@ -48,6 +50,24 @@ pub(crate) trait SeedTransport: Sync {
     /// # Errors
     /// If there is no response.
     fn request(&self, address: &str, request: Bytes) -> impl Future<Output = Result<Bytes, String>> + Send;
+}
+
+/// Sends requests over the network, as a node that need not be a member.
+pub(crate) struct SeedClient<'a> {
+    options: &'a LinkOptions,
+    pub(crate) own: PeerIdentity,
+}
+
+impl<'a> SeedClient<'a> {
+    pub(crate) fn new(options: &'a LinkOptions, name: &str) -> Self {
+        Self { options, own: PeerIdentity { name: name.to_owned(), ..PeerIdentity::default() } }
+    }
+}
+
+impl SeedTransport for SeedClient<'_> {
+    async fn request(&self, address: &str, request: Bytes) -> Result<Bytes, String> {
+        send_request(self.options, &self.own, address, &request).await.map_err(|error| error.to_string())
+    }
 }
 
 /// Answers requests while this node belongs to no cluster yet. `creator` is the node that must create one.

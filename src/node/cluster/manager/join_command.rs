@@ -1,12 +1,9 @@
 //! `warren cluster join`: adds a node to a cluster before its first start.
 
-use bytes::Bytes;
-
 use crate::config::Config;
-use crate::node::cluster::formation::{NodeAddresses, SeedTransport, join_before_start};
-use crate::node::cluster::transport::handshake::PeerIdentity;
+use crate::node::cluster::formation::{NodeAddresses, SeedClient, join_before_start};
+use crate::node::cluster::transport::LinkOptions;
 use crate::node::cluster::transport::security::Security;
-use crate::node::cluster::transport::{LinkOptions, send_request};
 use crate::storage::open_directory;
 
 /// Joins a cluster before this node's first start. `seed` replaces the configured seeds. Returns a message
@@ -25,22 +22,11 @@ pub async fn join_cluster(mut config: Config, seed: Option<String>) -> Result<St
         clients: cluster.client_address(config.listener.bind, cluster.bind),
     };
     let security = Security::load(&cluster.security).map_err(|error| error.to_string())?;
-    let own = PeerIdentity { cluster: String::new(), node: 0, name: config.node.name.clone(), run: 0 };
-    let seeds = SeedConnector { options: LinkOptions::new(security, 0), own };
+    let options = LinkOptions::new(security, 0);
+    let seeds = SeedClient::new(&options, &config.node.name);
     let joined = join_before_start(&config, &cluster, &addresses, &seeds).await.map_err(|error| error.0)?;
     Ok(format!(
         "{} joined the cluster {2} as node {1}; start it with the same configuration",
         joined.name, joined.node, joined.cluster
     ))
-}
-
-struct SeedConnector {
-    options: LinkOptions,
-    own: PeerIdentity,
-}
-
-impl SeedTransport for SeedConnector {
-    async fn request(&self, address: &str, request: Bytes) -> Result<Bytes, String> {
-        send_request(&self.options, &self.own, address, &request).await.map_err(|error| error.to_string())
-    }
 }
