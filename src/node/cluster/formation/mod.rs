@@ -146,8 +146,8 @@ pub(crate) async fn check_log(
         AdminRequest::CheckMembership { cluster: known.cluster.clone(), node: known.node, run, log_ends };
     // All members are asked, because each one only knows what it has received as a leader.
     for address in other_addresses(known, cluster, own) {
-        if ask_member(&address, &request, LOG_CHECK_TIMEOUT, seeds).await == Some(MembershipStatus::Outdated)
-        {
+        let response = ask_within(LOG_CHECK_TIMEOUT, seeds, &address, &request).await;
+        if response == Some(AdminResponse::Membership(MembershipStatus::Outdated)) {
             // This start does not count.
             Membership { run, ..known.clone() }.write(data_dir)?;
             return Err(FormationError(outdated_data_error(data_dir, known.node, &known.name)));
@@ -293,17 +293,18 @@ async fn check_still_member(
         log_ends: Vec::new(),
     };
     for address in others {
-        match ask_member(address, &request, MEMBER_TIMEOUT, seeds).await {
-            Some(MembershipStatus::Removed) => {
+        let response = ask_within(MEMBER_TIMEOUT, seeds, address, &request).await;
+        let Some(AdminResponse::Membership(status)) = response else { continue };
+        match status {
+            MembershipStatus::Removed => {
                 let removed = Membership { has_left: true, ..known };
                 removed.write(data_dir)?;
                 return check_membership(removed.clone(), &removed.name, data_dir);
             }
-            Some(MembershipStatus::Member) => break,
-            Some(MembershipStatus::Outdated) => {
+            MembershipStatus::Member => break,
+            MembershipStatus::Outdated => {
                 return Err(FormationError(outdated_data_error(data_dir, known.node, &known.name)));
             }
-            None => {}
         }
     }
     Ok(known)
@@ -316,10 +317,8 @@ pub(crate) async fn cluster_time(
     addresses: &NodeAddresses,
     seeds: &impl SeedTransport,
 ) -> Option<u64> {
-    let request = Bytes::from(encode(&AdminRequest::Identify));
     for address in other_addresses(own, cluster, addresses) {
-        let result = timeout(MEMBER_TIMEOUT, seeds.request(&address, request.clone())).await;
-        let response = result.ok().and_then(Result::ok).and_then(|response| decode(&response));
+        let response = ask_within(MEMBER_TIMEOUT, seeds, &address, &AdminRequest::Identify).await;
         if let Some(AdminResponse::Identity(other)) = response
             && other.cluster == own.cluster
         {
@@ -329,17 +328,22 @@ pub(crate) async fn cluster_time(
     None
 }
 
-async fn ask_member(
+async fn ask(
+    seeds: &impl SeedTransport,
     address: &str,
     request: &AdminRequest,
+) -> Result<AdminResponse, String> {
+    let response = seeds.request(address, encode(request).into()).await?;
+    decode(&response).ok_or_else(|| "its response is from an incompatible version".to_owned())
+}
+
+async fn ask_within(
     at_most: Duration,
     seeds: &impl SeedTransport,
-) -> Option<MembershipStatus> {
-    let response = timeout(at_most, seeds.request(address, encode(request).into())).await;
-    match decode(&response.ok()?.ok()?)? {
-        AdminResponse::Membership(status) => Some(status),
-        _ => None,
-    }
+    address: &str,
+    request: &AdminRequest,
+) -> Option<AdminResponse> {
+    timeout(at_most, ask(seeds, address, request)).await.ok()?.ok()
 }
 
 /// Returns the address of the node that creates the cluster if none exists. Nodes with the same seeds agree on
@@ -394,12 +398,12 @@ impl<S: SeedTransport> Formation<'_, S> {
         while self.other_seeds().next().is_some() {
             let (mut supporters, mut silent, mut disagreeing) = (1, Vec::new(), Vec::new());
             for seed in self.other_seeds() {
-                match timeout(SEED_RETRY_INTERVAL, self.request(seed, &AdminRequest::Identify)).await {
-                    Ok(Ok(AdminResponse::Identity(_))) => return Some(seed),
-                    Ok(Ok(AdminResponse::NoCluster { creator })) if creator == self.creator => {
+                match ask_within(SEED_RETRY_INTERVAL, self.seeds, seed, &AdminRequest::Identify).await {
+                    Some(AdminResponse::Identity(_)) => return Some(seed),
+                    Some(AdminResponse::NoCluster { creator }) if creator == self.creator => {
                         supporters += 1;
                     }
-                    Ok(Ok(AdminResponse::NoCluster { creator })) => {
+                    Some(AdminResponse::NoCluster { creator }) => {
                         disagreeing.push(format!("{seed} expects {creator}"));
                     }
                     _ => silent.push(seed),
@@ -451,19 +455,28 @@ impl<S: SeedTransport> Formation<'_, S> {
             name: self.name.to_owned(),
             address: self.addresses.peers.clone(),
         };
-        Ok(Membership {
+        let created =
+            JoinedCluster { cluster, node: FIRST_NODE, groups: self.cluster.groups, members: vec![own] };
+        Ok(Membership { is_founder: true, ..self.first_membership(created) })
+    }
+
+    fn first_membership(
+        &self,
+        JoinedCluster { cluster, node, groups, members }: JoinedCluster,
+    ) -> Membership {
+        Membership {
             cluster,
-            node: FIRST_NODE,
+            node,
             name: self.name.to_owned(),
             run: 1,
-            groups: self.cluster.groups,
-            is_founder: true,
+            groups,
+            is_founder: false,
             has_left: false,
             has_log: false,
             election_ms: self.cluster.election_timeout_ms,
             used_directory: None,
-            members: vec![own],
-        })
+            members,
+        }
     }
 
     async fn join(&self) -> Result<Membership, FormationError> {
@@ -481,7 +494,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         let started = Instant::now();
         loop {
             for seed in self.other_seeds() {
-                let problem = match self.request(seed, &request).await.map(AdminResponse::into_result) {
+                let problem = match ask(self.seeds, seed, &request).await.map(AdminResponse::into_result) {
                     Ok(Ok(AdminResponse::Joined(joined))) => return self.accept_join(seed, joined),
                     Ok(Ok(_)) => "unexpected response".to_owned(),
                     Ok(Err(rejection)) if rejection.is_temporary => rejection.reason,
@@ -522,19 +535,7 @@ impl<S: SeedTransport> Formation<'_, S> {
     }
 
     fn accept_join(&self, seed: &str, joined: JoinedCluster) -> Result<Membership, FormationError> {
-        let membership = Membership {
-            cluster: joined.cluster,
-            node: joined.node,
-            name: self.name.to_owned(),
-            run: 1,
-            groups: joined.groups,
-            is_founder: false,
-            has_left: false,
-            has_log: false,
-            election_ms: self.cluster.election_timeout_ms,
-            used_directory: None,
-            members: joined.members,
-        };
+        let membership = self.first_membership(joined);
         if membership.cluster_id().is_none() || membership.groups == 0 {
             return Err(self.join_rejected(seed, "its response is invalid"));
         }
@@ -558,11 +559,6 @@ impl<S: SeedTransport> Formation<'_, S> {
 
     fn join_rejected(&self, seed: &str, reason: &str) -> FormationError {
         FormationError(format!("{seed} rejected this node ({}): {reason}", self.name))
-    }
-
-    async fn request(&self, seed: &str, request: &AdminRequest) -> Result<AdminResponse, String> {
-        let response = self.seeds.request(seed, encode(request).into()).await?;
-        decode(&response).ok_or_else(|| "its response is from an incompatible version".to_owned())
     }
 }
 
