@@ -115,7 +115,7 @@ impl ClusterMember {
         let PeerSetup { membership, listener, options, addresses, .. } = peer_setup;
         let incoming = Arc::clone(&dispatch);
         let links = PeerLinks::start(identity.clone(), options.clone(), incoming, listener)
-            .map_err(|error| StartError::Cluster(error.to_string()))?;
+            .map_err(StartError::Cluster)?;
         let links = Arc::new(links);
         let peers = Arc::clone(&links);
         let nodes = (1..NODES_MAX).filter(|node| *node != layout.node);
@@ -179,7 +179,7 @@ impl Node {
             return Ok(());
         }
         let data_dir = &self.shared.config.node.data_dir;
-        membership.write(data_dir).map_err(|error| StartError::Cluster(error.0))
+        membership.write(data_dir).map_err(StartError::Cluster)
     }
 
     fn start_groups(

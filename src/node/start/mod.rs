@@ -331,7 +331,7 @@ impl Node {
             if failure.is_none()
                 && let Err(error) = Membership::record_stop(directory.path())
             {
-                tracing::warn!(error = error.0, "a copy of the data directory will not be accepted");
+                tracing::warn!(error, "a copy of the data directory will not be accepted");
             }
             drop(directory);
             failure

@@ -35,7 +35,7 @@ impl PeerSetup {
     pub(super) async fn prepare(config: &Config, salvage: bool) -> Result<Option<Self>, StartError> {
         let data_dir = &config.node.data_dir;
         let Some(cluster) = &config.cluster else {
-            check_not_member(data_dir).map_err(|error| StartError::Cluster(error.0))?;
+            check_not_member(data_dir).map_err(StartError::Cluster)?;
             return Ok(None);
         };
         let listen_error = |error| StartError::Listen(cluster.bind, "cluster.bind", error);
@@ -60,7 +60,7 @@ impl PeerSetup {
             joined = form(&config.node.name, cluster, data_dir, &addresses, &seeds, salvage) => joined,
             never = listen => match never {},
         };
-        let membership = joined.map_err(|error| StartError::Cluster(error.0))?;
+        let membership = joined.map_err(StartError::Cluster)?;
         let cluster_now_ms = cluster_time(&membership, cluster, &addresses, &seeds).await;
         Ok(Some(Self { membership, listener, options, addresses, cluster_now_ms }))
     }
@@ -72,7 +72,7 @@ impl PeerSetup {
     pub(super) async fn check_log(&self, config: &Config, log_ends: Vec<LogEnd>) -> Result<(), StartError> {
         let seeds = SeedClient::new(&self.options, &config.node.name);
         let checked = check_log(&self.membership, log_ends, config, &self.addresses, &seeds).await;
-        checked.map_err(|error| StartError::Cluster(error.0))
+        checked.map_err(StartError::Cluster)
     }
 
     /// Returns how this node assigns mailboxes to queues.
@@ -92,8 +92,7 @@ impl PeerSetup {
 }
 
 fn link_options(config: &Config, cluster: &ClusterConfig) -> Result<LinkOptions, StartError> {
-    let security =
-        Security::load(&cluster.security).map_err(|error| StartError::Cluster(error.to_string()))?;
+    let security = Security::load(&cluster.security).map_err(StartError::Cluster)?;
     let body_bytes_max = usize::try_from(config.limits.message_bytes_max).unwrap_or(usize::MAX / 4);
     // A commit is sent in one piece.
     let body_bytes_max = body_bytes_max.max(config.limits.transaction_bytes_max);

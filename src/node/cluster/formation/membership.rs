@@ -11,7 +11,6 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
-use super::FormationError;
 use crate::broker::ids::{NODES_MAX, NodeId, RunNumber};
 
 const FILE: &str = "cluster.toml";
@@ -68,34 +67,31 @@ impl Membership {
     ///
     /// # Errors
     /// If the file cannot be read or is invalid.
-    pub(crate) fn read(data_dir: &Path) -> Result<Option<Self>, FormationError> {
+    pub(crate) fn read(data_dir: &Path) -> Result<Option<Self>, String> {
         let file = Self::file(data_dir);
         let text = match fs::read_to_string(&file) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(FormationError(format!("cannot read {}: {error}", file.display()))),
+            Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
         };
-        let membership: Self = toml::from_str(&text).map_err(|error| {
-            FormationError(format!("{}: {}", file.display(), error.to_string().trim_end()))
-        })?;
+        let membership: Self = toml::from_str(&text)
+            .map_err(|error| format!("{}: {}", file.display(), error.to_string().trim_end()))?;
         let is_fine = (1..NODES_MAX).contains(&membership.node)
             && membership.cluster_id().is_some()
             && membership.groups > 0;
         if is_fine {
             return Ok(Some(membership));
         }
-        Err(FormationError(format!("{} is damaged: restore it from a backup", file.display())))
+        Err(format!("{} is damaged: restore it from a backup", file.display()))
     }
 
     /// Replaces the file atomically and durably.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), FormationError> {
+    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), String> {
         let file = Self::file(data_dir);
-        let problem = |error: &dyn std::fmt::Display| {
-            FormationError(format!("cannot write {}: {error}", file.display()))
-        };
+        let problem = |error: &dyn std::fmt::Display| format!("cannot write {}: {error}", file.display());
         let text = toml::to_string(self).map_err(|error| problem(&error))?;
         write_atomically(&file, &format!("{FILE_HEADER}{text}")).map_err(|error| problem(&error))
     }
@@ -111,7 +107,7 @@ impl Membership {
     ///
     /// # Errors
     /// If the file cannot be read or written.
-    pub(crate) fn record_stop(data_dir: &Path) -> Result<(), FormationError> {
+    pub(crate) fn record_stop(data_dir: &Path) -> Result<(), String> {
         match Self::read(data_dir)? {
             Some(known) => Self { used_directory: None, ..known }.write(data_dir),
             None => Ok(()),
@@ -201,7 +197,7 @@ mod tests {
         ];
         for (from, to) in damaged {
             fs::write(&file, good.replacen(from, to, 1)).unwrap();
-            let problem = Membership::read(dir.path()).unwrap_err().0;
+            let problem = Membership::read(dir.path()).unwrap_err();
             assert!(problem.contains("cluster.toml"), "{problem}");
         }
     }

@@ -1,5 +1,5 @@
 //! Determines a node's cluster membership at startup: it is a member already, creates a cluster, or joins one
-//! through a seed.
+//! through a seed. Errors are texts for the operator.
 
 pub(crate) mod membership;
 
@@ -29,10 +29,6 @@ const LOG_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between log lines about the same problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Reason why a cluster node cannot start.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FormationError(pub(crate) String);
 
 /// Addresses at which a node is reachable.
 #[derive(Clone, Debug)]
@@ -84,15 +80,15 @@ pub(crate) fn answer_without_cluster(creator: &str, request: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// If the directory belongs to a member of a cluster.
-pub(crate) fn check_not_member(data_dir: &Path) -> Result<(), FormationError> {
+pub(crate) fn check_not_member(data_dir: &Path) -> Result<(), String> {
     let Some(known) = Membership::read(data_dir)? else { return Ok(()) };
-    Err(FormationError(format!(
+    Err(format!(
         "{} belongs to node {} ({}) of the cluster {}, but the configuration has no [cluster]",
         data_dir.display(),
         known.node,
         known.name,
         known.cluster
-    )))
+    ))
 }
 
 /// Determines the node's membership and writes it to disk; queries seeds until one responds. Requires a
@@ -107,7 +103,7 @@ pub(crate) async fn form(
     addresses: &NodeAddresses,
     seeds: &impl SeedTransport,
     salvage: bool,
-) -> Result<Membership, FormationError> {
+) -> Result<Membership, String> {
     let membership = match Membership::read(data_dir)? {
         Some(known) => {
             check_not_copied(&known, data_dir, salvage)?;
@@ -138,7 +134,7 @@ pub(crate) async fn check_log(
     config: &Config,
     own: &NodeAddresses,
     seeds: &impl SeedTransport,
-) -> Result<(), FormationError> {
+) -> Result<(), String> {
     let Some(cluster) = config.cluster.as_ref().filter(|_| !log_ends.is_empty()) else { return Ok(()) };
     let data_dir = &config.node.data_dir;
     let run = known.run - 1;
@@ -150,7 +146,7 @@ pub(crate) async fn check_log(
         if response == Some(AdminResponse::Membership(MembershipStatus::Outdated)) {
             // This start does not count.
             Membership { run, ..known.clone() }.write(data_dir)?;
-            return Err(FormationError(outdated_data_error(data_dir, known.node, &known.name)));
+            return Err(outdated_data_error(data_dir, known.node, &known.name));
         }
     }
     Ok(())
@@ -165,16 +161,16 @@ pub(crate) async fn join_before_start(
     cluster: &ClusterConfig,
     addresses: &NodeAddresses,
     seeds: &impl SeedTransport,
-) -> Result<Membership, FormationError> {
+) -> Result<Membership, String> {
     let data_dir = &config.node.data_dir;
     if let Some(known) = Membership::read(data_dir)? {
-        return Err(FormationError(format!(
+        return Err(format!(
             "{} already belongs to node {} ({}) of the cluster {}",
             data_dir.display(),
             known.node,
             known.name,
             known.cluster
-        )));
+        ));
     }
     let name = &config.node.name;
     let creator = designated_creator(cluster, addresses);
@@ -185,28 +181,28 @@ pub(crate) async fn join_before_start(
     Ok(membership)
 }
 
-fn check_membership(known: Membership, name: &str, data_dir: &Path) -> Result<Membership, FormationError> {
+fn check_membership(known: Membership, name: &str, data_dir: &Path) -> Result<Membership, String> {
     let dir = data_dir.display();
     if known.has_left {
-        return Err(FormationError(format!(
+        return Err(format!(
             "node {} ({}) was removed from the cluster {}: start it with an empty data directory instead of \
              {dir}",
             known.node, known.name, known.cluster
-        )));
+        ));
     }
     if known.has_log && !Log::exists(&data_dir.join("log")).unwrap_or(false) {
-        return Err(FormationError(format!(
+        return Err(format!(
             "{dir} has lost the Raft log of node {} ({}), so it must not vote again. Start it with an empty \
              data directory while a majority of the other nodes is up: it then joins as a new node and \
              receives replicas",
             known.node, known.name
-        )));
+        ));
     }
     if known.name != name {
-        return Err(FormationError(format!(
+        return Err(format!(
             "{dir} belongs to the node {:?} of the cluster {}, but cluster.name is {name:?}",
             known.name, known.cluster
-        )));
+        ));
     }
     let run = known.run + 1;
     tracing::info!(
@@ -222,7 +218,7 @@ fn check_membership(known: Membership, name: &str, data_dir: &Path) -> Result<Me
 /// Rejects a copy of a data directory that was in use, such as a backup made while the node was running. The
 /// node may have confirmed messages since that would be lost if it voted again, and the members that know of
 /// them may be down. A directory that was copied after a clean stop is complete.
-fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Result<(), FormationError> {
+fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Result<(), String> {
     let is_copy = |used| Membership::directory_id(data_dir).is_some_and(|current| current != used);
     if !known.used_directory.is_some_and(is_copy) {
         return Ok(());
@@ -238,11 +234,11 @@ fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Resul
         tracing::warn!("salvage: {problem}");
         return Ok(());
     }
-    Err(FormationError(format!(
+    Err(format!(
         "{problem}. Start it with an empty data directory while a majority of the other nodes is up: it then \
          receives its replicas again. If no later data of this node exists and its queues without replicas \
          are needed, start it once with --salvage while all other nodes are up"
-    )))
+    ))
 }
 
 /// After a restart with a shorter election timeout, waits for the longer previous one: the leader may still
@@ -285,7 +281,7 @@ async fn check_still_member(
     others: &[String],
     data_dir: &Path,
     seeds: &impl SeedTransport,
-) -> Result<Membership, FormationError> {
+) -> Result<Membership, String> {
     let request = AdminRequest::CheckMembership {
         cluster: known.cluster.clone(),
         node: known.node,
@@ -303,7 +299,7 @@ async fn check_still_member(
             }
             MembershipStatus::Member => break,
             MembershipStatus::Outdated => {
-                return Err(FormationError(outdated_data_error(data_dir, known.node, &known.name)));
+                return Err(outdated_data_error(data_dir, known.node, &known.name));
             }
         }
     }
@@ -369,7 +365,7 @@ struct Formation<'a, S> {
 }
 
 impl<S: SeedTransport> Formation<'_, S> {
-    async fn form(&self) -> Result<Membership, FormationError> {
+    async fn form(&self) -> Result<Membership, String> {
         if !is_own(&self.creator, self.cluster, self.addresses) {
             let creator = &self.creator;
             tracing::info!(creator, "looking for a cluster to join; if none exists, this seed creates it");
@@ -439,7 +435,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         }
     }
 
-    fn create(&self) -> Result<Membership, FormationError> {
+    fn create(&self) -> Result<Membership, String> {
         let number = random()? >> 1;
         let cluster = Membership::format_cluster_id(number);
         tracing::info!(
@@ -479,7 +475,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         }
     }
 
-    async fn join(&self) -> Result<Membership, FormationError> {
+    async fn join(&self) -> Result<Membership, String> {
         self.check_empty()?;
         let joining_node = JoiningNode {
             name: self.name.to_owned(),
@@ -517,24 +513,22 @@ impl<S: SeedTransport> Formation<'_, S> {
     }
 
     /// Rejects a data directory with data: the cluster does not know its declarations and cannot import them.
-    fn check_empty(&self) -> Result<(), FormationError> {
+    fn check_empty(&self) -> Result<(), String> {
         let dir = self.data_dir.display();
         if self.other_seeds().next().is_none() {
-            return Err(FormationError(
-                "cluster.seeds contains no other node; add a member of the cluster".to_owned(),
-            ));
+            return Err("cluster.seeds contains no other node; add a member of the cluster".to_owned());
         }
         if ["log", "cold"].iter().any(|folder| self.data_dir.join(folder).exists()) {
-            return Err(FormationError(format!(
+            return Err(format!(
                 "this node cannot join a cluster because its data directory {dir} already contains data. \
                  Start it with an empty data directory, or create the cluster on this node (cluster.seeds \
                  empty) and let the other nodes join"
-            )));
+            ));
         }
         Ok(())
     }
 
-    fn accept_join(&self, seed: &str, joined: JoinedCluster) -> Result<Membership, FormationError> {
+    fn accept_join(&self, seed: &str, joined: JoinedCluster) -> Result<Membership, String> {
         let membership = self.first_membership(joined);
         if membership.cluster_id().is_none() || membership.groups == 0 {
             return Err(self.join_rejected(seed, "its response is invalid"));
@@ -557,23 +551,14 @@ impl<S: SeedTransport> Formation<'_, S> {
         Ok(membership)
     }
 
-    fn join_rejected(&self, seed: &str, reason: &str) -> FormationError {
-        FormationError(format!("{seed} rejected this node ({}): {reason}", self.name))
+    fn join_rejected(&self, seed: &str, reason: &str) -> String {
+        format!("{seed} rejected this node ({}): {reason}", self.name)
     }
 }
 
-fn random() -> Result<u64, FormationError> {
-    getrandom::u64()
-        .map_err(|error| FormationError(format!("the system provides no random numbers: {error}")))
+fn random() -> Result<u64, String> {
+    getrandom::u64().map_err(|error| format!("the system provides no random numbers: {error}"))
 }
-
-impl std::fmt::Display for FormationError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for FormationError {}
 
 #[cfg(test)]
 mod tests;

@@ -69,7 +69,7 @@ fn joined() -> AdminResponse {
     })
 }
 
-async fn form_in(dir: &Path, seeds: &[&str], script: &ScriptedSeeds) -> Result<Membership, FormationError> {
+async fn form_in(dir: &Path, seeds: &[&str], script: &ScriptedSeeds) -> Result<Membership, String> {
     form("node1", &config(seeds).cluster.unwrap(), dir, &addresses(), script, false).await
 }
 
@@ -177,7 +177,7 @@ async fn a_rejected_node_reports_the_seed_and_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let script =
         ScriptedSeeds::of([AdminResponse::reject("the name \"node1\" is taken by node 2 (127.0.0.1:1002)")]);
-    let problem = form_in(dir.path(), &["127.0.0.1:1000"], &script).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &["127.0.0.1:1000"], &script).await.unwrap_err();
     assert_eq!(
         problem,
         "127.0.0.1:1000 rejected this node (node1): the name \"node1\" is taken by node 2 (127.0.0.1:1002)"
@@ -190,7 +190,7 @@ async fn a_node_with_data_does_not_join() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("cold")).unwrap();
     let script = ScriptedSeeds::of([joined()]);
-    let problem = form_in(dir.path(), &["127.0.0.1:1000"], &script).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &["127.0.0.1:1000"], &script).await.unwrap_err();
     assert!(problem.contains("already contains data"), "{problem}");
     assert!(script.queried_seeds().is_empty());
 }
@@ -199,16 +199,16 @@ async fn a_node_with_data_does_not_join() {
 async fn a_data_directory_of_another_node_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let member = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
-    let problem = check_not_member(dir.path()).unwrap_err().0;
+    let problem = check_not_member(dir.path()).unwrap_err();
     assert!(problem.contains("the configuration has no [cluster]"), "{problem}");
     Membership { name: "other".to_owned(), ..member.clone() }.write(dir.path()).unwrap();
-    let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err();
     assert!(
         problem.contains("belongs to the node \"other\"") && problem.contains("is \"node1\""),
         "{problem}"
     );
     Membership { has_left: true, ..member }.write(dir.path()).unwrap();
-    let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err();
     assert!(problem.contains("was removed from the cluster"), "{problem}");
 }
 
@@ -221,7 +221,7 @@ async fn a_node_that_joined_before_its_first_start_is_a_member() {
     join_before_start(&config, &cluster, &addresses(), &ScriptedSeeds::of([joined()])).await.unwrap();
     let again =
         join_before_start(&config, &cluster, &addresses(), &ScriptedSeeds::of([joined()])).await.unwrap_err();
-    assert!(again.0.contains("already"), "{again}");
+    assert!(again.contains("already"), "{again}");
     let formed = form("node1", &cluster, dir.path(), &addresses(), &ScriptedSeeds::default(), false).await;
     assert!(matches!(formed, Ok(Membership { node: 4, run: 1, .. })), "{formed:?}");
 }
@@ -264,7 +264,7 @@ async fn a_node_that_lost_its_log_does_not_return_under_its_id() {
     let member = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap();
     Membership { has_log: true, ..member }.write(dir.path()).unwrap();
     for lost in [true, false] {
-        let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err().0;
+        let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err();
         assert!(problem.contains("has lost the Raft log of node 1 (node1)"), "{problem}");
         if lost {
             // An empty log directory does not count.
@@ -311,10 +311,10 @@ async fn a_removed_node_learns_of_its_removal_at_its_next_start() {
         AdminResponse::retry_later("just starting"),
         AdminResponse::Membership(MembershipStatus::Removed),
     ]);
-    let problem = form_in(dir.path(), &seeds, &script).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &seeds, &script).await.unwrap_err();
     assert!(problem.contains("was removed from the cluster"), "{problem}");
     // The removal was saved, so no seed is needed.
-    let problem = form_in(dir.path(), &seeds, &ScriptedSeeds::default()).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &seeds, &ScriptedSeeds::default()).await.unwrap_err();
     assert!(problem.contains("start it with an empty data directory"), "{problem}");
 }
 
@@ -324,7 +324,7 @@ async fn a_node_with_an_outdated_data_directory_does_not_start() {
     let seeds = ["127.0.0.1:1000"];
     form_in(dir.path(), &seeds, &ScriptedSeeds::of([joined()])).await.unwrap();
     let script = ScriptedSeeds::of([AdminResponse::Membership(MembershipStatus::Outdated)]);
-    let problem = form_in(dir.path(), &seeds, &script).await.unwrap_err().0;
+    let problem = form_in(dir.path(), &seeds, &script).await.unwrap_err();
     assert!(problem.contains("is an outdated copy of the data of node 4 (node1)"), "{problem}");
     // Nothing is saved: the operator may still restore the newer data.
     form_in(dir.path(), &seeds, &ScriptedSeeds::default()).await.unwrap();
@@ -362,7 +362,7 @@ async fn a_copy_of_a_used_data_directory_is_rejected() {
     if Membership::directory_id(original).is_none() {
         return; // The file system does not record when files are created.
     }
-    let problem = form_in(copy, &[], &ScriptedSeeds::default()).await.unwrap_err().0;
+    let problem = form_in(copy, &[], &ScriptedSeeds::default()).await.unwrap_err();
     assert!(problem.contains("is a copy of the data of node 1 (node1)"), "{problem}");
     form("node1", &config(&[]).cluster.unwrap(), copy, &addresses(), &ScriptedSeeds::default(), true)
         .await

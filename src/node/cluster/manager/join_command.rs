@@ -21,10 +21,10 @@ pub async fn join_cluster(mut config: Config, seed: Option<String>) -> Result<St
         peers: cluster.advertise(cluster.bind),
         clients: cluster.client_address(config.listener.bind, cluster.bind),
     };
-    let security = Security::load(&cluster.security).map_err(|error| error.to_string())?;
+    let security = Security::load(&cluster.security)?;
     let options = LinkOptions::new(security, 0);
     let seeds = SeedClient::new(&options, &config.node.name);
-    let joined = join_before_start(&config, &cluster, &addresses, &seeds).await.map_err(|error| error.0)?;
+    let joined = join_before_start(&config, &cluster, &addresses, &seeds).await?;
     Ok(format!(
         "{} joined the cluster {2} as node {1}; start it with the same configuration",
         joined.name, joined.node, joined.cluster

@@ -146,7 +146,7 @@ impl NodeEnvironment {
                 return;
             }
             if let Err(problem) = membership.write(&data_dir) {
-                tracing::warn!(error = problem.0, "cannot update cluster.toml");
+                tracing::warn!(error = problem, "cannot update cluster.toml");
             }
         })
     }

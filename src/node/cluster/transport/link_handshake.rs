@@ -158,7 +158,7 @@ async fn connect(options: &LinkOptions, address: &str) -> Result<TcpStream, Link
 }
 
 async fn connect_to(options: &LinkOptions, address: SocketAddr) -> Result<TcpStream, LinkError> {
-    options.security.check_address(address.ip()).map_err(|error| LinkError::Other(error.to_string()))?;
+    options.security.check_address(address.ip()).map_err(LinkError::Other)?;
     let connecting = timeout(options.connect_timeout, TcpStream::connect(address));
     let socket = connecting.await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))?;
     configure_socket(&socket)?;

@@ -45,7 +45,7 @@ use crate::broker::ids::NodeId;
 use crate::node::cluster::handle::Peers;
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::transport::handshake::PeerIdentity;
-use crate::node::cluster::transport::security::{Security, SecurityError};
+use crate::node::cluster::transport::security::Security;
 use node::Peer;
 
 use crate::node::lock;
@@ -141,7 +141,7 @@ impl PeerLinks {
         options: LinkOptions,
         incoming: Arc<dyn PeerHandler>,
         listener: TcpListener,
-    ) -> Result<Self, SecurityError> {
+    ) -> Result<Self, String> {
         if let Ok(address) = listener.local_addr() {
             options.security.check_address(address.ip())?;
         }

@@ -30,16 +30,13 @@ pub(crate) struct PeerTls {
     pub(crate) connector: TlsConnector,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SecurityError(String);
-
 impl Security {
     /// # Errors
     /// If a file cannot be read or is invalid.
-    pub(crate) fn load(config: &PeerSecurity) -> Result<Self, SecurityError> {
+    pub(crate) fn load(config: &PeerSecurity) -> Result<Self, String> {
         Ok(Self {
             secret: config.secret.as_ref().map(|secret| secret.0.clone()),
-            tls: config.tls.as_ref().map(load_tls).transpose()?,
+            tls: config.tls.as_ref().map(load_tls).transpose().map_err(|error| error.to_string())?,
         })
     }
 
@@ -56,12 +53,12 @@ impl Security {
     ///
     /// # Errors
     /// If the address is on another machine and no secret is configured.
-    pub(crate) fn check_address(&self, address: IpAddr) -> Result<(), SecurityError> {
+    pub(crate) fn check_address(&self, address: IpAddr) -> Result<(), String> {
         if self.is_unprotected() && !address.to_canonical().is_loopback() {
-            return Err(SecurityError(format!(
+            return Err(format!(
                 "nodes on other machines need a secret: {address} is not on this machine, and neither \
                  cluster.secret nor cluster.secret_file is set"
-            )));
+            ));
         }
         Ok(())
     }
@@ -98,12 +95,6 @@ impl PeerTls {
     }
 }
 
-impl From<FileError> for SecurityError {
-    fn from(problem: FileError) -> Self {
-        Self(problem.to_string())
-    }
-}
-
 impl fmt::Debug for Security {
     /// Omits the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -113,11 +104,3 @@ impl fmt::Debug for Security {
             .finish()
     }
 }
-
-impl fmt::Display for SecurityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for SecurityError {}

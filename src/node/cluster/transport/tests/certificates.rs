@@ -109,8 +109,7 @@ fn errors_name_the_invalid_certificate_file() {
         TlsFiles { key: files.ca.clone(), ..files },
     ];
     for (files, name) in wrong.into_iter().zip(["missing.pem", "node.key", "ca.pem"]) {
-        let problem =
-            Security::load(&PeerSecurity { secret: None, tls: Some(files) }).unwrap_err().to_string();
+        let problem = Security::load(&PeerSecurity { secret: None, tls: Some(files) }).unwrap_err();
         assert!(problem.contains(name), "{problem}");
     }
 }

@@ -494,7 +494,7 @@ async fn without_a_secret_only_local_nodes_are_accepted() {
     let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
     let (sender, _events) = mpsc::unbounded_channel();
     let started = PeerLinks::start(identity(1, 1), open.clone(), Arc::new(EventRecorder(sender)), listener);
-    let problem = started.map(drop).unwrap_err().to_string();
+    let problem = started.map(drop).unwrap_err();
     assert!(problem.contains("0.0.0.0 is not on this machine, and neither cluster.secret"), "{problem}");
     let far = send_request(&open, &identity(1, 1), "192.0.2.1:9", b"?").await.unwrap_err().to_string();
     assert!(far.contains("192.0.2.1 is not on this machine"), "{far}");
