@@ -3,28 +3,18 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 
-use crate::broker::ids::{ConnectionId, GroupId, NodeId, RunNumber};
+use crate::broker::ids::{ConnectionId, GroupId, NodeId};
 use crate::broker::versions::ClusterVersion;
 use crate::node::admin::statistics::collector::StatsRequest;
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, JoiningNode};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
+use crate::node::cluster::members::MemberNode;
 use crate::node::upgrade::NodeVersions;
 use crate::replication::MembersChange;
 
-/// A member of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct KnownNode {
-    pub(crate) name: String,
-    pub(crate) peer_address: String,
-    pub(crate) client_address: String,
-    pub(crate) is_leaving: bool,
-    /// Last known run number.
-    pub(crate) run: RunNumber,
-}
-
-pub(crate) type KnownNodes = BTreeMap<NodeId, KnownNode>;
+pub(crate) type KnownNodes = BTreeMap<NodeId, MemberNode>;
 
 /// The manager's access to the node. Errors are texts for operators.
 pub(crate) trait Environment: Send + Sync + 'static {

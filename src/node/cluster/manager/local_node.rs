@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Environment, KnownNode};
+use super::Environment;
 use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::inputs::GroupStatus;
+use crate::node::cluster::members::MemberNode;
 
 /// Shared by the parts of the manager.
 #[derive(Debug)]
@@ -47,7 +48,7 @@ impl<E: Environment> LocalNode<E> {
     }
 
     /// Returns a node by name or ID.
-    pub(super) fn find_node(&self, name_or_id: &str) -> Result<(NodeId, KnownNode), String> {
+    pub(super) fn find_node(&self, name_or_id: &str) -> Result<(NodeId, MemberNode), String> {
         let members = self.environment.members();
         let by_name = members.iter().find(|(_, known)| known.name == name_or_id);
         let found = by_name.or_else(|| members.get_key_value(&name_or_id.parse().ok()?));

@@ -10,10 +10,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::local_node::LocalNode;
-use super::{Environment, KnownNode, ManagerOptions};
+use super::{Environment, ManagerOptions};
 use crate::broker::ids::{NodeId, RunNumber};
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, LogEnd, MembershipStatus};
+use crate::node::cluster::members::MemberNode;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -55,7 +56,7 @@ impl<E: Environment> LocalNode<E> {
         let mut nodes = self.environment.members();
         for seed in options.seeds.iter().filter(|seed| **seed != options.peer_address) {
             let is_of_linked =
-                |(node, known): (&NodeId, &KnownNode)| known.peer_address == *seed && self.is_up(*node);
+                |(node, known): (&NodeId, &MemberNode)| known.peer_address == *seed && self.is_up(*node);
             if nodes.keys().all(|node| self.is_up(*node)) || nodes.iter().any(is_of_linked) {
                 continue;
             }

@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-pub(crate) use environment::{Environment, KnownNode, KnownNodes};
+pub(crate) use environment::{Environment, KnownNodes};
 pub(crate) use node_environment::{FailNode, NodeEnvironment, NodeEnvironmentParams};
 pub(crate) use service::run;
 
@@ -49,6 +49,7 @@ use membership::MemberChanges;
 use crate::broker::ids::NodeId;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::manager::planner::{PlanOptions, Planner};
+use crate::node::cluster::members::MemberNode;
 use crate::node::lock;
 
 #[derive(Clone, Debug)]
@@ -99,6 +100,6 @@ impl<E: Environment> Manager<E> {
 }
 
 /// Describes a node in messages to operators.
-fn describe_node(node: NodeId, known: &KnownNode) -> String {
+fn describe_node(node: NodeId, known: &MemberNode) -> String {
     format!("node {node} ({})", known.name)
 }

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::reports::group_of;
-use super::{Environment, KnownNode, KnownNodes};
+use super::{Environment, KnownNodes};
 use crate::broker::ids::{ConnectionId, GroupId, Home, METADATA_GROUP, NodeId};
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::QueueEntry;
@@ -158,9 +158,12 @@ impl Environment for NodeEnvironment {
         if members.nodes.is_empty() {
             // No metadata has arrived yet. Use the members stored by the last run, or received when joining.
             let known = lock(&self.membership).members.clone();
-            return known.into_iter().map(|member| (member.node, KnownNode::from(member))).collect();
+            let member = |KnownMember { node, name, address }| {
+                (node, MemberNode { name, peer_address: address, ..MemberNode::default() })
+            };
+            return known.into_iter().map(member).collect();
         }
-        members.nodes.iter().map(|(node, member)| (*node, KnownNode::from(member))).collect()
+        members.nodes.clone()
     }
 
     fn next_node(&self) -> NodeId {
@@ -369,24 +372,6 @@ impl Environment for NodeEnvironment {
 
     async fn found_outdated_data(&self) {
         (self.fail.0)(&outdated_data_error(&self.data_dir, self.identity.node, &self.identity.name));
-    }
-}
-
-impl From<KnownMember> for KnownNode {
-    fn from(member: KnownMember) -> Self {
-        Self { name: member.name, peer_address: member.address, ..Self::default() }
-    }
-}
-
-impl From<&MemberNode> for KnownNode {
-    fn from(member: &MemberNode) -> Self {
-        Self {
-            name: member.name.clone(),
-            peer_address: member.peer_address.clone(),
-            client_address: member.client_address.clone(),
-            is_leaving: member.is_leaving,
-            run: member.run,
-        }
     }
 }
 

@@ -61,7 +61,9 @@ impl<E: Environment> Manager<E> {
 
     /// Establishes links to all members, and removes all others.
     fn update_links(&self, linked: &mut KnownNodes) {
-        let members = self.local.environment.members();
+        let mut members = self.local.environment.members();
+        // A node that goes down is no change: that would discard the addresses at which moved nodes were found.
+        members.values_mut().for_each(|member| member.is_up = false);
         if members.is_empty() || members == *linked {
             return;
         }

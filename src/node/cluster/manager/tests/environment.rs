@@ -168,10 +168,11 @@ impl Environment for FakeEnvironment {
         }
         state.next += 1;
         let node = state.next;
-        let known = KnownNode {
+        let known = MemberNode {
             name: joining_node.name.clone(),
             peer_address: joining_node.peer_address.clone(),
             client_address: joining_node.client_address.clone(),
+            is_up: true,
             is_leaving: false,
             run: 1,
         };

@@ -70,10 +70,11 @@ impl TestCluster {
         let groups = vec![(1, BTreeSet::from([1]), BTreeSet::new()); usize::from(GROUPS) + 1];
         let state = Arc::new(Mutex::new(ClusterState { groups, ..ClusterState::default() }));
         let mut cluster = Self { state, managers: Vec::new() };
-        let creator = KnownNode {
+        let creator = MemberNode {
             name: "node1".to_owned(),
             peer_address: "node1:25682".to_owned(),
             client_address: "node1:5672".to_owned(),
+            is_up: true,
             is_leaving: false,
             run: 1,
         };
