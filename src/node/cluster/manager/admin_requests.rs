@@ -122,7 +122,7 @@ pub(crate) enum AdminResponse {
     Statistics(StatsResponse),
     /// The request was completed or started; a message for the operator.
     Done(String),
-    Rejected(RequestRejection),
+    Rejected(Rejection),
 }
 
 /// How far a node's log of a group reaches.
@@ -165,7 +165,7 @@ pub(crate) struct JoinedCluster {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct RequestRejection {
+pub(crate) struct Rejection {
     pub(crate) reason: String,
     /// The same request may succeed later.
     pub(crate) is_temporary: bool,
@@ -181,18 +181,28 @@ impl AdminRequest {
     }
 }
 
+impl Rejection {
+    pub(crate) fn permanent(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_temporary: false }
+    }
+
+    pub(crate) fn temporary(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_temporary: true }
+    }
+}
+
 impl AdminResponse {
     /// Rejects a request permanently.
     pub(crate) fn reject(reason: impl Into<String>) -> Self {
-        Self::Rejected(RequestRejection { reason: reason.into(), is_temporary: false })
+        Self::Rejected(Rejection::permanent(reason))
     }
 
     pub(crate) fn retry_later(reason: impl Into<String>) -> Self {
-        Self::Rejected(RequestRejection { reason: reason.into(), is_temporary: true })
+        Self::Rejected(Rejection::temporary(reason))
     }
 
     /// Converts a rejection to an error.
-    pub(crate) fn into_result(self) -> Result<Self, RequestRejection> {
+    pub(crate) fn into_result(self) -> Result<Self, Rejection> {
         match self {
             Self::Rejected(rejection) => Err(rejection),
             answer => Ok(answer),

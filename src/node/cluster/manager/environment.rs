@@ -8,9 +8,10 @@ use crate::broker::versions::ClusterVersion;
 use crate::node::admin::statistics::collector::StatsRequest;
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::inputs::GroupStatus;
-use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, JoiningNode};
+use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
 use crate::node::cluster::members::MemberNode;
+use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::node::upgrade::NodeVersions;
 use crate::replication::MembersChange;
 
@@ -71,23 +72,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
         address: &str,
         request: &AdminRequest,
     ) -> impl Future<Output = Result<AdminResponse, String>> + Send;
-    /// Adds a member and returns its ID.
-    fn add_member(
-        &self,
-        joining_node: &JoiningNode,
-        replaces: Option<NodeId>,
-    ) -> impl Future<Output = Result<NodeId, String>> + Send;
-    /// Updates the addresses of a node.
-    fn set_addresses(
-        &self,
-        node: NodeId,
-        peer_address: String,
-        client_address: String,
-    ) -> impl Future<Output = Result<(), String>> + Send;
-    /// Marks a node as leaving, or removes the mark.
-    fn set_leaving(&self, node: NodeId, is_leaving: bool) -> impl Future<Output = Result<(), String>> + Send;
-    /// Removes a member.
-    fn remove_member(&self, node: NodeId) -> impl Future<Output = Result<(), String>> + Send;
+    /// Changes the members of the cluster.
+    fn propose(&self, command: MetadataCommand)
+    -> impl Future<Output = Result<MetadataReply, String>> + Send;
     /// Records that this node has left the cluster, and stops it.
     fn left_cluster(&self) -> impl Future<Output = ()> + Send;
     /// Records that this node was removed from the cluster while it was down, and stops it with an error.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Environment;
+use super::admin_requests::Rejection;
 use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::inputs::GroupStatus;
@@ -48,13 +49,14 @@ impl<E: Environment> LocalNode<E> {
     }
 
     /// Returns a node by name or ID.
-    pub(super) fn find_node(&self, name_or_id: &str) -> Result<(NodeId, MemberNode), String> {
+    pub(super) fn find_node(&self, name_or_id: &str) -> Result<(NodeId, MemberNode), Rejection> {
         let members = self.environment.members();
         let by_name = members.iter().find(|(_, known)| known.name == name_or_id);
         let found = by_name.or_else(|| members.get_key_value(&name_or_id.parse().ok()?));
         found.map(|(node, known)| (*node, known.clone())).ok_or_else(|| {
             let names: Vec<_> = members.values().map(|known| known.name.as_str()).collect();
-            format!("no node has the name or ID {name_or_id:?}; members are {}", names.join(", "))
+            let names = names.join(", ");
+            Rejection::permanent(format!("no node has the name or ID {name_or_id:?}; members are {names}"))
         })
     }
 }

@@ -9,9 +9,10 @@ use super::{Environment, describe_node};
 use crate::broker::ids::{NODES_MAX, NodeId};
 use crate::broker::versions;
 use crate::node::cluster::manager::admin_requests::{
-    AdminRequest, AdminResponse, JoinedCluster, JoiningNode,
+    AdminRequest, AdminResponse, JoinedCluster, JoiningNode, Rejection,
 };
 use crate::node::lock;
+use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 
 /// Maximum number of remembered join tokens.
 const JOINED_TOKENS_MAX: usize = 64;
@@ -31,17 +32,18 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     /// Adds a node. It replaces a member with the same name if that member is down and no data is lost.
-    pub(super) async fn join(&self, joining_node: JoiningNode) -> AdminResponse {
+    pub(super) async fn join(&self, joining_node: JoiningNode) -> Result<AdminResponse, Rejection> {
         let version = self.local.environment.versions().in_use;
         if !versions::supports(joining_node.newest_version, version) {
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "the cluster uses version {version}, which the node's release does not support; install Warren {}",
                 env!("CARGO_PKG_VERSION")
-            ));
+            )));
         }
         let members = self.local.environment.members();
-        if let Some(node) = self.node_of_token(joining_node.token).filter(|node| members.contains_key(node)) {
-            return self.join_answer(node);
+        let joined = lock(&self.joined_tokens).get(&joining_node.token).copied();
+        if let Some(node) = joined.filter(|node| members.contains_key(node)) {
+            return Ok(self.join_answer(node));
         }
         let same_name = members.iter().find(|(_, known)| known.name == joining_node.name);
         if let Some((node, known)) = same_name
@@ -49,25 +51,25 @@ impl<E: Environment> MemberChanges<E> {
         {
             if known.peer_address == joining_node.peer_address {
                 // Probably the same node after a restart, before the end of its old process was noticed.
-                return AdminResponse::retry_later(format!(
+                return Err(Rejection::temporary(format!(
                     "node {node} with this name and address still appears to be up"
-                ));
+                )));
             }
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "the name {:?} is in use by node {node} at {}; choose another cluster.name",
                 joining_node.name, known.peer_address
-            ));
+            )));
         }
         if let Some((node, known)) = same_name {
             let queues = self.local.environment.unreplicated_queues(*node);
             if queues > 0 {
-                return AdminResponse::reject(format!(
+                return Err(Rejection::permanent(format!(
                     "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
                      directory is not mounted, mount it and start the node again. If its data is lost for \
                      good, delete these queues with: warren cluster forget {}",
                     describe_node(*node, known),
                     known.name
-                ));
+                )));
             }
         }
         let replaced = same_name.map(|(node, _)| *node);
@@ -75,45 +77,44 @@ impl<E: Environment> MemberChanges<E> {
             known.peer_address == joining_node.peer_address && Some(**node) != replaced
         });
         if let Some((node, known)) = same_address {
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "the address {} is in use by {}; change cluster.bind or cluster.advertise, or forget that \
                  node",
                 joining_node.peer_address,
                 describe_node(*node, known)
-            ));
+            )));
         }
         if self.local.environment.next_node() >= NODES_MAX {
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "the cluster cannot add more nodes: all {} node IDs are used up, one by each node that \
                  joined or lost its disk. Create a new cluster and copy the definitions (warren export, \
                  warren import)",
                 NODES_MAX - 1
-            ));
+            )));
         }
-        match self.local.environment.add_member(&joining_node, replaced).await {
-            Ok(node) => {
-                self.remember_token(joining_node.token, node);
-                tracing::info!(
-                    node,
-                    name = joining_node.name,
-                    address = joining_node.peer_address,
-                    "node joined the cluster"
-                );
-                if let Some(replaced) = replaced {
-                    tracing::info!(
-                        node,
-                        replaced,
-                        "the node replaces a member with the same name that is down"
-                    );
-                }
-                self.join_answer(node)
-            }
-            Err(problem) => AdminResponse::retry_later(problem),
+        let command = MetadataCommand::AddMember {
+            name: joining_node.name.clone(),
+            peer_address: joining_node.peer_address.clone(),
+            client_address: joining_node.client_address.clone(),
+            replaces: replaced,
+        };
+        let node = self.propose(command).await?.node;
+        let node = node.ok_or_else(|| Rejection::temporary("the cluster assigned no node ID"))?;
+        self.remember_token(joining_node.token, node);
+        tracing::info!(
+            node,
+            name = joining_node.name,
+            address = joining_node.peer_address,
+            "node joined the cluster"
+        );
+        if let Some(replaced) = replaced {
+            tracing::info!(node, replaced, "the node replaces a member with the same name that is down");
         }
+        Ok(self.join_answer(node))
     }
 
-    fn node_of_token(&self, token: u64) -> Option<NodeId> {
-        lock(&self.joined_tokens).get(&token).copied()
+    async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, Rejection> {
+        self.local.environment.propose(command).await.map_err(Rejection::temporary)
     }
 
     fn remember_token(&self, token: u64, node: NodeId) {
@@ -134,88 +135,71 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     /// Starts to remove a node. The planner first moves its replicas to other nodes.
-    pub(super) async fn start_leave(&self, name_or_id: &str, force: bool) -> AdminResponse {
-        let (node, known) = match self.local.find_node(name_or_id) {
-            Ok(found) => found,
-            Err(problem) => return AdminResponse::reject(problem),
-        };
+    pub(super) async fn start_leave(
+        &self,
+        name_or_id: &str,
+        force: bool,
+    ) -> Result<AdminResponse, Rejection> {
+        let (node, known) = self.local.find_node(name_or_id)?;
         let name = describe_node(node, &known);
         let members = self.local.environment.members();
         if members.iter().all(|(other, known)| *other == node || known.is_leaving) {
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "{name} is the last node of the cluster: no other node can take over its queues"
-            ));
+            )));
         }
         if !self.local.is_up(node) {
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "{name} is down and cannot hand over its data; if it is lost permanently, use: warren \
                  cluster forget {}",
                 known.name
-            ));
+            )));
         }
-        if let Some(rejection) = self.check_unreplicated_queues(node, &name).filter(|_| !force) {
-            return rejection;
-        }
-        match self.local.environment.set_leaving(node, true).await {
-            Ok(()) => {
-                // From now on, the node receives no new queues. Check again for queues declared in the
-                // meantime.
-                if let Some(rejection) = self.check_unreplicated_queues(node, &name).filter(|_| !force) {
-                    let restored = self.local.environment.set_leaving(node, known.is_leaving).await;
-                    return restored.map_or_else(AdminResponse::retry_later, |()| rejection);
-                }
-                tracing::info!(node, "node is leaving the cluster: moving its replicas to other nodes");
-                AdminResponse::Done(format!(
-                    "{name} will leave the cluster when its data has been moved to other nodes"
-                ))
-            }
-            Err(problem) => AdminResponse::retry_later(problem),
-        }
-    }
-
-    /// Returns an error if the node has queues without replicas on other nodes.
-    fn check_unreplicated_queues(&self, node: NodeId, name: &str) -> Option<AdminResponse> {
-        let own_queues = self.local.environment.unreplicated_queues(node);
-        (own_queues > 0).then(|| {
-            AdminResponse::reject(format!(
-                "{name} has {own_queues} queues without replicas on other nodes; they would be lost. Delete \
+        let check_queues = || match self.local.environment.unreplicated_queues(node) {
+            queues if queues > 0 && !force => Err(Rejection::permanent(format!(
+                "{name} has {queues} queues without replicas on other nodes; they would be lost. Delete \
                  them, replicate them by a policy with ha-mode, or use --force"
-            ))
-        })
+            ))),
+            _ => Ok(()),
+        };
+        check_queues()?;
+        self.propose(MetadataCommand::SetLeaving { node, is_leaving: true }).await?;
+        // From now on, the node receives no new queues. Check again for queues declared in the meantime.
+        if let Err(rejection) = check_queues() {
+            self.propose(MetadataCommand::SetLeaving { node, is_leaving: known.is_leaving }).await?;
+            return Err(rejection);
+        }
+        tracing::info!(node, "node is leaving the cluster: moving its replicas to other nodes");
+        Ok(AdminResponse::Done(format!(
+            "{name} will leave the cluster when its data has been moved to other nodes"
+        )))
     }
 
     /// Removes a node that is permanently down. The planner replaces its replicas.
-    pub(super) async fn forget(&self, name_or_id: &str) -> AdminResponse {
-        let (node, known) = match self.local.find_node(name_or_id) {
-            Ok(found) => found,
-            Err(problem) => return AdminResponse::reject(problem),
-        };
+    pub(super) async fn forget(&self, name_or_id: &str) -> Result<AdminResponse, Rejection> {
+        let (node, known) = self.local.find_node(name_or_id)?;
         let name = describe_node(node, &known);
         if self.local.is_up(node) {
-            return AdminResponse::reject(format!(
+            return Err(Rejection::permanent(format!(
                 "{name} is up; to remove it, use: warren cluster leave {}",
                 known.name
-            ));
+            )));
         }
         let queues = self.local.environment.unreplicated_queues(node);
-        match self.local.environment.remove_member(node).await {
-            Ok(()) => {
-                tracing::info!(
-                    node,
-                    name = known.name,
-                    deleted_queues = queues,
-                    "node removed from the cluster: recreating its replicas on other nodes"
-                );
-                let deleted = match queues {
-                    0 => String::new(),
-                    queues => format!("; {queues} durable queues without other replicas were deleted"),
-                };
-                AdminResponse::Done(format!(
-                    "{name} was removed; its replicas are being recreated on other nodes{deleted}"
-                ))
-            }
-            Err(problem) => AdminResponse::retry_later(problem),
-        }
+        self.propose(MetadataCommand::RemoveMember { node }).await?;
+        tracing::info!(
+            node,
+            name = known.name,
+            deleted_queues = queues,
+            "node removed from the cluster: recreating its replicas on other nodes"
+        );
+        let deleted = match queues {
+            0 => String::new(),
+            queues => format!("; {queues} durable queues without other replicas were deleted"),
+        };
+        Ok(AdminResponse::Done(format!(
+            "{name} was removed; its replicas are being recreated on other nodes{deleted}"
+        )))
     }
 
     /// Updates the addresses of a node.
@@ -225,15 +209,13 @@ impl<E: Environment> MemberChanges<E> {
         name: &str,
         peer_address: String,
         client_address: String,
-    ) -> AdminResponse {
+    ) -> Result<AdminResponse, Rejection> {
         let members = self.local.environment.members();
         if members.get(&node).is_none_or(|known| known.name != name) {
-            return AdminResponse::reject(format!("node {node} ({name}) is not a member of the cluster"));
+            return Err(Rejection::permanent(format!("node {node} ({name}) is not a member of the cluster")));
         }
-        match self.local.environment.set_addresses(node, peer_address, client_address).await {
-            Ok(()) => AdminResponse::Done(String::new()),
-            Err(problem) => AdminResponse::retry_later(problem),
-        }
+        self.propose(MetadataCommand::SetAddresses { node, peer_address, client_address }).await?;
+        Ok(AdminResponse::Done(String::new()))
     }
 
     /// Removes a leaving node that has no data left, and notifies it. The planner calls this repeatedly until
@@ -250,8 +232,8 @@ impl<E: Environment> MemberChanges<E> {
             }
             return;
         }
-        match self.local.environment.remove_member(node).await {
-            Ok(()) => {
+        match self.local.environment.propose(MetadataCommand::RemoveMember { node }).await {
+            Ok(_) => {
                 tracing::info!(node, "node left the cluster");
                 if let Err(problem) = self.local.environment.ask(node, &AdminRequest::Removed).await {
                     tracing::warn!(node, error = %problem, "cannot notify the removed node; stop it manually");

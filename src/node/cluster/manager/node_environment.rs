@@ -23,9 +23,7 @@ use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::formation::outdated_data_error;
 use crate::node::cluster::handle::{Cluster, Peers};
 use crate::node::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
-use crate::node::cluster::manager::admin_requests::{
-    AdminRequest, AdminResponse, JoiningNode, decode, encode,
-};
+use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
 use crate::node::cluster::members::MemberNode;
 use crate::node::cluster::peer::PeerMessage;
@@ -119,16 +117,6 @@ impl NodeEnvironment {
             self.shared.metadata.push(MetadataInput::Control(control));
         } else if let Some(mailbox) = self.cluster.group(group) {
             mailbox.push(GroupInput::Control(control));
-        }
-    }
-
-    async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
-        let (reply, answer) = oneshot::channel();
-        self.shared.metadata.push(MetadataInput::Propose(Box::new(command), reply));
-        match timeout(REQUEST_TIMEOUT, answer).await {
-            Ok(Ok(Ok(answer))) => Ok(answer),
-            Ok(Ok(Err(error))) => Err(error.text),
-            Ok(Err(_)) | Err(_) => Err("no majority of the nodes has agreed in time; try again".to_owned()),
         }
     }
 
@@ -322,36 +310,14 @@ impl Environment for NodeEnvironment {
         decode(&answer).ok_or_else(|| "unknown response; the node runs another version".to_owned())
     }
 
-    async fn add_member(
-        &self,
-        joining_node: &JoiningNode,
-        replaces: Option<NodeId>,
-    ) -> Result<NodeId, String> {
-        let command = MetadataCommand::AddMember {
-            name: joining_node.name.clone(),
-            peer_address: joining_node.peer_address.clone(),
-            client_address: joining_node.client_address.clone(),
-            replaces,
-        };
-        let answer = self.propose(command).await?;
-        answer.node.ok_or_else(|| "the cluster assigned no node ID".to_owned())
-    }
-
-    async fn set_addresses(
-        &self,
-        node: NodeId,
-        peer_address: String,
-        client_address: String,
-    ) -> Result<(), String> {
-        self.propose(MetadataCommand::SetAddresses { node, peer_address, client_address }).await.map(drop)
-    }
-
-    async fn set_leaving(&self, node: NodeId, is_leaving: bool) -> Result<(), String> {
-        self.propose(MetadataCommand::SetLeaving { node, is_leaving }).await.map(drop)
-    }
-
-    async fn remove_member(&self, node: NodeId) -> Result<(), String> {
-        self.propose(MetadataCommand::RemoveMember { node }).await.map(drop)
+    async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
+        let (reply, answer) = oneshot::channel();
+        self.shared.metadata.push(MetadataInput::Propose(Box::new(command), reply));
+        match timeout(REQUEST_TIMEOUT, answer).await {
+            Ok(Ok(Ok(answer))) => Ok(answer),
+            Ok(Ok(Err(error))) => Err(error.text),
+            Ok(Err(_)) | Err(_) => Err("no majority of the nodes has agreed in time; try again".to_owned()),
+        }
     }
 
     async fn left_cluster(&self) {

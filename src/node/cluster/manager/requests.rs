@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Environment, Manager, describe_node};
 use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::manager::admin_requests::{
-    AdminRequest, AdminResponse, MembershipStatus, NodeIdentity,
+    AdminRequest, AdminResponse, MembershipStatus, NodeIdentity, Rejection,
 };
 use crate::node::upgrade;
 
@@ -115,12 +115,12 @@ impl<E: Environment> Manager<E> {
             }
             AdminRequest::Rebalance => {
                 self.planner().rebalance();
-                AdminResponse::Done("leaders are being rebalanced".to_owned())
+                Ok(AdminResponse::Done("leaders are being rebalanced".to_owned()))
             }
-            _ => AdminResponse::reject("unexpected request"),
+            _ => Err(Rejection::permanent("unexpected request")),
         };
         self.wake();
-        answer
+        answer.unwrap_or_else(AdminResponse::Rejected)
     }
 
     pub(super) async fn forward(&self, to: NodeId, request: &AdminRequest) -> AdminResponse {
@@ -133,7 +133,7 @@ impl<E: Environment> Manager<E> {
     async fn transfer(self: &Arc<Self>, group: GroupId, name_or_id: &str) -> AdminResponse {
         let (to, known) = match self.local.find_node(name_or_id) {
             Ok(found) => found,
-            Err(problem) => return AdminResponse::reject(problem),
+            Err(rejection) => return AdminResponse::Rejected(rejection),
         };
         let groups = self.status(false).await.groups;
         let Some(status) = groups.iter().find(|status| status.group == group) else {
@@ -185,7 +185,7 @@ impl<E: Environment> Manager<E> {
                 self.forward(node, &AdminRequest::Drain { node: None, on }).await
             }
             Ok(_) => AdminResponse::reject("the request is for another node"),
-            Err(problem) => AdminResponse::reject(problem),
+            Err(rejection) => AdminResponse::Rejected(rejection),
         }
     }
 

@@ -6,6 +6,7 @@ use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::broker::ids::METADATA_GROUP;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+use crate::node::metadata::replicated_state::MetadataCommand;
 
 impl<E: Environment> LocalNode<E> {
     /// Makes this node the only member of all groups and removes the other nodes. Can be repeated after a
@@ -48,7 +49,9 @@ impl<E: Environment> LocalNode<E> {
         let mut deleted = 0;
         for node in others.keys() {
             deleted += self.environment.unreplicated_queues(*node);
-            if let Err(problem) = self.environment.remove_member(*node).await {
+            if let Err(problem) =
+                self.environment.propose(MetadataCommand::RemoveMember { node: *node }).await
+            {
                 return AdminResponse::retry_later(format!("node {node} is not removed yet: {problem}"));
             }
         }

@@ -1,6 +1,7 @@
 //! The environment of a manager in the simulated cluster.
 
 use super::*;
+use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 
 impl Environment for FakeEnvironment {
     fn members(&self) -> KnownNodes {
@@ -157,44 +158,31 @@ impl Environment for FakeEnvironment {
         })
     }
 
-    async fn add_member(
-        &self,
-        joining_node: &JoiningNode,
-        replaces: Option<NodeId>,
-    ) -> Result<NodeId, String> {
+    async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
         let mut state = self.state();
-        if let Some(replaced) = replaces {
-            state.members.remove(&replaced);
+        match command {
+            MetadataCommand::AddMember { name, peer_address, client_address, replaces } => {
+                if let Some(replaced) = replaces {
+                    state.members.remove(&replaced);
+                }
+                state.next += 1;
+                let node = state.next;
+                let member =
+                    MemberNode { name, peer_address, client_address, run: 1, is_up: true, is_leaving: false };
+                state.members.insert(node, member);
+                return Ok(MetadataReply { node: Some(node), ..MetadataReply::default() });
+            }
+            MetadataCommand::SetAddresses { node, peer_address, client_address } => {
+                let known = state.members.get_mut(&node).ok_or("no such node")?;
+                (known.peer_address, known.client_address) = (peer_address, client_address);
+            }
+            MetadataCommand::SetLeaving { node, is_leaving } => {
+                state.members.get_mut(&node).ok_or("no such node")?.is_leaving = is_leaving;
+            }
+            MetadataCommand::RemoveMember { node } => drop(state.members.remove(&node)),
+            other => panic!("{other:?}"),
         }
-        state.next += 1;
-        let node = state.next;
-        let known = MemberNode {
-            name: joining_node.name.clone(),
-            peer_address: joining_node.peer_address.clone(),
-            client_address: joining_node.client_address.clone(),
-            is_up: true,
-            is_leaving: false,
-            run: 1,
-        };
-        state.members.insert(node, known);
-        Ok(node)
-    }
-
-    async fn set_addresses(&self, node: NodeId, peer: String, client: String) -> Result<(), String> {
-        let mut state = self.state();
-        let known = state.members.get_mut(&node).ok_or("no such node")?;
-        (known.peer_address, known.client_address) = (peer, client);
-        Ok(())
-    }
-
-    async fn set_leaving(&self, node: NodeId, is_leaving: bool) -> Result<(), String> {
-        self.state().members.get_mut(&node).ok_or("no such node")?.is_leaving = is_leaving;
-        Ok(())
-    }
-
-    async fn remove_member(&self, node: NodeId) -> Result<(), String> {
-        self.state().members.remove(&node);
-        Ok(())
+        Ok(MetadataReply::default())
     }
 
     async fn removed_from_cluster(&self) {
