@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 
-use crate::broker::ids::{ConnectionId, GroupId, NodeId};
+use crate::broker::ids::{GroupId, NodeId};
 use crate::broker::versions::ClusterVersion;
-use crate::node::admin::statistics::collector::StatsRequest;
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
@@ -47,12 +46,6 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn replicated_queues(&self) -> Vec<QueueOverview>;
     /// Returns the state of all groups, as seen by this node, sorted by group ID.
     fn groups(&self) -> impl Future<Output = Vec<GroupStatus>> + Send;
-    /// Returns statistics of this node.
-    fn statistics(&self, request: StatsRequest) -> impl Future<Output = AdminResponse> + Send;
-    /// Closes a connection of this node.
-    fn close_connection(&self, id: ConnectionId, reason: &str) -> AdminResponse;
-    /// Returns whether a channel of this node expects replies (RabbitMQ: Direct Reply-to) under this name.
-    fn has_reply_consumer(&self, vhost: &str, name: &str) -> AdminResponse;
     /// Changes the members of a group that this node leads. Returns whether the change has started.
     fn set_members(&self, group: GroupId, change: MembersChange) -> impl Future<Output = bool> + Send;
     /// Makes this node the only member of a group. Returns whether it has the group's data; `None` if the

@@ -12,13 +12,10 @@ use tokio::time::timeout;
 
 use super::reports::group_of;
 use super::{Environment, KnownNodes};
-use crate::broker::ids::{ConnectionId, GroupId, Home, METADATA_GROUP, NodeId};
+use crate::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
 use crate::broker::queue::QueueCounts;
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions::ClusterVersion;
-use crate::node::admin::control::statistics::close_own_connection;
-use crate::node::admin::statistics::collector;
-use crate::node::admin::statistics::collector::StatsRequest;
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::formation::outdated_data_error;
 use crate::node::cluster::handle::{Cluster, Peers};
@@ -247,25 +244,6 @@ impl Environment for NodeEnvironment {
             groups.push(status.ok().and_then(Result::ok).unwrap_or_else(unknown));
         }
         groups
-    }
-
-    async fn statistics(&self, request: StatsRequest) -> AdminResponse {
-        AdminResponse::Statistics(collector::respond(&self.shared, request).await)
-    }
-
-    fn close_connection(&self, id: ConnectionId, reason: &str) -> AdminResponse {
-        if close_own_connection(&self.shared, id, reason) {
-            AdminResponse::Done("the connection is being closed".to_owned())
-        } else {
-            AdminResponse::reject("this node has no such connection")
-        }
-    }
-
-    fn has_reply_consumer(&self, vhost: &str, name: &str) -> AdminResponse {
-        match self.shared.clients.replies.find(vhost, name) {
-            Some(_) => AdminResponse::Done("replies are expected".to_owned()),
-            None => AdminResponse::reject("no channel on this node expects replies"),
-        }
     }
 
     async fn set_members(&self, group: GroupId, change: MembersChange) -> bool {

@@ -46,16 +46,13 @@ impl<E: Environment> Manager<E> {
                 }
                 AdminResponse::Membership(status)
             }
-            AdminRequest::MessageJob { .. } => AdminResponse::reject("unexpected request"),
+            // `service` answers these, because they do not concern the manager.
+            AdminRequest::MessageJob { .. }
+            | AdminRequest::Statistics(_)
+            | AdminRequest::CloseConnection { .. }
+            | AdminRequest::HasReplyConsumer { .. } => AdminResponse::reject("unexpected request"),
             AdminRequest::CheckMembership { .. } => {
                 AdminResponse::reject("this node belongs to another cluster")
-            }
-            AdminRequest::Statistics(request) => self.local.environment.statistics(request).await,
-            AdminRequest::CloseConnection { id, reason } => {
-                self.local.environment.close_connection(id, &reason)
-            }
-            AdminRequest::HasReplyConsumer { vhost, name } => {
-                self.local.environment.has_reply_consumer(&vhost, &name)
             }
             AdminRequest::Report => AdminResponse::Report(self.report().await),
             AdminRequest::Status { queues } => AdminResponse::Status(self.status(queues).await),

@@ -8,9 +8,9 @@ use tokio::sync::Semaphore;
 use super::node_environment::NodeEnvironment;
 use super::requests::RequestSource;
 use super::{Manager, ManagerOptions};
-use crate::broker::ids::NodeId;
+use crate::node::admin::control::statistics::close_own_connection;
 use crate::node::admin::message_jobs;
-use crate::node::admin::message_jobs::job_request::JobRequest;
+use crate::node::admin::statistics::collector;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::inputs::ManagerInput;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
@@ -45,6 +45,7 @@ async fn serve(manager: &Arc<Manager<NodeEnvironment>>, mailbox: &Mailbox<Manage
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "a short task for each request")]
 fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, input: ManagerInput) {
     // The caller may have disappeared.
     let send_to = |reply: tokio::sync::oneshot::Sender<Bytes>| move |answer| drop(reply.send(answer));
@@ -63,17 +64,21 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
         ManagerInput::LocalRequest(request, reply) => {
             spawn_answer(manager, permits, RequestSource::Local, request, send_to(reply));
         }
-        ManagerInput::RequestAll(request, reply) => spawn_ask_all(manager, request, reply),
-        ManagerInput::Link(node, state) => link_changed(manager, node, state),
-        ManagerInput::Drain(reply) => spawn_drain(manager, reply),
+        ManagerInput::RequestAll(request, reply) => {
+            let manager = Arc::clone(manager);
+            tokio::spawn(async move { reply.send(manager.ask_all_others(&request).await).ok() });
+        }
+        ManagerInput::Link(node, state) => {
+            if state != LinkState::Up {
+                manager.local.environment.fail_requests_to(node);
+            }
+            manager.wake();
+        }
+        ManagerInput::Drain(reply) => {
+            let manager = Arc::clone(manager);
+            tokio::spawn(async move { reply.send(manager.handover.drain(manager.options.drain).await).ok() });
+        }
     }
-}
-
-fn link_changed(manager: &Manager<NodeEnvironment>, node: NodeId, state: LinkState) {
-    if state != LinkState::Up {
-        manager.local.environment.fail_requests_to(node);
-    }
-    manager.wake();
 }
 
 #[expect(clippy::disallowed_methods, reason = "a short task for each request")]
@@ -93,10 +98,7 @@ fn spawn_answer(
     let manager = Arc::clone(manager);
     tokio::spawn(async move {
         let answer = match decode(&request) {
-            Some(AdminRequest::MessageJob { to, request }) if source != RequestSource::External => {
-                run_message_job(&manager, source, to, *request).await
-            }
-            Some(request) => manager.answer(source, request).await,
+            Some(request) => answer(&manager, source, request).await,
             None => AdminResponse::reject("unknown request; the node runs another version"),
         };
         drop(permit);
@@ -104,43 +106,37 @@ fn spawn_answer(
     });
 }
 
-/// Runs a message job request on the node that leads the queue.
-async fn run_message_job(
-    manager: &Manager<NodeEnvironment>,
-    source: RequestSource,
-    to: NodeId,
-    request: JobRequest,
-) -> AdminResponse {
-    if to == manager.local.own.node {
-        AdminResponse::MessageJob(
-            message_jobs::handle_request(&manager.local.environment.shared, request).await,
-        )
-    } else if source == RequestSource::Local {
-        manager.forward(to, &AdminRequest::MessageJob { to, request: Box::new(request) }).await
-    } else {
-        AdminResponse::reject("the request is for another node")
-    }
-}
-
-#[expect(clippy::disallowed_methods, reason = "a short task for each request")]
-fn spawn_ask_all(
+/// Answers requests about the queues and clients of this node. Passes all others to the manager.
+async fn answer(
     manager: &Arc<Manager<NodeEnvironment>>,
+    source: RequestSource,
     request: AdminRequest,
-    reply: tokio::sync::oneshot::Sender<Vec<(NodeId, Option<AdminResponse>)>>,
-) {
-    let manager = Arc::clone(manager);
-    tokio::spawn(async move {
-        // The caller may have disappeared.
-        let _ = reply.send(manager.ask_all_others(&request).await);
-    });
-}
-
-#[expect(clippy::disallowed_methods, reason = "a short task, once")]
-fn spawn_drain(manager: &Arc<Manager<NodeEnvironment>>, reply: tokio::sync::oneshot::Sender<usize>) {
-    let manager = Arc::clone(manager);
-    tokio::spawn(async move {
-        let remaining = manager.handover.drain(manager.options.drain).await;
-        // The node stops in any case.
-        let _ = reply.send(remaining);
-    });
+) -> AdminResponse {
+    let shared = &manager.local.environment.shared;
+    match request {
+        // The manager rejects those that need a link.
+        request if source == RequestSource::External => manager.answer(source, request).await,
+        AdminRequest::MessageJob { to, request } if to == manager.local.own.node => {
+            AdminResponse::MessageJob(message_jobs::handle_request(shared, *request).await)
+        }
+        AdminRequest::MessageJob { to, .. } if source == RequestSource::Local => {
+            manager.forward(to, &request).await
+        }
+        AdminRequest::MessageJob { .. } => AdminResponse::reject("the request is for another node"),
+        AdminRequest::Statistics(request) => {
+            AdminResponse::Statistics(collector::respond(shared, request).await)
+        }
+        AdminRequest::CloseConnection { id, reason } => {
+            if close_own_connection(shared, id, &reason) {
+                AdminResponse::Done("the connection is being closed".to_owned())
+            } else {
+                AdminResponse::reject("this node has no such connection")
+            }
+        }
+        AdminRequest::HasReplyConsumer { vhost, name } => match shared.clients.replies.find(&vhost, &name) {
+            Some(_) => AdminResponse::Done("replies are expected".to_owned()),
+            None => AdminResponse::reject("no channel on this node expects replies"),
+        },
+        request => manager.answer(source, request).await,
+    }
 }

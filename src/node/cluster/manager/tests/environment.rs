@@ -81,18 +81,6 @@ impl Environment for FakeEnvironment {
         (0..).zip(&state.groups).map(status).collect()
     }
 
-    async fn statistics(&self, _request: StatsRequest) -> AdminResponse {
-        AdminResponse::reject("there are no statistics here")
-    }
-
-    fn close_connection(&self, _id: ConnectionId, _reason: &str) -> AdminResponse {
-        AdminResponse::reject("there are no connections here")
-    }
-
-    fn has_reply_consumer(&self, _vhost: &str, _name: &str) -> AdminResponse {
-        AdminResponse::reject("there are no channels here")
-    }
-
     async fn set_members(&self, group: GroupId, change: MembersChange) -> bool {
         let mut state = self.state();
         let group = &mut state.groups[usize::from(group)];

@@ -11,8 +11,7 @@ use std::sync::{Arc, Weak};
 
 use super::requests::RequestSource;
 use super::*;
-use crate::broker::ids::{ConnectionId, GroupId, NODES_MAX};
-use crate::node::admin::statistics::collector::StatsRequest;
+use crate::broker::ids::{GroupId, NODES_MAX};
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{
