@@ -24,11 +24,10 @@ use crate::node::cluster::inputs::{GroupInput, ManagerInput};
 use crate::node::cluster::manager;
 use crate::node::cluster::manager::admin_requests::LogEnd;
 use crate::node::cluster::manager::planner::PlanOptions;
-use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment, NodeEnvironmentParams};
+use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_migration;
 use crate::node::cluster::queue_server::QueueServer;
-use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::{LinkOptions, PeerLinks};
 use crate::node::metadata;
 use crate::node::metadata::group::MetadataGroup;
@@ -99,7 +98,6 @@ pub(super) struct ClusterMember {
     dispatch: Arc<Dispatcher>,
     pub(super) links: Arc<PeerLinks>,
     options: LinkOptions,
-    identity: PeerIdentity,
     addresses: NodeAddresses,
 }
 
@@ -114,13 +112,13 @@ impl ClusterMember {
         let identity = peer_setup.identity();
         let PeerSetup { membership, listener, options, addresses, .. } = peer_setup;
         let incoming = Arc::clone(&dispatch);
-        let links = PeerLinks::start(identity.clone(), options.clone(), incoming, listener)
-            .map_err(StartError::Cluster)?;
+        let links =
+            PeerLinks::start(identity, options.clone(), incoming, listener).map_err(StartError::Cluster)?;
         let links = Arc::new(links);
         let peers = Arc::clone(&links);
         let nodes = (1..NODES_MAX).filter(|node| *node != layout.node);
         let cluster = Arc::new(Cluster::new(layout, peers, nodes, config.limits.mailbox_bytes));
-        Ok(Self { cluster, membership, dispatch, links, options, identity, addresses })
+        Ok(Self { cluster, membership, dispatch, links, options, addresses })
     }
 }
 
@@ -252,21 +250,18 @@ impl Node {
 
     fn fail_node(&self) -> FailNode {
         let (shared, failure) = (Arc::clone(&self.shared), self.failure.clone());
-        FailNode(Box::new(move |reason| failure.set(&shared, &reason)))
+        Box::new(move |reason| failure.set(&shared, &reason))
     }
 
     fn start_manager(&self, member: &ClusterMember) {
         let Some(config) = &self.shared.config.cluster else { return };
-        let environment = NodeEnvironment::new(NodeEnvironmentParams {
-            shared: Arc::clone(&self.shared),
-            cluster: Arc::clone(&member.cluster),
-            links: Arc::clone(&member.links),
-            options: member.options.clone(),
-            identity: member.identity.clone(),
-            membership: Membership { has_log: true, ..member.membership.clone() },
-            data_dir: self.shared.config.node.data_dir.clone(),
-            fail: self.fail_node(),
-        });
+        let environment = NodeEnvironment::new(
+            Arc::clone(&self.shared),
+            Arc::clone(&member.cluster),
+            Arc::clone(&member.links),
+            Membership { has_log: true, ..member.membership.clone() },
+            self.fail_node(),
+        );
         let options = ManagerOptions {
             plan: PlanOptions {
                 replicas: usize::from(config.replicas),

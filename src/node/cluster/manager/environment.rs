@@ -5,7 +5,7 @@ use std::future::Future;
 
 use crate::broker::ids::{GroupId, NodeId};
 use crate::broker::versions::ClusterVersion;
-use crate::node::cluster::formation::membership::KnownMember;
+use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::inputs::GroupStatus;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::QueueOverview;
@@ -71,7 +71,7 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// Records that this node has left the cluster, and stops it.
     fn left_cluster(&self) -> impl Future<Output = ()> + Send;
     /// Records that this node was removed from the cluster while it was down, and stops it with an error.
-    fn removed_from_cluster(&self) -> impl Future<Output = ()> + Send;
+    fn removed_from_cluster(&self, own: &Membership) -> impl Future<Output = ()> + Send;
     /// Stops the node with an error because its data directory is outdated.
-    fn found_outdated_data(&self) -> impl Future<Output = ()> + Send;
+    fn found_outdated_data(&self, own: &Membership) -> impl Future<Output = ()> + Send;
 }

@@ -44,8 +44,8 @@ impl<E: Environment> LocalNode<E> {
                     self.find_moved_nodes(options).await;
                     sleep(CHECK_INTERVAL).await;
                 }
-                MembershipStatus::Removed => return self.environment.removed_from_cluster().await,
-                MembershipStatus::Outdated => return self.environment.found_outdated_data().await,
+                MembershipStatus::Removed => return self.environment.removed_from_cluster(&self.own).await,
+                MembershipStatus::Outdated => return self.environment.found_outdated_data(&self.own).await,
             }
         }
     }

@@ -39,7 +39,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 pub(crate) use environment::{Environment, KnownNodes};
-pub(crate) use node_environment::{FailNode, NodeEnvironment, NodeEnvironmentParams};
+pub(crate) use node_environment::{FailNode, NodeEnvironment};
 pub(crate) use service::run;
 
 use draining::Handover;

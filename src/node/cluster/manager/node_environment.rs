@@ -1,7 +1,6 @@
 //! Implementation of [`Environment`] for a running node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,8 +23,7 @@ use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse,
 use crate::node::cluster::manager::cluster_status::QueueOverview;
 use crate::node::cluster::members::MemberNode;
 use crate::node::cluster::peer::PeerMessage;
-use crate::node::cluster::transport::handshake::PeerIdentity;
-use crate::node::cluster::transport::{LinkOptions, PeerLinks, send_request};
+use crate::node::cluster::transport::PeerLinks;
 use crate::node::inputs::MetadataInput;
 use crate::node::lock;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
@@ -38,23 +36,12 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stops the node with an error.
-pub(crate) struct FailNode(pub(crate) Box<dyn Fn(&str) + Send + Sync>);
+pub(crate) type FailNode = Box<dyn Fn(&str) + Send + Sync>;
 
-impl std::fmt::Debug for FailNode {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("FailNode")
-    }
-}
-
-#[derive(Debug)]
 pub(crate) struct NodeEnvironment {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) cluster: Arc<Cluster>,
-    pub(crate) links: Arc<PeerLinks>,
-    /// Used for requests to nodes without a link.
-    pub(crate) options: LinkOptions,
-    pub(crate) identity: PeerIdentity,
-    pub(crate) data_dir: PathBuf,
+    pub(super) shared: Arc<Shared>,
+    pub(super) cluster: Arc<Cluster>,
+    links: Arc<PeerLinks>,
     fail: FailNode,
     /// Contents of `cluster.toml`.
     membership: Arc<Mutex<Membership>>,
@@ -64,29 +51,18 @@ pub(crate) struct NodeEnvironment {
     next_request_id: AtomicU64,
 }
 
-/// Parameters of a new [`NodeEnvironment`].
-pub(crate) struct NodeEnvironmentParams {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) cluster: Arc<Cluster>,
-    pub(crate) links: Arc<PeerLinks>,
-    pub(crate) options: LinkOptions,
-    pub(crate) identity: PeerIdentity,
-    pub(crate) membership: Membership,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) fail: FailNode,
-}
-
 impl NodeEnvironment {
-    pub(crate) fn new(params: NodeEnvironmentParams) -> Self {
-        let NodeEnvironmentParams { shared, cluster, links, options, identity, membership, data_dir, fail } =
-            params;
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        cluster: Arc<Cluster>,
+        links: Arc<PeerLinks>,
+        membership: Membership,
+        fail: FailNode,
+    ) -> Self {
         Self {
             shared,
             cluster,
             links,
-            options,
-            identity,
-            data_dir,
             fail,
             membership: Arc::new(Mutex::new(membership)),
             linked_nodes: Mutex::default(),
@@ -122,7 +98,7 @@ impl NodeEnvironment {
         &self,
         change: impl FnOnce(&mut Membership) + Send + 'static,
     ) -> tokio::task::JoinHandle<()> {
-        let (membership, data_dir) = (Arc::clone(&self.membership), self.data_dir.clone());
+        let (membership, data_dir) = (Arc::clone(&self.membership), self.shared.config.node.data_dir.clone());
         tokio::task::spawn_blocking(move || {
             let mut membership = lock(&membership);
             let before = membership.clone();
@@ -204,7 +180,7 @@ impl Environment for NodeEnvironment {
     }
 
     async fn unmigrated_queues(&self) -> u64 {
-        let home = Home::Node(self.identity.node);
+        let home = Home::Node(self.cluster.own_node());
         let queues = self.shared.topology().all_queues();
         let mut remaining = 0;
         for queue in queues.iter().filter(|queue| queue.home == home && queue.successor.is_some()) {
@@ -274,18 +250,14 @@ impl Environment for NodeEnvironment {
         let answer = timeout(REQUEST_TIMEOUT, answer).await;
         lock(&self.pending_requests).remove(&number);
         match answer {
-            Ok(Ok(answer)) => {
-                decode(&answer).ok_or_else(|| "unknown response; the node runs another version".to_owned())
-            }
+            Ok(Ok(answer)) => decode_response(&answer),
             Ok(Err(_)) => Err("there is no link to the node".to_owned()),
             Err(_) => Err("no answer in time".to_owned()),
         }
     }
 
     async fn ask_address(&self, address: &str, request: &AdminRequest) -> Result<AdminResponse, String> {
-        let answer = send_request(&self.options, &self.identity, address, &encode(request)).await;
-        let answer = answer.map_err(|problem| problem.to_string())?;
-        decode(&answer).ok_or_else(|| "unknown response; the node runs another version".to_owned())
+        decode_response(&self.links.request(address, &encode(request)).await?)
     }
 
     async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
@@ -304,19 +276,23 @@ impl Environment for NodeEnvironment {
         self.shared.begin_stop();
     }
 
-    async fn removed_from_cluster(&self) {
-        let (node, data_dir) = (self.identity.node, self.data_dir.display());
+    async fn removed_from_cluster(&self, own: &Membership) {
+        let (node, data_dir) = (own.node, self.shared.config.node.data_dir.display());
         let _ = self.update_membership_file(|membership| membership.has_left = true).await;
-        (self.fail.0)(&format!(
+        (self.fail)(&format!(
             "node {node} ({}) was removed from its cluster, and its replicas were recreated on other nodes. \
              To add it again, start it with an empty data directory instead of {data_dir}",
-            self.identity.name
+            own.name
         ));
     }
 
-    async fn found_outdated_data(&self) {
-        (self.fail.0)(&outdated_data_error(&self.data_dir, self.identity.node, &self.identity.name));
+    async fn found_outdated_data(&self, own: &Membership) {
+        (self.fail)(&outdated_data_error(&self.shared.config.node.data_dir, own.node, &own.name));
     }
+}
+
+fn decode_response(bytes: &[u8]) -> Result<AdminResponse, String> {
+    decode(bytes).ok_or_else(|| "unknown response; the node runs another version".to_owned())
 }
 
 #[cfg(test)]
@@ -329,6 +305,8 @@ mod tests {
     use crate::config::{Config, PeerSecurity, Secret};
     use crate::node::clock::Clock;
     use crate::node::cluster::dispatch::Dispatcher;
+    use crate::node::cluster::transport::LinkOptions;
+    use crate::node::cluster::transport::handshake::PeerIdentity;
     use crate::node::cluster::transport::security::Security;
 
     async fn node_environment() -> NodeEnvironment {
@@ -337,7 +315,7 @@ mod tests {
         let identity = PeerIdentity { cluster: "aa".to_owned(), node: 1, name: "node1".to_owned(), run: 1 };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let incoming = Arc::new(Dispatcher::default());
-        let links = PeerLinks::start(identity.clone(), options.clone(), incoming, listener).unwrap();
+        let links = PeerLinks::start(identity, options, incoming, listener).unwrap();
         let links = Arc::new(links);
         let layout = MailboxLayout { node: 1, shards: 1, groups: 1 };
         let peers = Arc::clone(&links) as Arc<dyn Peers>;
@@ -358,17 +336,13 @@ mod tests {
             used_directory: None,
             members: Vec::new(),
         };
-        let fail = FailNode(Box::new(|reason| panic!("{reason}")));
-        NodeEnvironment::new(NodeEnvironmentParams {
-            shared: Arc::new(shared),
+        NodeEnvironment::new(
+            Arc::new(shared),
             cluster,
             links,
-            options,
-            identity,
             membership,
-            data_dir: PathBuf::new(),
-            fail,
-        })
+            Box::new(|reason| panic!("{reason}")),
+        )
     }
 
     #[tokio::test(start_paused = true)]

@@ -178,6 +178,15 @@ impl PeerLinks {
         peer.set_dialer(dialer.abort_handle());
     }
 
+    /// Sends a request to an address, without a link.
+    ///
+    /// # Errors
+    /// Fails without a connection or a response.
+    pub(crate) async fn request(&self, address: &str, request: &[u8]) -> Result<Bytes, String> {
+        let LinkContext { options, own, .. } = &*self.context;
+        send_request(options, own, address, request).await.map_err(|error| error.to_string())
+    }
+
     /// Records a node's run number. Connections of earlier runs are rejected.
     pub(crate) fn note_run(&self, node: NodeId, run: u64) {
         if let Some(peer) = self.context.node(node) {

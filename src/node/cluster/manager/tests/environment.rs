@@ -173,11 +173,11 @@ impl Environment for FakeEnvironment {
         Ok(MetadataReply::default())
     }
 
-    async fn removed_from_cluster(&self) {
+    async fn removed_from_cluster(&self, _: &Membership) {
         self.state().removed.insert(self.node);
     }
 
-    async fn found_outdated_data(&self) {
+    async fn found_outdated_data(&self, _: &Membership) {
         panic!("no test uses outdated data");
     }
 

@@ -321,8 +321,8 @@ fn rejected_messages_are_not_logged() {
     let mut effects = Vec::new();
     let mut records = Vec::new();
     message(&[9], 1000).encode(&mut records);
-    let batch = batch::Batch::parse(records.clone().into()).unwrap();
-    queue.queue.apply(super::QueueCommand::Enqueue(batch), 1000, &mut effects);
+    let batch = Batch::parse(records.clone().into()).unwrap();
+    queue.queue.apply(QueueCommand::Enqueue(batch), 1000, &mut effects);
     assert_eq!(effects, [Effect::PublishRejected { position: 0, count: 1, records: records.into() }]);
 }
 
