@@ -12,7 +12,7 @@ use super::{Environment, KnownNodes, Manager, ManagerOptions};
 use crate::broker::ids::METADATA_GROUP;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::{GroupOverview, merge_groups};
-use crate::node::cluster::manager::planner::{ClusterView, GroupView, NodeIntent, NodeView, PlanStep};
+use crate::node::cluster::manager::planner::{ClusterView, NodeIntent, NodeView, PlanStep};
 use crate::replication::MembersChange;
 
 /// Intervals without and with recent changes.
@@ -113,8 +113,8 @@ impl<E: Environment> Manager<E> {
         for step in &steps {
             self.execute(step).await;
         }
-        let is_catching_up = |group: &GroupView| group.members.iter().any(|member| !member.is_voter);
-        !steps.is_empty() || view.groups.iter().flatten().any(is_catching_up)
+        let is_catching_up = |group: &GroupOverview| group.members.iter().any(|member| !member.is_voter);
+        !steps.is_empty() || view.groups.iter().any(is_catching_up)
     }
 
     fn view(&self, reports: &Reports) -> ClusterView {
@@ -130,11 +130,7 @@ impl<E: Environment> Manager<E> {
             (node, NodeView { is_up: report.is_some(), intent })
         });
         let groups = merge_groups(self.local.own.groups, reports.values());
-        ClusterView {
-            nodes: nodes.collect(),
-            next_node,
-            groups: groups.into_iter().map(group_view).collect(),
-        }
+        ClusterView { nodes: nodes.collect(), next_node, groups }
     }
 
     async fn execute(self: &Arc<Self>, step: &PlanStep) {
@@ -190,9 +186,4 @@ impl<E: Environment> Manager<E> {
         }
         AdminResponse::Done(String::new())
     }
-}
-
-fn group_view(overview: GroupOverview) -> Option<GroupView> {
-    let GroupOverview { group, leader, members, members_version, .. } = overview;
-    (leader != 0).then_some(GroupView { group, leader, members, members_version })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterView, GroupView, NodeIntent, PlanStep, Planner};
+use super::{ClusterView, GroupOverview, NodeIntent, PlanStep, Planner};
 use crate::broker::ids::NodeId;
 
 /// Number of groups that each node leads.
@@ -46,7 +46,7 @@ impl Planner {
         &self,
         view: &'a ClusterView,
         counts: &LeaderCounts,
-    ) -> Option<(&'a GroupView, NodeId)> {
+    ) -> Option<(&'a GroupOverview, NodeId)> {
         let transfers = view.led_groups().filter(|group| self.may_transfer(group)).filter_map(|group| {
             let to = least_loaded_voter(view, group, counts)?;
             let gain = leader_count(counts, group.leader).checked_sub(leader_count(counts, to))?;
@@ -55,14 +55,14 @@ impl Planner {
         transfers.max_by_key(|(gain, ..)| *gain).map(|(_, group, to)| (group, to))
     }
 
-    fn may_transfer(&self, group: &GroupView) -> bool {
+    fn may_transfer(&self, group: &GroupOverview) -> bool {
         !self.changes.contains_key(&group.group) && !self.transferred_at_ms.contains_key(&group.group)
     }
 
     fn transfer_leadership(
         &mut self,
         now_ms: u64,
-        group: &GroupView,
+        group: &GroupOverview,
         to: NodeId,
         counts: &mut LeaderCounts,
         steps: &mut Vec<PlanStep>,
@@ -75,7 +75,7 @@ impl Planner {
 }
 
 /// Returns the member with the fewest leaders among those that can take over.
-fn least_loaded_voter(view: &ClusterView, group: &GroupView, counts: &LeaderCounts) -> Option<NodeId> {
+fn least_loaded_voter(view: &ClusterView, group: &GroupOverview, counts: &LeaderCounts) -> Option<NodeId> {
     let able = view
         .ready_voters(group)
         .filter(|node| *node != group.leader && view.has_intent(*node, NodeIntent::Active));

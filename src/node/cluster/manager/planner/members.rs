@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    ClusterView, GroupMembers, GroupView, METADATA_VOTERS_MAX, PendingChange, PlanStep, Planner,
+    ClusterView, GroupMembers, GroupOverview, METADATA_VOTERS_MAX, PendingChange, PlanStep, Planner,
     is_metadata_group,
 };
 use crate::broker::ids::{GroupId, NodeId};
@@ -56,7 +56,7 @@ impl Planner {
     }
 
     /// Returns whether the group has learners or a pending change.
-    fn is_busy(&self, group: &GroupView) -> bool {
+    fn is_busy(&self, group: &GroupOverview) -> bool {
         let has_learners =
             !is_metadata_group(group.group) && group.members.iter().any(|member| !member.is_voter);
         has_learners || self.changes.contains_key(&group.group)
@@ -65,7 +65,7 @@ impl Planner {
     /// Returns the planned members of a group. Keeps members that this node does not know yet.
     fn target_members(
         &self,
-        group: &GroupView,
+        group: &GroupOverview,
         view: &ClusterView,
         load: &ReplicaCounts,
     ) -> BTreeSet<NodeId> {
@@ -79,7 +79,7 @@ impl Planner {
 
     fn choose_members(
         &self,
-        group: &GroupView,
+        group: &GroupOverview,
         view: &ClusterView,
         load: &ReplicaCounts,
         most: usize,
@@ -122,7 +122,7 @@ impl Planner {
         let able =
             view.nodes.keys().copied().filter(|node| view.may_host_replicas(*node) && view.is_up(*node));
         let Some(idle) = able.min_by_key(replicas_of) else { return };
-        let from_load = |group: &&GroupView| {
+        let from_load = |group: &&GroupOverview| {
             let members = GroupMembers::of(group);
             let changes = group.members_version == 0 || !members.learners.is_empty();
             if is_metadata_group(group.group) || members.voters.contains(&idle) || changes {
@@ -152,7 +152,7 @@ enum NextStep {
 }
 
 /// Returns the next step of a group towards its planned members.
-fn next_step(group: &GroupView, view: &ClusterView, target: &BTreeSet<NodeId>) -> NextStep {
+fn next_step(group: &GroupOverview, view: &ClusterView, target: &BTreeSet<NodeId>) -> NextStep {
     // All nodes leave: keep the members instead of reducing them to the last one.
     if target.is_empty() {
         return NextStep::Nothing;
@@ -185,12 +185,17 @@ fn next_step(group: &GroupView, view: &ClusterView, target: &BTreeSet<NodeId>) -
     checked_change(group, view, &now, next)
 }
 
-fn checked_change(group: &GroupView, view: &ClusterView, now: &GroupMembers, next: GroupMembers) -> NextStep {
+fn checked_change(
+    group: &GroupOverview,
+    view: &ClusterView,
+    now: &GroupMembers,
+    next: GroupMembers,
+) -> NextStep {
     if next == *now || !is_safe(group, view, &next) { NextStep::Nothing } else { NextStep::Change(next) }
 }
 
 /// Promotes learners that are in sync. The metadata group promotes only as many as it needs.
-fn promote(group: &GroupView, view: &ClusterView, next: &mut GroupMembers) {
+fn promote(group: &GroupOverview, view: &ClusterView, next: &mut GroupMembers) {
     let learners = group.members.iter().filter(|member| next.learners.contains(&member.node));
     let ready: Vec<_> = learners.filter(|member| view.is_ready(member)).map(|member| member.node).collect();
     for node in ready {
@@ -204,20 +209,25 @@ fn promote(group: &GroupView, view: &ClusterView, next: &mut GroupMembers) {
 
 /// Returns whether a voter may be removed. A surplus voter must stay until all planned members are in sync; a
 /// removed or leaving node need not.
-fn may_remove_voter(group: &GroupView, view: &ClusterView, target: &BTreeSet<NodeId>, node: NodeId) -> bool {
+fn may_remove_voter(
+    group: &GroupOverview,
+    view: &ClusterView,
+    target: &BTreeSet<NodeId>,
+    node: NodeId,
+) -> bool {
     view.must_be_removed(node)
         || view.ready_voters(group).filter(|ready| target.contains(ready)).count() == target.len()
 }
 
 /// Returns whether the node stays a learner: all nodes replicate the metadata group, but only some vote.
-fn stays_learner(group: &GroupView, next: &GroupMembers, node: NodeId) -> bool {
+fn stays_learner(group: &GroupOverview, next: &GroupMembers, node: NodeId) -> bool {
     is_metadata_group(group.group)
         && next.learners.contains(&node)
         && next.voters.len() >= METADATA_VOTERS_MAX
 }
 
 /// Returns whether a majority of the new voters is in sync.
-fn is_safe(group: &GroupView, view: &ClusterView, next: &GroupMembers) -> bool {
+fn is_safe(group: &GroupOverview, view: &ClusterView, next: &GroupMembers) -> bool {
     let ready =
         group.members.iter().filter(|member| next.voters.contains(&member.node) && view.is_ready(member));
     ready.count() > next.voters.len() / 2

@@ -16,7 +16,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
-use crate::node::cluster::manager::cluster_status::GroupMember;
+use crate::node::cluster::manager::cluster_status::{GroupMember, GroupOverview};
 use crate::replication::MembersChange;
 
 /// A change that is not visible after this time is requested again.
@@ -46,17 +46,8 @@ pub(crate) struct ClusterView {
     /// A lower ID that is not in `nodes` belongs to a removed node. A higher one may belong to a node that
     /// joined just now.
     pub(crate) next_node: NodeId,
-    /// Groups as reported by their leaders. `None` for a group without a known leader.
-    pub(crate) groups: Vec<Option<GroupView>>,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct GroupView {
-    pub(crate) group: GroupId,
-    pub(crate) leader: NodeId,
-    pub(crate) members: Vec<GroupMember>,
-    /// 0 during a change.
-    pub(crate) members_version: u64,
+    /// Groups as reported by their leaders. A group without a known leader has no members.
+    pub(crate) groups: Vec<GroupOverview>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +110,7 @@ struct GroupMembers {
 }
 
 impl GroupMembers {
-    fn of(group: &GroupView) -> Self {
+    fn of(group: &GroupOverview) -> Self {
         let of = |is_voter: bool| {
             let members = group.members.iter().filter(move |member| member.is_voter == is_voter);
             members.map(|member| member.node).collect()
@@ -128,7 +119,7 @@ impl GroupMembers {
     }
 
     /// Returns the step that changes the group to these members.
-    fn change_step(&self, group: &GroupView) -> PlanStep {
+    fn change_step(&self, group: &GroupOverview) -> PlanStep {
         let in_order = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect();
         let now = Self::of(group);
         let change = MembersChange {
@@ -171,12 +162,12 @@ impl ClusterView {
     }
 
     /// Returns the groups whose leader reported their status.
-    fn led_groups(&self) -> impl Iterator<Item = &GroupView> {
-        self.groups.iter().flatten().filter(|group| !group.members.is_empty())
+    fn led_groups(&self) -> impl Iterator<Item = &GroupOverview> {
+        self.groups.iter().filter(|group| !group.members.is_empty())
     }
 
     /// Returns the voters that could take over leadership at once.
-    fn ready_voters<'a>(&'a self, group: &'a GroupView) -> impl Iterator<Item = NodeId> + 'a {
+    fn ready_voters<'a>(&'a self, group: &'a GroupOverview) -> impl Iterator<Item = NodeId> + 'a {
         let ready = group.members.iter().filter(|member| self.is_ready(member) && member.is_voter);
         ready.map(|member| member.node)
     }

@@ -70,9 +70,9 @@ impl Model {
         ClusterView { nodes: self.nodes.clone(), next_node, groups: groups.collect() }
     }
 
-    fn status(&self, number: GroupId, group: &Group) -> Option<GroupView> {
+    fn status(&self, number: GroupId, group: &Group) -> GroupOverview {
         if group.leader == 0 {
-            return None;
+            return GroupOverview { group: number, ..GroupOverview::default() };
         }
         let member = |node: &NodeId, is_voter: bool| GroupMember {
             node: *node,
@@ -82,7 +82,13 @@ impl Model {
         };
         let voters = group.members.voters.iter().map(|node| member(node, true));
         let members = voters.chain(group.members.learners.iter().map(|node| member(node, false))).collect();
-        Some(GroupView { group: number, leader: group.leader, members, members_version: 1 })
+        GroupOverview {
+            group: number,
+            leader: group.leader,
+            members,
+            members_version: 1,
+            ..GroupOverview::default()
+        }
     }
 
     fn is_up(&self, node: NodeId) -> bool {
@@ -134,7 +140,7 @@ impl Model {
                 leader,
                 change: MembersChange { voters, learners, leaving, .. },
             } => {
-                let status = view.groups[usize::from(*group)].as_ref().unwrap();
+                let status = &view.groups[usize::from(*group)];
                 assert_eq!(*leader, status.leader);
                 assert!(voters.contains(leader), "{step:?}");
                 assert!(learners.iter().all(|node| !voters.contains(node)), "{step:?}");
@@ -520,7 +526,7 @@ fn nothing_is_planned_during_a_change_of_members() {
     model.join(4);
     model.join(5);
     let mut view = model.view();
-    view.groups.iter_mut().flatten().for_each(|group| group.members_version = 0);
+    view.groups.iter_mut().for_each(|group| group.members_version = 0);
     let steps = model.planner.plan(1_000_000, &view);
     assert!(steps.iter().all(|step| !matches!(step, PlanStep::SetMembers { .. })), "{steps:?}");
 
@@ -530,8 +536,8 @@ fn nothing_is_planned_during_a_change_of_members() {
         planner.plan(2_000_000, view).iter().any(|step| matches!(step, PlanStep::RemoveNode(5)))
     };
     let mut view = model.view();
-    view.groups[1].as_mut().unwrap().members_version = 0;
+    view.groups[1].members_version = 0;
     assert!(!removes(&view, &mut model.planner));
-    view.groups[1].as_mut().unwrap().members_version = 1;
+    view.groups[1].members_version = 1;
     assert!(removes(&view, &mut model.planner));
 }
