@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Environment;
-use super::admin_requests::Rejection;
+use super::admin_requests::{AdminRequest, AdminResponse, Rejection};
 use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::inputs::GroupStatus;
@@ -46,6 +46,16 @@ impl<E: Environment> LocalNode<E> {
     pub(super) async fn metadata_leader(&self) -> Option<NodeId> {
         let groups = self.environment.groups().await;
         groups.iter().find(|group| group.group == METADATA_GROUP)?.leader
+    }
+
+    /// Returns the ID of the node at an address, if it belongs to this cluster.
+    pub(super) async fn member_at(&self, address: &str) -> Option<NodeId> {
+        match self.environment.ask_address(address, &AdminRequest::Identify).await {
+            Ok(AdminResponse::Identity(identity)) if identity.cluster == self.own.cluster => {
+                Some(identity.node)
+            }
+            _ => None,
+        }
     }
 
     /// Returns a node by name or ID.

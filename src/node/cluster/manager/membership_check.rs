@@ -60,11 +60,9 @@ impl<E: Environment> LocalNode<E> {
             if nodes.keys().all(|node| self.is_up(*node)) || nodes.iter().any(is_of_linked) {
                 continue;
             }
-            let response = self.environment.ask_address(seed, &AdminRequest::Identify).await;
-            let Ok(AdminResponse::Identity(identity)) = response else { continue };
-            if identity.cluster == self.own.cluster
-                && !self.is_up(identity.node)
-                && let Some(known) = nodes.get_mut(&identity.node)
+            if let Some(node) = self.member_at(seed).await
+                && !self.is_up(node)
+                && let Some(known) = nodes.get_mut(&node)
             {
                 known.peer_address.clone_from(seed);
                 self.environment.set_linked_nodes(&nodes);

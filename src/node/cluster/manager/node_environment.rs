@@ -9,7 +9,6 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::reports::group_of;
 use super::{Environment, KnownNodes};
 use crate::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
 use crate::broker::queue::QueueCounts;
@@ -195,13 +194,11 @@ impl Environment for NodeEnvironment {
 
     fn replicated_queues(&self) -> Vec<QueueOverview> {
         let queues = self.shared.topology().all_queues();
-        let replicated = queues.iter().filter_map(|queue| Some((group_of(queue.home)?, queue)));
-        let overview = |(group, queue): (GroupId, &Arc<QueueEntry>)| QueueOverview {
-            vhost: queue.vhost.to_string(),
-            name: queue.name.to_string(),
-            group,
+        let overview = |queue: &Arc<QueueEntry>| {
+            let Home::Group(group) = queue.home else { return None };
+            Some(QueueOverview { vhost: queue.vhost.to_string(), name: queue.name.to_string(), group })
         };
-        replicated.map(overview).collect()
+        queues.iter().filter_map(overview).collect()
     }
 
     async fn groups(&self) -> Vec<GroupStatus> {

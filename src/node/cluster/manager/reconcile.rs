@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use super::reports::Reports;
 use super::requests::RequestSource;
 use super::{Environment, KnownNodes, Manager, ManagerOptions};
-use crate::broker::ids::METADATA_GROUP;
+use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::{GroupOverview, merge_groups};
 use crate::node::cluster::manager::planner::{ClusterView, NodeIntent, NodeView, PlanStep};
@@ -138,13 +138,13 @@ impl<E: Environment> Manager<E> {
             PlanStep::SetMembers { group, leader, change } => {
                 let MembersChange { voters, learners, leaving, .. } = &change;
                 tracing::debug!(group, ?voters, ?learners, ?leaving, "changing group members");
-                if !self.execute_on(leader, AdminRequest::SetMembers { group, change }).await {
+                if !self.execute_planned(leader, AdminRequest::SetMembers { group, change }).await {
                     self.planner().change_rejected(group);
                 }
             }
             PlanStep::TransferLeadership { group, from, to } => {
                 tracing::debug!(group, from, to, "transferring group leadership");
-                let _ = self.execute_on(from, AdminRequest::HandOverLeadership { group, to }).await;
+                self.execute_planned(from, AdminRequest::HandOverLeadership { group, to }).await;
             }
             PlanStep::RemoveNode(node) => {
                 if let Some(queues) = self.report_of(node).await.and_then(|report| report.unmigrated_queues) {
@@ -156,21 +156,19 @@ impl<E: Environment> Manager<E> {
 
     /// Executes a request on a group's leader. Returns whether it succeeded. The planner repeats failed
     /// requests.
-    async fn execute_on(self: &Arc<Self>, node: u16, request: AdminRequest) -> bool {
-        let answer = if node == self.local.own.node {
-            self.execute_locally(request).await
-        } else {
-            self.forward(node, &request).await
-        };
-        let result = answer.into_result();
+    async fn execute_planned(&self, node: NodeId, request: AdminRequest) -> bool {
+        let result = self.execute_on(node, request).await.into_result();
         if let Err(rejection) = &result {
             tracing::debug!(node, reason = rejection.reason, "a planned change was rejected");
         }
         result.is_ok()
     }
 
-    /// Executes a request for a group that this node leads.
-    pub(super) async fn execute_locally(&self, request: AdminRequest) -> AdminResponse {
+    /// Executes a request for a group on the node that leads it.
+    pub(super) async fn execute_on(&self, leader: NodeId, request: AdminRequest) -> AdminResponse {
+        if leader != self.local.own.node {
+            return self.forward(leader, &request).await;
+        }
         match request {
             AdminRequest::SetMembers { group, change } => {
                 let has_started = self.local.environment.set_members(group, change).await;

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{Environment, Manager};
-use crate::broker::ids::{Home, NodeId};
+use crate::broker::ids::NodeId;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::manager::cluster_status::{
     ClusterStatus, GroupOverview, NodeReport, NodeStatus, merge_groups,
@@ -128,13 +128,5 @@ impl<E: Environment> Manager<E> {
             queues: if queues { self.local.environment.replicated_queues() } else { Vec::new() },
             groups,
         }
-    }
-}
-
-/// Returns the group of a replicated queue.
-pub(super) fn group_of(home: Home) -> Option<u16> {
-    match home {
-        Home::Group(group) => Some(group),
-        Home::Node(_) => None,
     }
 }

@@ -71,7 +71,7 @@ impl<E: Environment> Manager<E> {
             AdminRequest::TransferLeadership { group, node } => self.transfer(group, &node).await,
             AdminRequest::Drain { node, on } => self.drain_node(source, node, on).await,
             command @ (AdminRequest::SetMembers { .. } | AdminRequest::HandOverLeadership { .. }) => {
-                self.execute_locally(command).await
+                self.execute_on(self.local.own.node, command).await
             }
             AdminRequest::Removed => {
                 tracing::info!(cluster = self.local.own.cluster, "this node has left the cluster");
@@ -155,13 +155,7 @@ impl<E: Environment> Manager<E> {
             }
             Some(_) => {}
         }
-        let answer = if status.leader == self.local.own.node {
-            self.local.environment.transfer(group, to);
-            AdminResponse::Done(String::new())
-        } else {
-            self.forward(status.leader, &AdminRequest::HandOverLeadership { group, to }).await
-        };
-        match answer {
+        match self.execute_on(status.leader, AdminRequest::HandOverLeadership { group, to }).await {
             AdminResponse::Done(_) => {
                 AdminResponse::Done(format!("leadership of group {group} is being transferred to {name}"))
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::broker::ids::METADATA_GROUP;
-use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+use crate::node::cluster::manager::admin_requests::AdminResponse;
 use crate::node::metadata::replicated_state::MetadataCommand;
 
 impl<E: Environment> LocalNode<E> {
@@ -16,7 +16,8 @@ impl<E: Environment> LocalNode<E> {
         let own = others.remove(&self.own.node);
         let mut up = Vec::new();
         for (node, known) in &others {
-            let is_up = self.environment.is_linked(*node) || self.is_member_at(&known.peer_address).await;
+            let is_up =
+                self.environment.is_linked(*node) || self.member_at(&known.peer_address).await.is_some();
             up.extend(is_up.then(|| describe_node(*node, known)));
         }
         if own.is_none() || 2 * (up.len() + 1) > others.len() + 1 {
@@ -64,10 +65,5 @@ impl<E: Environment> LocalNode<E> {
              Never start {names} with their old data",
             self.own.name
         ))
-    }
-
-    async fn is_member_at(&self, address: &str) -> bool {
-        let response = self.environment.ask_address(address, &AdminRequest::Identify).await;
-        matches!(response, Ok(AdminResponse::Identity(identity)) if identity.cluster == self.own.cluster)
     }
 }
