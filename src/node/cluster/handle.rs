@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
 use super::inputs::{GroupInput, ManagerInput, QueueClientInput};
@@ -18,7 +17,6 @@ use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse}
 use crate::node::cluster::queue_client::request_batching::RequestBatching;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::Leadership;
-use crate::replication::has_entries;
 
 /// Links to other nodes.
 pub(crate) trait Peers: fmt::Debug + Send + Sync {
@@ -111,20 +109,6 @@ impl Cluster {
     /// Returns the mailbox of a group's task.
     pub(crate) fn group(&self, group: GroupId) -> Option<&Arc<Mailbox<GroupInput>>> {
         self.groups.get(usize::from(group.checked_sub(1)?))
-    }
-
-    /// Sends Raft messages to other members. Combines messages of the same kind to the same node.
-    pub(crate) fn send_raft(&self, group: GroupId, messages: &mut Vec<(NodeId, Bytes)>) {
-        messages.sort_by_key(|(to, bytes)| (*to, has_entries(bytes)));
-        for run in
-            messages.chunk_by(|one, other| one.0 == other.0 && has_entries(&one.1) == has_entries(&other.1))
-        {
-            if let Some((to, _)) = run.first() {
-                let bytes = run.iter().map(|(_, bytes)| bytes.clone()).collect();
-                self.peers.send(*to, PeerMessage::Raft(group, bytes));
-            }
-        }
-        messages.clear();
     }
 
     /// Returns the index up to which this node has applied the metadata log.

@@ -11,7 +11,7 @@ use super::peer::PeerMessage;
 use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::manager::cluster_status::GroupMember;
-use crate::replication::{Group, GroupOptions, MemberProgress, PersistentState, Work};
+use crate::replication::{Group, GroupOptions, MemberProgress, PersistentState, Work, has_entries};
 use crate::storage::{ReadableLog, StorageError};
 
 /// Stops the node when a group has failed.
@@ -96,8 +96,17 @@ impl RaftDriver {
         Some(work)
     }
 
+    /// Combines messages of the same kind to the same node.
     pub(crate) fn send_messages(&self, work: &mut Work) {
-        self.cluster.send_raft(self.number, &mut work.messages);
+        let key = |(to, bytes): &(NodeId, Bytes)| (*to, has_entries(bytes));
+        work.messages.sort_by_key(key);
+        for run in work.messages.chunk_by(|one, other| key(one) == key(other)) {
+            if let Some((to, _)) = run.first() {
+                let messages = run.iter().map(|(_, bytes)| bytes.clone()).collect();
+                self.send(*to, PeerMessage::Raft(self.number, messages));
+            }
+        }
+        work.messages.clear();
     }
 
     /// Returns whether the group has more work.
@@ -183,41 +192,25 @@ pub(crate) fn group_status(
     node: NodeId,
     leader: Option<NodeId>,
 ) -> GroupStatus {
+    let (members, progress) = (group.members(), group.member_progress());
+    let knows_all = !progress.is_empty();
+    let mut visible: Vec<_> = progress.into_iter().map(member_status).collect();
+    let is_voter = members.voters.contains(&node);
+    if !knows_all && (is_voter || members.learners.contains(&node)) {
+        visible.push(GroupMember { node, is_voter, ..GroupMember::default() });
+    }
     GroupStatus {
         group: number,
-        leader: leader_if_known(group, leader, node),
+        // Before a new leader is active, it does not know the other members. It then reports no leader, so that
+        // its incomplete list of members is not taken as complete.
+        leader: leader.filter(|leader| *leader != node || knows_all),
         term: group.term(),
         commit_index: group.commit(),
         last_index: group.last_index(),
-        members: visible_members(group, node),
-        members_version: members_version(group),
+        members: visible,
+        members_version: if knows_all && !members.is_changing { members.version } else { 0 },
         ..GroupStatus::default()
     }
-}
-
-/// Returns the known leader. Before a new leader is active, it does not know the other members. It then
-/// reports no leader, so that its incomplete list of members is not taken as complete.
-fn leader_if_known(group: &Group, leader: Option<NodeId>, node: NodeId) -> Option<NodeId> {
-    leader.filter(|leader| *leader != node || !group.member_progress().is_empty())
-}
-
-/// Returns all members if `node` is the leader, otherwise only `node` itself.
-fn visible_members(group: &Group, node: NodeId) -> Vec<GroupMember> {
-    let known = group.member_progress();
-    if known.is_empty() {
-        let members = group.members();
-        let is_voter = members.voters.contains(&node);
-        let is_member = is_voter || members.learners.contains(&node);
-        let own = GroupMember { node, is_voter, ..GroupMember::default() };
-        return is_member.then_some(own).into_iter().collect();
-    }
-    known.into_iter().map(member_status).collect()
-}
-
-/// Returns the version of the members; 0 during a change and on followers.
-fn members_version(group: &Group) -> u64 {
-    let members = group.members();
-    if members.is_changing || group.member_progress().is_empty() { 0 } else { members.version }
 }
 
 fn member_status(member: MemberProgress) -> GroupMember {
