@@ -6,12 +6,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::node::lock;
 use crate::node::queues::cold::WriteRequest;
 use crate::storage::{ColdStore, SnapshotRestore, SnapshotScope, StorageError};
 
@@ -73,10 +74,8 @@ impl SnapshotThreads {
         let (ready, is_ready) = channel();
         let SnapshotRequest { scope, requested, on_piece } = request;
         let on_piece = Arc::new(Mutex::new(on_piece));
-        let report = {
-            let on_piece = Arc::clone(&on_piece);
-            move |piece| on_piece.lock().unwrap_or_else(PoisonError::into_inner)(piece)
-        };
+        let report = move |piece: Piece| lock(&on_piece)(piece);
+        let report_failure = report.clone();
         let (store, stops) = (Arc::clone(store), Arc::clone(&self.stops));
         let thread = thread::Builder::new().name("cold-snapshot".to_owned()).spawn(move || {
             let read = || serve(&store, scope, ready, &requested, &stops, &report);
@@ -88,10 +87,7 @@ impl SnapshotThreads {
         });
         match thread {
             Ok(thread) => self.threads.push(thread),
-            Err(error) => {
-                let on_piece = on_piece.lock().unwrap_or_else(PoisonError::into_inner);
-                return on_piece(Piece::Failed(format!("cannot start a thread: {error}")));
-            }
+            Err(error) => return report_failure(Piece::Failed(format!("cannot start a thread: {error}"))),
         }
         // Fails if no snapshot was taken. The thread reports the reason.
         let _ = is_ready.recv();
@@ -164,7 +160,7 @@ impl RestoreLink {
     ) {
         let restore = Arc::clone(&self.restore);
         let job = move |store: &Arc<ColdStore>| {
-            let done = job(&mut restore.lock().unwrap_or_else(PoisonError::into_inner), store)?;
+            let done = job(&mut lock(&restore), store)?;
             then(done);
             Ok(())
         };
@@ -190,26 +186,17 @@ impl SimulatedSnapshot {
             while let Some(piece) = snapshot.next_piece()? {
                 pieces.push_back(Piece::Rows(piece.into()));
             }
+            pieces.push_back(Piece::End);
             Ok(pieces)
         };
-        let pieces = read().map_or_else(
-            |error: StorageError| [Piece::Failed(error.to_string())].into(),
-            |mut pieces| {
-                pieces.push_back(Piece::End);
-                pieces
-            },
-        );
+        let pieces = read().unwrap_or_else(|error: StorageError| [Piece::Failed(error.to_string())].into());
         Self { pieces, requested: request.requested, on_piece: request.on_piece }
     }
 
     /// Hands out a piece if one was requested.
     pub(crate) fn step(&mut self) -> bool {
         let Ok(()) = self.requested.try_recv() else { return false };
-        let piece = self.pieces.pop_front();
-        piece.is_some_and(|piece| {
-            (self.on_piece)(piece);
-            true
-        })
+        self.pieces.pop_front().map(&self.on_piece).is_some()
     }
 
     pub(crate) fn is_over(&self) -> bool {

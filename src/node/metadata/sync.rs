@@ -1,11 +1,12 @@
 //! Tells other tasks how far the log of the topology is synced.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
 use crate::node::inputs::{ClientInput, ClientLink};
+use crate::node::lock;
 
 #[derive(Debug, Default)]
 pub(crate) struct MetadataSync {
@@ -23,13 +24,13 @@ impl MetadataSync {
 
     /// Notifies a client when the log is synced up to `index`. The caller must check the index again afterwards.
     pub(crate) fn notify_at(&self, index: u64, client: Arc<ClientLink>) {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner).push((index, client));
+        lock(&self.clients).push((index, client));
     }
 
     /// Records that the log is synced up to `index`, and notifies waiting tasks.
     pub(crate) fn advance(&self, index: u64) {
         self.index.fetch_max(index, Ordering::SeqCst);
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = lock(&self.clients);
         for (_, client) in clients.extract_if(.., |(waiting, _)| *waiting <= index) {
             client.mailbox.push(ClientInput::MetadataSynced);
         }

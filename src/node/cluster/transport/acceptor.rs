@@ -1,7 +1,7 @@
 //! Accepts connections from other nodes.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -13,6 +13,7 @@ use super::node::Peer;
 use super::pending_handshakes::{PendingHandshakes, run_handshake};
 use super::{LinkContext, request};
 use crate::node::cluster::transport::handshake::{HandshakeError, Hello, PeerIdentity, Purpose};
+use crate::node::lock;
 
 /// Minimum interval between log messages about the same rejection.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -93,7 +94,7 @@ async fn link(context: &Arc<LinkContext>, peer: &Peer, stream: Stream, hello: &H
 fn log_refusal(last_refusal: &LastRefusal, address: SocketAddr, problem: &LinkError) {
     let text = format!("{} {problem}", address.ip());
     let now = Instant::now();
-    let mut last_refusal = last_refusal.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last_refusal = lock(last_refusal);
     let previous = last_refusal.as_ref().filter(|previous| previous.text == text);
     if previous.is_some_and(|previous| now - previous.logged_at < LOG_INTERVAL) {
         return;
