@@ -9,10 +9,9 @@ use tokio::time::{Instant, timeout};
 
 use super::connection::Connection;
 use super::link_handshake::{LinkError, NOT_A_MEMBER, Stream, accept_peer, configure_socket};
-use super::node::Peer;
 use super::pending_handshakes::{PendingHandshakes, run_handshake};
 use super::{LinkContext, request};
-use crate::node::cluster::transport::handshake::{HandshakeError, Hello, PeerIdentity, Purpose};
+use crate::node::cluster::transport::handshake::{HandshakeError, Hello, Purpose};
 use crate::node::lock;
 
 /// Minimum interval between log messages about the same rejection.
@@ -47,14 +46,13 @@ pub(super) async fn run(context: Arc<LinkContext>, listener: TcpListener) {
 
 async fn accept_handshake(context: &LinkContext, socket: TcpStream) -> Result<(Stream, Hello), LinkError> {
     configure_socket(&socket)?;
-    let own = context.own.clone();
-    let handshake = accept_peer(&context.options, &own, socket, |hello| check_peer(context, &own, hello));
+    let handshake = accept_peer(&context.options, &context.own, socket, |hello| check_peer(context, hello));
     let handshake = timeout(context.options.connect_timeout, handshake).await;
     handshake.unwrap_or_else(|_| Err(LinkError::Other("the handshake timed out".to_owned())))
 }
 
-fn check_peer(context: &LinkContext, own: &PeerIdentity, hello: &Hello) -> Result<(), HandshakeError> {
-    let from = &hello.from;
+fn check_peer(context: &LinkContext, hello: &Hello) -> Result<(), HandshakeError> {
+    let (own, from) = (&context.own, &hello.from);
     let is_expected = match hello.purpose {
         Purpose::Request => return Ok(()),
         Purpose::Link => from.node < own.node,
@@ -69,25 +67,21 @@ fn check_peer(context: &LinkContext, own: &PeerIdentity, hello: &Hello) -> Resul
     )))
 }
 
-async fn serve(context: &Arc<LinkContext>, stream: Stream, hello: &Hello, address: SocketAddr) {
+async fn serve(context: &LinkContext, stream: Stream, hello: &Hello, address: SocketAddr) {
     if hello.purpose == Purpose::Request {
         return request::answer(context, stream).await;
     }
     let Some(peer) = context.node(hello.from.node) else { return };
-    match hello.purpose {
-        Purpose::Callback => peer.call_received(hello.from.run),
-        _ => link(context, &peer, stream, hello, address).await,
+    if hello.purpose == Purpose::Callback {
+        return peer.call_received(hello.from.run);
     }
-}
-
-async fn link(context: &Arc<LinkContext>, peer: &Peer, stream: Stream, hello: &Hello, address: SocketAddr) {
     let connection = Connection::new();
     if !peer.up(&connection, hello.from.run, hello.attempt, &*context.incoming) {
         return;
     }
     let name = &hello.from.name;
     tracing::info!(node = peer.node, name, %address, version = hello.version, "link established");
-    let reason = connection.run(context, peer, stream).await;
+    let reason = connection.run(context, &peer, stream).await;
     tracing::warn!(node = peer.node, name, %reason, "link lost");
 }
 

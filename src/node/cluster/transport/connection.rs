@@ -1,5 +1,6 @@
 //! Reads and writes one connection to another node.
 
+use std::convert::Infallible;
 use std::io::{Error, ErrorKind, IoSlice};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -73,15 +74,12 @@ impl Connection {
     pub(super) async fn run(self: &Arc<Self>, context: &LinkContext, peer: &Peer, stream: Stream) -> Error {
         let _guard = LinkDownGuard(self, context, peer);
         let (reader, writer) = tokio::io::split(stream);
-        let end = tokio::select! {
+        let Err(reason) = tokio::select! {
             end = self.read(context, peer, reader) => end,
             end = self.write(context.options.ping_interval, writer) => end,
             end = self.watch(context) => end,
         };
-        match end {
-            Ok(never) => match never {},
-            Err(error) => error,
-        }
+        reason
     }
 
     async fn read(
@@ -89,7 +87,7 @@ impl Connection {
         context: &LinkContext,
         peer: &Peer,
         mut reader: ReadHalf<Stream>,
-    ) -> Result<Never, Error> {
+    ) -> Result<Infallible, Error> {
         let mut received = ReceiveBuffer::default();
         let mut messages = Vec::new();
         let mut read_bytes = READ_BYTES_MIN;
@@ -114,7 +112,7 @@ impl Connection {
         }
     }
 
-    async fn write(&self, ping_every: Duration, mut writer: WriteHalf<Stream>) -> Result<Never, Error> {
+    async fn write(&self, ping_every: Duration, mut writer: WriteHalf<Stream>) -> Result<Infallible, Error> {
         let (mut priority, mut normal, mut frames) = (Vec::new(), Vec::new(), FrameBuffer::default());
         let mut tick = tokio::time::interval(ping_every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -197,7 +195,7 @@ impl Connection {
 
     /// Waits until the connection must close, or nothing has been received for too long. Counts timer ticks,
     /// so that pauses of this process itself are ignored.
-    async fn watch(&self, context: &LinkContext) -> Result<Never, Error> {
+    async fn watch(&self, context: &LinkContext) -> Result<Infallible, Error> {
         let every = context.options.ping_interval;
         let mut tick = tokio::time::interval(every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -264,6 +262,3 @@ async fn write(
     }
     Ok(())
 }
-
-/// Result of a loop that only ends with an error.
-pub(super) enum Never {}

@@ -1,6 +1,7 @@
 //! Connects to another node and reconnects when the link is lost.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -55,18 +56,18 @@ pub(super) async fn run(context: Arc<LinkContext>, peer: Arc<Peer>) {
 
 /// Connects once and returns when the link is lost.
 async fn connect_once(context: &Arc<LinkContext>, peer: &Peer) -> Result<(), LinkError> {
-    let (own, address) = (context.own.clone(), peer.address());
-    let attempt = context.next_attempt();
+    let (own, address) = (&context.own, peer.address());
+    let attempt = context.attempts.fetch_add(1, Ordering::Relaxed);
     if own.node > peer.node {
         if peer.is_up() {
             // The accepting task reports when the link is lost.
             peer.changed.notified().await;
             return Ok(());
         }
-        let hello = new_hello(&own, Purpose::Callback, peer.node, attempt)?;
+        let hello = new_hello(own, Purpose::Callback, peer.node, attempt)?;
         return dial(&context.options, &address, &hello).await.map(drop);
     }
-    let hello = new_hello(&own, Purpose::Link, peer.node, attempt)?;
+    let hello = new_hello(own, Purpose::Link, peer.node, attempt)?;
     let (stream, other) = dial(&context.options, &address, &hello).await?;
     if let Some(reason) = peer.outdated_reason(other.run) {
         return Err(LinkError::Other(reason));

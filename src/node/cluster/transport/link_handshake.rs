@@ -3,14 +3,13 @@
 use std::fmt;
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::{LinkContext, LinkOptions};
+use super::LinkOptions;
 use crate::broker::versions;
 use crate::node::cluster::transport::handshake::{
     Challenge, FRAME_BYTES_MAX, HandshakeError, Hello, INCOMPATIBLE, Nonce, PeerIdentity, Purpose, Side,
@@ -128,13 +127,6 @@ pub(super) fn new_hello(
     attempt: u64,
 ) -> Result<Hello, LinkError> {
     Ok(Hello { version: versions::NEWEST, purpose, from: own.clone(), to, attempt, nonce: nonce()? })
-}
-
-impl LinkContext {
-    /// Returns the next connection number of this run.
-    pub(super) fn next_attempt(&self) -> u64 {
-        self.attempts.fetch_add(1, Ordering::Relaxed)
-    }
 }
 
 /// Tries all addresses of a host name. Returns [`LinkError::Refused`] only if all of them refuse.
@@ -287,6 +279,6 @@ fn nonce() -> Result<Nonce, LinkError> {
     Ok(nonce)
 }
 
-fn no_answer() -> LinkError {
+pub(super) fn no_answer() -> LinkError {
     LinkError::Other(NO_ANSWER.to_owned())
 }

@@ -1,7 +1,7 @@
 //! Link to one other node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwapOption;
 use tokio::sync::Notify;
@@ -15,7 +15,7 @@ use crate::node::cluster::transport::wire::estimated_bytes;
 use crate::node::lock;
 
 /// Another node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
     address: Mutex<String>,
@@ -42,15 +42,7 @@ struct PeerState {
 
 impl Peer {
     pub(super) fn new(node: NodeId, address: &str) -> Self {
-        Self {
-            node,
-            address: Mutex::new(address.to_owned()),
-            current: ArcSwapOption::empty(),
-            state: Mutex::default(),
-            changed: Notify::new(),
-            dialer: Mutex::default(),
-            known_run: AtomicU64::new(0),
-        }
+        Self { node, address: Mutex::new(address.to_owned()), ..Self::default() }
     }
 
     pub(super) fn note_run(&self, run: u64) {
@@ -223,7 +215,7 @@ impl Peer {
         }
     }
 
-    fn drop_link(&self, state: &mut MutexGuard<'_, PeerState>, incoming: &dyn PeerHandler) {
+    fn drop_link(&self, state: &mut PeerState, incoming: &dyn PeerHandler) {
         if let Some(connection) = state.connection.take() {
             connection.end("replaced by another connection, or the node was removed");
             self.current.store(None);

@@ -8,7 +8,9 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::link_handshake::{LinkError, Stream, accept_peer, dial, new_hello, read_frame, write_frame};
+use super::link_handshake::{
+    LinkError, Stream, accept_peer, dial, new_hello, no_answer, read_frame, write_frame,
+};
 use super::pending_handshakes::{PendingHandshakes, run_handshake};
 use super::{LinkContext, LinkOptions};
 use crate::node::cluster::transport::handshake::{HandshakeError, Hello, PeerIdentity, Purpose};
@@ -41,7 +43,7 @@ pub(crate) async fn send_request(
     match timeout(ANSWER_TIMEOUT, exchange).await {
         Ok(Ok(answer)) => Ok(answer.into()),
         Ok(Err(problem)) => Err(LinkError::Other(format!("the node did not respond: {problem}"))),
-        Err(_) => Err(LinkError::Other("no answer in time".to_owned())),
+        Err(_) => Err(no_answer()),
     }
 }
 

@@ -21,7 +21,10 @@ const OVERHEAD_BYTES: usize = 64;
 
 /// Appends a message as a frame; `None` is a ping.
 pub(crate) fn encode(message: Option<&PeerMessage>, out: &mut FrameBuffer) {
-    let open = out.begin();
+    out.frame(|out| encode_content(message, out));
+}
+
+fn encode_content(message: Option<&PeerMessage>, out: &mut FrameBuffer) {
     out.value(&message);
     match message {
         Some(PeerMessage::Raft(_, messages)) => {
@@ -43,7 +46,6 @@ pub(crate) fn encode(message: Option<&PeerMessage>, out: &mut FrameBuffer) {
         }
         _ => {}
     }
-    out.end(&open);
 }
 
 /// Decodes the content of a frame; `None` is a ping. `backing` is the size of the buffer that contains the

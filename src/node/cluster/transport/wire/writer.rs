@@ -22,24 +22,15 @@ pub(crate) struct FrameBuffer {
     written: (usize, usize, usize),
 }
 
-/// A frame whose length is not written yet.
-#[derive(Debug)]
-#[must_use]
-pub(crate) struct OpenFrame {
-    at: usize,
-    large_bytes: usize,
-}
-
 impl FrameBuffer {
-    pub(crate) fn begin(&mut self) -> OpenFrame {
-        let open = OpenFrame { at: self.small.len(), large_bytes: self.large_bytes };
-        self.small.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
-        open
-    }
-
-    pub(crate) fn end(&mut self, open: &OpenFrame) {
-        let length = self.small.len() - open.at - FRAME_HEADER_BYTES + self.large_bytes - open.large_bytes;
-        if let Some(head) = self.small.get_mut(open.at..open.at + FRAME_HEADER_BYTES) {
+    /// Appends a frame whose content `write` appends.
+    pub(crate) fn frame(&mut self, write: impl FnOnce(&mut Self)) {
+        let at = self.small.len();
+        self.fixed([0; FRAME_HEADER_BYTES]);
+        let before = self.len();
+        write(self);
+        let length = self.len() - before;
+        if let Some(head) = self.small.get_mut(at..at + FRAME_HEADER_BYTES) {
             head.copy_from_slice(&to_u32(length).to_le_bytes());
         }
     }
