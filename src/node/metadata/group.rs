@@ -26,7 +26,7 @@ use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::node::inputs::MetadataInput;
-use crate::node::metadata::replicated_state::{MetadataState, NodeRun};
+use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, NodeRun};
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::requests::PendingResponse;
 use crate::node::shared::Shared;
@@ -113,8 +113,8 @@ impl MetadataGroup {
             now_ms,
         };
         if params.is_new_cluster {
-            let rows = task.shared.topology().rows().into_iter().chain(task.state.rows());
-            let changes: Vec<_> = rows.map(Change::Put).collect();
+            let rows = task.state.rows(&task.shared.topology());
+            let changes: Vec<_> = rows.into_iter().map(Change::Put).collect();
             task.row_log.append(&changes, &task.state);
         }
         task.announce_up();
@@ -332,7 +332,7 @@ impl MetadataGroup {
     pub(super) fn complete_proposal(
         &mut self,
         number: u64,
-        answer: Result<crate::node::metadata::replicated_state::MetadataReply, AmqpError>,
+        answer: Result<MetadataReply, AmqpError>,
         outcome: Outcome,
         replayed: Option<PendingResponse>,
     ) -> bool {
@@ -356,6 +356,6 @@ impl MetadataGroup {
     /// Returns all rows, for comparison between nodes.
     #[cfg(test)]
     pub(crate) fn rows(&self) -> Vec<crate::broker::topology::Row> {
-        self.shared.topology().rows().into_iter().chain(self.state.rows()).collect()
+        self.state.rows(&self.shared.topology())
     }
 }

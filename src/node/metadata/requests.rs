@@ -33,7 +33,10 @@ impl MetadataGroup {
         } else if is_read_only {
             let outcome = self.shared.topology_mut().apply(command);
             drop(reply.send(outcome.map(|outcome| AppliedCommand { outcome, log_index: 0 })));
-        } else if self.has_no_effect(&command) {
+        } else if let Command::DeleteExclusiveQueues { owner } = command
+            && !self.shared.topology().has_exclusive_queues(owner)
+        {
+            // Most connections have no exclusive queues.
             drop(reply.send(Ok(AppliedCommand::default())));
         } else {
             // Must succeed eventually, because the connection's exclusive queues have to be deleted.
@@ -54,14 +57,6 @@ impl MetadataGroup {
         let Home::Node(node) = queue.home else { return None };
         let is_reachable = node == self.own_run.node || self.cluster.peers.is_up(node);
         (!is_reachable).then(|| self.shared.unavailable_error(&queue))
-    }
-
-    /// Returns whether the command would change nothing. Most connections have no exclusive queues.
-    fn has_no_effect(&self, command: &Command) -> bool {
-        match command {
-            Command::DeleteExclusiveQueues { owner } => !self.shared.topology().has_exclusive_queues(*owner),
-            _ => false,
-        }
     }
 
     pub(super) fn request_delete(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::log_record_of;
-use super::replicated_state::MetadataState;
+use super::replicated_state::{MetadataState, applied_row, restoring_row};
 use crate::broker::topology::{Change, Row, RowKey};
 use crate::node::queues::cold::ColdLink;
 use crate::node::shared::METADATA_SHARD;
@@ -64,7 +64,7 @@ impl RowLog {
         if self.applied != state.applied_index() {
             // Raft's own entries change no rows, but the log must not begin after the index that the rows
             // contain.
-            self.append(&[Change::Put(state.applied_row())], state);
+            self.append(&[Change::Put(applied_row(state.applied_index()))], state);
         }
         self.checkpointed = state.applied_index();
         self.checkpoints.push((self.index, reply));
@@ -79,17 +79,17 @@ impl RowLog {
     /// incomplete installation. All records must be synced.
     pub(super) fn replace(
         &mut self,
-        old: impl Iterator<Item = Row>,
+        old: &[Row],
         new: &[Row],
         applied: u64,
         on_durable: impl FnOnce() + Send + 'static,
     ) {
         self.cold.send_committed(self.index);
         let kept_keys: BTreeSet<RowKey> = new.iter().map(Row::key).collect();
-        for key in old.map(|row| row.key()).filter(|key| !kept_keys.contains(key)) {
+        for key in old.iter().map(Row::key).filter(|key| !kept_keys.contains(key)) {
             self.cold.batch().delete_metadata(&key.0);
         }
-        for row in new.iter().chain([&MetadataState::restoring_row()]) {
+        for row in new.iter().chain([&restoring_row()]) {
             self.cold.batch().put_metadata(&row.key().0, &row.value());
         }
         // Rows in the log are older than the snapshot.

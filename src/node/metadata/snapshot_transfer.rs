@@ -13,7 +13,7 @@ use crate::node::cluster::snapshot_transfer::{
     IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
 };
 use crate::node::inputs::MetadataInput;
-use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
+use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, restoring_row};
 use crate::node::upgrade;
 
 #[derive(Default)]
@@ -105,10 +105,10 @@ impl MetadataGroup {
         }
         let shared = self.shared.clone();
         let mut topology = shared.topology_mut();
-        let old_rows = topology.rows().into_iter().chain(self.state.rows());
+        let old_rows = self.state.rows(&topology);
         let notifier = self.shared.clone();
         let on_durable = move || notifier.metadata.push(MetadataInput::SnapshotInstalled(id));
-        self.row_log.replace(old_rows, &rows, state.applied_index(), on_durable);
+        self.row_log.replace(&old_rows, &rows, state.applied_index(), on_durable);
         after.supersede(&topology);
         let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
         effects.replace_topology(&topology, &after);
@@ -147,7 +147,7 @@ impl MetadataGroup {
 
     /// Removes the marker after the group's log begins after the snapshot.
     pub(super) fn snapshot_installed(&mut self) {
-        let removal = Change::Delete(MetadataState::restoring_row().key());
+        let removal = Change::Delete(restoring_row().key());
         let index = self.row_log.append(&[removal], &self.state);
         if let Some(received) = &mut self.snapshots.received {
             received.awaits = AwaitedStep::MarkerRemoval(index);

@@ -15,4 +15,5 @@ mod state;
 mod tests;
 
 pub(crate) use command::{MetadataCommand, MetadataEntry, MetadataReply, NodeRun};
+pub(crate) use rows::{applied_row, restoring_row};
 pub(crate) use state::{EntryEffects, MetadataState};

@@ -79,11 +79,4 @@ impl RecentReplies {
             .replies
             .get(&number)
     }
-
-    /// Deletes the results for a node that was removed or whose run has ended.
-    pub(super) fn forget(&mut self, node: NodeId) -> Vec<(NodeRun, u64)> {
-        let Some(node_replies) = self.0.get_mut(&node) else { return Vec::new() };
-        let node_run = NodeRun { node, run: node_replies.run };
-        std::mem::take(&mut node_replies.replies).into_keys().map(|number| (node_run, number)).collect()
-    }
 }

@@ -41,12 +41,12 @@ impl MetadataRow {
 }
 
 /// The state includes all log entries up to this index.
-pub(super) fn applied_row(index: u64) -> Row {
+pub(crate) fn applied_row(index: u64) -> Row {
     MetadataRow::Applied(index).with_key(vec![APPLIED])
 }
 
 /// Marks the rows as an incomplete snapshot that does not match the log yet.
-pub(super) fn restoring_row() -> Row {
+pub(crate) fn restoring_row() -> Row {
     MetadataRow::Restoring.with_key(vec![RESTORING])
 }
 

@@ -4,7 +4,7 @@ use super::command::{MetadataCommand, MetadataEntry, MetadataReply, NodeRun};
 use super::recent_replies::{CommandResult, CommandStatus, NodeReplies, RecentReplies};
 use super::rows::{self, MetadataRow};
 use crate::broker::codec::{self, DecodeError};
-use crate::broker::ids::{MailboxLayout, NodeId, RunNumber};
+use crate::broker::ids::{MailboxLayout, NodeId};
 use crate::broker::topology::{Change, Command, Outcome, RequestingNode, Row, Topology};
 use crate::node::cluster::members::{ClusterMembers, MemberNode};
 use crate::protocol::error::AmqpError;
@@ -80,19 +80,9 @@ impl MetadataState {
         self.applied_index
     }
 
-    /// Returns the row that stores the applied index.
-    pub(crate) fn applied_row(&self) -> Row {
-        rows::applied_row(self.applied_index)
-    }
-
     /// Returns whether the rows came from a snapshot that was not completely installed when the node stopped.
     pub(crate) fn is_restoring(&self) -> bool {
         self.is_restoring
-    }
-
-    /// Returns the row that marks an incomplete snapshot.
-    pub(crate) fn restoring_row() -> Row {
-        rows::restoring_row()
     }
 
     /// Applies a log entry. Returns the effects of each command and the rows to write, which must be written
@@ -179,7 +169,7 @@ impl MetadataState {
             MetadataCommand::Topology(command) => {
                 let node = entry.node_run.node;
                 let is_leaving = self.members.nodes.get(&node).is_some_and(|member| member.is_leaving);
-                context.apply_topology(RequestingNode { node, is_leaving }, command.clone())
+                return context.apply_topology(RequestingNode { node, is_leaving }, command.clone());
             }
             MetadataCommand::AddMember { name, peer_address, client_address, replaces } => {
                 let member = MemberNode {
@@ -188,24 +178,21 @@ impl MetadataState {
                     client_address: client_address.clone(),
                     ..MemberNode::default()
                 };
-                self.add_member(member, *replaces, context)
+                return self.add_member(member, *replaces, context);
             }
             MetadataCommand::SetAddresses { node, peer_address, client_address } => {
                 let member = self.members.get(*node)?;
                 member.peer_address.clone_from(peer_address);
                 member.client_address.clone_from(client_address);
                 self.member_changed(*node, context);
-                Ok(MetadataReply::default())
             }
             MetadataCommand::SetLeaving { node, is_leaving } => {
                 self.members.get(*node)?.is_leaving = *is_leaving;
                 self.member_changed(*node, context);
-                Ok(MetadataReply::default())
             }
             MetadataCommand::RemoveMember { node } => {
                 let successor = self.members.remove(*node)?;
                 self.forget_node(*node, successor, context);
-                Ok(MetadataReply::default())
             }
             MetadataCommand::NodeUp { node, run } => {
                 let known = self.members.get(*node)?;
@@ -216,13 +203,17 @@ impl MetadataState {
                 if (*run, true) != (known.run, known.is_up) {
                     self.node_up(NodeRun { node: *node, run: *run }, context);
                 }
-                Ok(MetadataReply::default())
             }
             MetadataCommand::NodeDown { node, run } => {
-                self.node_down(*node, *run, context)?;
-                Ok(MetadataReply::default())
+                let member = self.members.get(*node)?;
+                if member.run == *run && member.is_up {
+                    member.is_up = false;
+                    context.apply_topology(*node, Command::DeleteTransientQueues { node: *node })?;
+                    self.member_changed(*node, context);
+                }
             }
         }
+        Ok(MetadataReply::default())
     }
 
     fn add_member(
@@ -247,10 +238,11 @@ impl MetadataState {
     /// Removes a node: deletes the queues that only it had, and its stored results.
     fn forget_node(&mut self, node: NodeId, replacement: NodeId, context: &mut EntryContext<'_>) {
         let _ = context.apply_topology(node, Command::ForgetNode { node, replacement });
-        let deletions = self.recent_replies.forget(node).into_iter();
-        let deletions = deletions.map(|(node_run, number)| rows::delete_reply(node_run, number));
-        context.changes.extend(deletions);
         if let Some(node_replies) = self.recent_replies.0.remove(&node) {
+            let node_run = NodeRun { node, run: node_replies.run };
+            context
+                .changes
+                .extend(node_replies.replies.keys().map(|number| rows::delete_reply(node_run, *number)));
             context.changes.push(Change::Delete(rows::node_replies_row(node, &node_replies).key()));
         }
         context.changes.push(Change::Delete(rows::member_row(node, &MemberNode::default()).key()));
@@ -270,21 +262,6 @@ impl MetadataState {
         self.member_changed(node_run.node, context);
     }
 
-    fn node_down(
-        &mut self,
-        node: NodeId,
-        run: RunNumber,
-        context: &mut EntryContext<'_>,
-    ) -> Result<(), AmqpError> {
-        let member = self.members.get(node)?;
-        if member.run == run && member.is_up {
-            member.is_up = false;
-            context.apply_topology(node, Command::DeleteTransientQueues { node })?;
-            self.member_changed(node, context);
-        }
-        Ok(())
-    }
-
     fn member_changed(&self, node: NodeId, context: &mut EntryContext<'_>) {
         if let Some(member) = self.members.nodes.get(&node) {
             context.put(rows::member_row(node, member));
@@ -292,9 +269,10 @@ impl MetadataState {
         context.effects.members_changed = true;
     }
 
-    /// Returns all rows except those of the topology.
-    pub(crate) fn rows(&self) -> Vec<Row> {
-        let mut all = vec![rows::applied_row(self.applied_index), rows::cluster_row(&self.members)];
+    /// Returns the rows of the topology and of this state.
+    pub(crate) fn rows(&self, topology: &Topology) -> Vec<Row> {
+        let mut all = topology.rows();
+        all.extend([rows::applied_row(self.applied_index), rows::cluster_row(&self.members)]);
         all.extend(self.members.nodes.iter().map(|(node, member)| rows::member_row(*node, member)));
         for (node, node_replies) in &self.recent_replies.0 {
             all.push(rows::node_replies_row(*node, node_replies));
@@ -337,8 +315,7 @@ impl MetadataState {
 
     /// Encodes the state and the topology as a snapshot for another node.
     pub(crate) fn snapshot(&self, topology: &Topology) -> Vec<u8> {
-        let rows: Vec<Row> = topology.rows().into_iter().chain(self.rows()).collect();
-        codec::encode(SNAPSHOT_VERSION, &rows)
+        codec::encode(SNAPSHOT_VERSION, &self.rows(topology))
     }
 
     /// Decodes the rows of a snapshot.

@@ -39,7 +39,7 @@ impl Replica {
     }
 
     fn rows(&self) -> Vec<Row> {
-        self.topology.rows().into_iter().chain(self.state.rows()).collect()
+        self.state.rows(&self.topology)
     }
 
     fn store_all(&mut self) {
