@@ -13,17 +13,12 @@ use warren_storage::log::ReadableLog;
 /// The cache may exceed its limit by this factor for entries that have not been emitted yet.
 const PENDING_CACHE_FACTOR: usize = 4;
 
-/// The entries after `base`. Of the base entry only index and term are known.
+/// The entries of a running member.
 #[derive(Debug)]
 pub(super) struct Entries {
     shard: u16,
     log: Arc<dyn ReadableLog>,
-    base_index: u64,
-    base_term: u64,
-    base_bytes: u64,
-    metas: VecDeque<EntryMeta>,
-    /// Membership changes, the only entries whose data the `raft` crate reads.
-    member_changes: BTreeMap<u64, Bytes>,
+    positions: EntryPositions,
     /// Data of the most recent entries.
     recent: VecDeque<Bytes>,
     recent_bytes: usize,
@@ -38,17 +33,18 @@ pub(super) struct EntryMeta {
     end_bytes: u64,
 }
 
-/// Entries found in the node's log after a restart.
+/// The entries after the base entry, without their data. Of the base entry only index and term are known.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecoveredEntries {
+pub(super) struct EntryPositions {
     pub(super) base_index: u64,
     pub(super) base_term: u64,
     base_bytes: u64,
     metas: VecDeque<EntryMeta>,
+    /// Membership changes, the only entries whose data the `raft` crate reads.
     member_changes: BTreeMap<u64, Bytes>,
 }
 
-impl RecoveredEntries {
+impl EntryPositions {
     /// Creates a log that begins after an entry.
     pub(super) fn starting_after(index: u64, term: u64) -> Self {
         Self { base_index: index, base_term: term, ..Self::default() }
@@ -69,7 +65,7 @@ impl RecoveredEntries {
     /// Adds an entry found at `log_index`. It replaces an entry with the same index and removes those after
     /// it. Entries before the first one may be missing, because they were released. Returns `None` if others
     /// are missing.
-    pub(super) fn push(&mut self, head: EntryHeader, log_index: u64, data: &[u8]) -> Option<()> {
+    pub(super) fn recover(&mut self, head: EntryHeader, log_index: u64, data: &[u8]) -> Option<()> {
         if head.index <= self.base_index {
             *self = Self::starting_after(head.index - 1, 0);
         } else if head.index > self.last_index() + 1 {
@@ -81,16 +77,20 @@ impl RecoveredEntries {
         let kept = usize::try_from(head.index - self.base_index - 1).ok()?;
         self.metas.truncate(kept);
         self.member_changes.retain(|index, _| *index < head.index);
+        self.push(head, log_index, data);
+        Some(())
+    }
+
+    fn push(&mut self, head: EntryHeader, log_index: u64, data: &[u8]) {
         let start = self.metas.back().map_or(self.base_bytes, |meta| meta.end_bytes);
         let end_bytes = start + (ENTRY_HEADER_BYTES + data.len()) as u64;
         self.metas.push_back(EntryMeta { term: head.term, log_index, end_bytes });
         if head.kind == EntryKind::Members {
             self.member_changes.insert(head.index, Bytes::copy_from_slice(data));
         }
-        Some(())
     }
 
-    /// Removes the entries up to this one. No effect if the log that was found begins later.
+    /// Removes the entries up to this one. No effect if the log begins later.
     pub(super) fn compact(&mut self, index: u64, term: u64) {
         if index < self.base_index && !self.metas.is_empty() {
             return;
@@ -107,46 +107,37 @@ impl RecoveredEntries {
 }
 
 impl Entries {
-    pub(super) fn new(shard: u16, log: Arc<dyn ReadableLog>, found: RecoveredEntries) -> Self {
-        Self {
-            shard,
-            log,
-            base_index: found.base_index,
-            base_term: found.base_term,
-            base_bytes: found.base_bytes,
-            metas: found.metas,
-            member_changes: found.member_changes,
-            recent: VecDeque::new(),
-            recent_bytes: 0,
-        }
+    pub(super) fn new(shard: u16, log: Arc<dyn ReadableLog>, positions: EntryPositions) -> Self {
+        Self { shard, log, positions, recent: VecDeque::new(), recent_bytes: 0 }
     }
 
     pub(super) fn base(&self) -> (u64, u64) {
-        (self.base_index, self.base_term)
+        (self.positions.base_index, self.positions.base_term)
     }
 
     pub(super) fn last_index(&self) -> u64 {
-        self.base_index + self.metas.len() as u64
+        self.positions.last_index()
     }
 
     pub(super) fn meta(&self, index: u64) -> Option<&EntryMeta> {
-        let at = index.checked_sub(self.base_index + 1)?;
-        self.metas.get(usize::try_from(at).ok()?)
+        let at = index.checked_sub(self.positions.base_index + 1)?;
+        self.positions.metas.get(usize::try_from(at).ok()?)
     }
 
     /// Returns the term of an entry, or of the base entry.
     pub(super) fn term(&self, index: u64) -> Option<u64> {
-        if index == self.base_index { Some(self.base_term) } else { self.meta(index).map(|meta| meta.term) }
+        let (base_index, base_term) = self.base();
+        if index == base_index { Some(base_term) } else { self.meta(index).map(|meta| meta.term) }
     }
 
     /// Returns the data of a membership change.
     pub(super) fn member_change(&self, index: u64) -> Option<&Bytes> {
-        self.member_changes.get(&index)
+        self.positions.member_changes.get(&index)
     }
 
     /// Returns the index of the last membership change; 0 if there is none.
     pub(super) fn last_member_change(&self) -> u64 {
-        self.member_changes.last_key_value().map_or(0, |(index, _)| *index)
+        self.positions.member_changes.last_key_value().map_or(0, |(index, _)| *index)
     }
 
     pub(super) fn log(&self) -> Arc<dyn ReadableLog> {
@@ -154,20 +145,25 @@ impl Entries {
     }
 
     pub(super) fn kind(&self, index: u64) -> EntryKind {
-        if self.member_changes.contains_key(&index) { EntryKind::Members } else { EntryKind::Normal }
+        if self.positions.member_changes.contains_key(&index) {
+            EntryKind::Members
+        } else {
+            EntryKind::Normal
+        }
     }
 
     /// Returns the position of the first entry in the node's log.
     pub(super) fn first_log_index(&self) -> Option<u64> {
-        self.metas.front().map(|meta| meta.log_index)
+        self.positions.first_log_index()
     }
 
     /// Returns the total size of all entries up to this one. Only differences are meaningful.
     pub(super) fn end_bytes(&self, index: u64) -> u64 {
-        if index <= self.base_index {
-            return self.base_bytes;
+        let EntryPositions { base_index, base_bytes, metas, .. } = &self.positions;
+        if index <= *base_index {
+            return *base_bytes;
         }
-        self.meta(index).or_else(|| self.metas.back()).map_or(self.base_bytes, |meta| meta.end_bytes)
+        self.meta(index).or_else(|| metas.back()).map_or(*base_bytes, |meta| meta.end_bytes)
     }
 
     /// Returns the size of the entries after `behind` up to `up_to`, in bytes.
@@ -177,23 +173,19 @@ impl Entries {
 
     /// Removes this entry and all later ones.
     pub(super) fn truncate(&mut self, index: u64) {
-        while self.last_index() >= index.max(self.base_index + 1) {
-            self.metas.pop_back();
+        while self.last_index() >= index.max(self.positions.base_index + 1) {
+            self.positions.metas.pop_back();
             if let Some(data) = self.recent.pop_back() {
                 self.recent_bytes -= data.len();
             }
         }
-        self.member_changes.retain(|at, _| *at < index);
+        self.positions.member_changes.retain(|at, _| *at < index);
     }
 
     /// Appends the next entry.
     pub(super) fn push(&mut self, head: EntryHeader, log_index: u64, data: Bytes) {
         debug_assert_eq!(head.index, self.last_index() + 1, "entries are appended in order");
-        let end_bytes = self.end_bytes(self.last_index()) + (ENTRY_HEADER_BYTES + data.len()) as u64;
-        self.metas.push_back(EntryMeta { term: head.term, log_index, end_bytes });
-        if head.kind == EntryKind::Members {
-            self.member_changes.insert(head.index, data.clone());
-        }
+        self.positions.push(head, log_index, &data);
         self.recent_bytes += data.len();
         self.recent.push_back(data);
     }
@@ -201,19 +193,8 @@ impl Entries {
     /// Removes the entries up to this one, which becomes the base.
     pub(super) fn compact(&mut self, index: u64) {
         let Some(term) = self.term(index) else { return };
-        while self.base_index < index {
-            self.evict_if_all_recent();
-            if let Some(meta) = self.metas.pop_front() {
-                self.base_bytes = meta.end_bytes;
-            }
-            self.base_index += 1;
-        }
-        self.base_term = term;
-        self.member_changes.retain(|at, _| *at > index);
-    }
-
-    fn evict_if_all_recent(&mut self) {
-        if self.recent.len() == self.metas.len() {
+        self.positions.compact(index, term);
+        while self.recent.len() > self.positions.metas.len() {
             self.evict_one();
         }
     }
@@ -226,11 +207,9 @@ impl Entries {
 
     /// Removes all entries. The log begins after the last entry of an installed snapshot.
     pub(super) fn reset(&mut self, index: u64, term: u64) {
-        self.metas.clear();
-        self.member_changes.clear();
+        self.positions = EntryPositions::starting_after(index, term);
         self.recent.clear();
         self.recent_bytes = 0;
-        (self.base_index, self.base_term) = (index, term);
     }
 
     /// Removes the data of the oldest entries from memory until it is below `bytes_max`. Entries stay until

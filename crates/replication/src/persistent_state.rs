@@ -2,7 +2,7 @@
 
 use raft::eraftpb::HardState;
 
-use super::entries::RecoveredEntries;
+use super::entries::EntryPositions;
 use super::record::{
     ENTRY_HEADER_BYTES, EntryHeader, Membership, RAFT_ENTRY, RAFT_REWRITTEN_ENTRY, RAFT_STATE, StateRecord,
     shard_of,
@@ -17,7 +17,7 @@ const BOOTSTRAP_INDEX: u64 = 1;
 #[derive(Clone, Debug, Default)]
 pub struct PersistentState {
     pub(super) state: StateRecord,
-    pub(super) entries: RecoveredEntries,
+    pub(super) entries: EntryPositions,
     pub(super) next_log_index: u64,
     /// Index of the state record in the node's log; 0 if there is none.
     pub(super) state_log_index: u64,
@@ -41,7 +41,7 @@ impl PersistentState {
             members,
             ..StateRecord::default()
         };
-        Self { state, entries: RecoveredEntries::starting_after(1, 1), applied: 1, ..Self::default() }
+        Self { state, entries: EntryPositions::starting_after(1, 1), applied: 1, ..Self::default() }
     }
 
     /// Creates the state of a node that was removed from the group, with its term and vote.
@@ -89,7 +89,7 @@ pub struct PersistentStateBuilder {
     shard: u16,
     persisted: PersistentState,
     /// Rewritten entries, until a state record makes them valid (see `Group::rewrite_entries`).
-    rewritten: RecoveredEntries,
+    rewritten: EntryPositions,
 }
 
 impl PersistentStateBuilder {
@@ -99,7 +99,7 @@ impl PersistentStateBuilder {
         Self {
             shard: shard_of(group),
             persisted: PersistentState::default(),
-            rewritten: RecoveredEntries::default(),
+            rewritten: EntryPositions::default(),
         }
     }
 
@@ -128,7 +128,7 @@ impl PersistentStateBuilder {
         let head = EntryHeader::decode(entry.payload)?;
         if head.index != self.rewritten.last_index() + 1 {
             // The earlier rewritten entries are incomplete after a crash, or their beginning was released.
-            self.rewritten = RecoveredEntries::starting_after(head.index - 1, 0);
+            self.rewritten = EntryPositions::starting_after(head.index - 1, 0);
         }
         add_entry(&mut self.rewritten, entry)
     }
@@ -139,7 +139,7 @@ impl PersistentStateBuilder {
             self.persisted.entries = std::mem::take(&mut self.rewritten);
         }
         if state.resets_log {
-            self.persisted.entries = RecoveredEntries::starting_after(state.base_index, state.base_term);
+            self.persisted.entries = EntryPositions::starting_after(state.base_index, state.base_term);
         } else {
             self.persisted.entries.compact(state.base_index, state.base_term);
         }
@@ -183,7 +183,7 @@ impl PersistentStateBuilder {
     }
 }
 
-fn add_entry(entries: &mut RecoveredEntries, entry: &Entry<'_>) -> Option<()> {
+fn add_entry(entries: &mut EntryPositions, entry: &Entry<'_>) -> Option<()> {
     let head = EntryHeader::decode(entry.payload)?;
-    entries.push(head, entry.index, entry.payload.get(ENTRY_HEADER_BYTES..)?)
+    entries.recover(head, entry.index, entry.payload.get(ENTRY_HEADER_BYTES..)?)
 }

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::disk::Disk;
-use crate::entries::{Entries, RecoveredEntries};
+use crate::entries::{Entries, EntryPositions};
 use crate::record::{EntryHeader, EntryKind};
 use crate::wire::{decode, encode, encode_removal_notice};
 
 #[test]
 fn the_format_is_unchanged() {
     let data = Bytes::from_static(b"data");
-    let mut entries = Entries::new(1, Arc::new(Disk::default()), RecoveredEntries::starting_after(4, 2));
+    let mut entries = Entries::new(1, Arc::new(Disk::default()), EntryPositions::starting_after(4, 2));
     entries.push(EntryHeader { index: 5, term: 3, kind: EntryKind::Normal }, 1, data.clone());
     let mut message = Message { from: 1, to: 2, term: 3, index: 4, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
