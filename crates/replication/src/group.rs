@@ -194,11 +194,7 @@ impl Group {
         let last = entries.last_index();
         let vote_floor = self.removals.vote_floor().max((entries.term(last).unwrap_or(0), last));
         let state = StateRecord { term: raft.term, vote: raft.vote, vote_floor, ..StateRecord::default() };
-        self.reset(PersistentState::after_removal(
-            state,
-            self.log_writer.next_index(),
-            self.log_writer.last_state_index(),
-        ))
+        self.reset(PersistentState { state, ..PersistentState::default() })
     }
 
     /// Like [`reset_after_removal`](Self::reset_after_removal), but then creates the group again without data
@@ -207,18 +203,14 @@ impl Group {
     /// # Errors
     /// If the options are invalid.
     pub fn recreate(&mut self) -> Result<(), StorageError> {
-        let (log_index, term) = (self.log_writer.last_state_index(), self.term());
-        self.reset(PersistentState::recreated(
-            self.options.node,
-            term,
-            self.log_writer.next_index(),
-            log_index,
-        ))
+        self.reset(PersistentState::recreated(self.options.node, self.term()))
     }
 
-    fn reset(&mut self, persisted: PersistentState) -> Result<(), StorageError> {
+    fn reset(&mut self, mut persisted: PersistentState) -> Result<(), StorageError> {
+        persisted.next_log_index = self.log_writer.next_index();
+        persisted.state_log_index = self.log_writer.last_state_index();
         let log = self.raw.store().entries.log();
-        let mut new = Self::new(self.options.clone(), persisted, Arc::clone(&log), self.now_ms)?;
+        let mut new = Self::new(self.options.clone(), persisted, log, self.now_ms)?;
         new.log_writer.continue_after(&mut self.log_writer);
         (new.vote_promise, new.ticked_ms) = (std::mem::take(&mut self.vote_promise), self.ticked_ms);
         new.contacts = std::mem::take(&mut self.contacts);

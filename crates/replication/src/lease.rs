@@ -43,10 +43,7 @@ impl Lease {
     }
 
     pub(super) fn on_heartbeat_response(&mut self, node: u64, context: HeartbeatContext) {
-        if context.term == self.term {
-            if context.promised_ms == 0 {
-                return;
-            }
+        if context.term == self.term && context.promised_ms > 0 {
             // Subtract a tenth, because clocks run at different speeds.
             let until_ms = context.sent_ms.saturating_add(context.promised_ms / 10 * 9);
             let latest = self.until_ms.entry(node).or_default();

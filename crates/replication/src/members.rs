@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
-use raft::{Progress, ProgressState, StateRole};
+use raft::{ProgressState, StateRole};
 use serde::{Deserialize, Serialize};
 
 use super::group::{Group, GroupError};
@@ -72,9 +72,7 @@ pub struct MemberProgress {
     pub lag_entries: u64,
     /// Size of these entries in bytes.
     pub lag_bytes: u64,
-    /// Whether the leader received a message from it recently.
-    pub is_active: bool,
-    /// Whether it is active and lacks only entries that are in flight.
+    /// Whether it has sent a message recently and lacks only entries that are in flight.
     pub is_in_sync: bool,
     /// Whether a snapshot is being sent to it.
     pub is_receiving_snapshot: bool,
@@ -119,18 +117,14 @@ impl Group {
         let node = NodeId::try_from(id).ok()?;
         let last = self.last_index();
         let lag_bytes = self.raw.store().entries.bytes_between(progress.matched, last);
-        let is_self = id == self.own_id();
-        let is_active = is_self || self.is_active(node);
         let is_receiving_snapshot = self.snapshots.is_in_progress(node);
-        let keeps_up = self.keeps_up(progress);
         Some(MemberProgress {
             node,
             is_voter: is_voter(&self.raw.store().members.state, id),
             matched: progress.matched,
             lag_entries: last.saturating_sub(progress.matched),
             lag_bytes,
-            is_active,
-            is_in_sync: is_self || (is_active && keeps_up && !is_receiving_snapshot),
+            is_in_sync: id == self.own_id() || (self.has_caught_up(id) && !is_receiving_snapshot),
             is_receiving_snapshot,
         })
     }
@@ -237,7 +231,7 @@ impl Group {
         }
         let mut new_voters = target.voters.clone();
         if !new_voters.contains(&self.own_id()) {
-            if let Some(best) = self.best_of(target.voters.intersection(&voters)) {
+            if let Some(best) = self.best_successor(target.voters.intersection(&voters)) {
                 return MembersStep::HandOver(best);
             }
             new_voters.insert(self.own_id());
@@ -273,23 +267,14 @@ impl Group {
             && ready > new_voters.len() / 2
     }
 
-    fn best_of<'a>(&self, nodes: impl Iterator<Item = &'a u64>) -> Option<u64> {
-        let known = nodes.filter_map(|node| NodeId::try_from(*node).ok());
-        known.filter(|node| self.is_active(*node)).max_by_key(|node| self.matched(*node)).map(u64::from)
-    }
-
-    pub(super) fn has_caught_up(&self, id: u64) -> bool {
-        let Some(progress) = self.raw.raft.prs().get(id) else { return false };
-        NodeId::try_from(id).is_ok_and(|node| self.is_active(node)) && self.keeps_up(progress)
-    }
-
     /// A member that has all entries receives nothing after a reconnect, so its state remains `Probe` until
     /// the next entry.
-    fn keeps_up(&self, progress: &Progress) -> bool {
+    pub(super) fn has_caught_up(&self, id: u64) -> bool {
+        let Some(progress) = self.raw.raft.prs().get(id) else { return false };
         let last = self.last_index();
         let lag_bytes = self.raw.store().entries.bytes_between(progress.matched, last);
-        progress.matched == last
-            || (progress.state == ProgressState::Replicate && lag_bytes < CAUGHT_UP_LAG_BYTES_MAX)
+        let is_close = progress.state == ProgressState::Replicate && lag_bytes < CAUGHT_UP_LAG_BYTES_MAX;
+        NodeId::try_from(id).is_ok_and(|node| self.is_active(node)) && (progress.matched == last || is_close)
     }
 
     fn propose_change(&mut self, change: ConfChangeV2) {

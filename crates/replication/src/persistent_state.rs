@@ -44,16 +44,11 @@ impl PersistentState {
         Self { state, entries: EntryPositions::starting_after(1, 1), applied: 1, ..Self::default() }
     }
 
-    /// Creates the state of a node that was removed from the group, with its term and vote.
-    pub(super) fn after_removal(state: StateRecord, next_log_index: u64, state_log_index: u64) -> Self {
-        Self { state, next_log_index, state_log_index, ..Self::default() }
-    }
-
     /// Creates the state of a group that begins again with one voter. Its store is not complete yet.
-    pub(super) fn recreated(voter: NodeId, term: u64, next_log_index: u64, state_log_index: u64) -> Self {
+    pub(super) fn recreated(voter: NodeId, term: u64) -> Self {
         let new = Self::bootstrap(&[voter]);
         let state = StateRecord { term: term.max(1), ..new.state };
-        Self { state, next_log_index, state_log_index, restoring: true, ..new }
+        Self { state, restoring: true, ..new }
     }
 
     /// Returns whether the log contained no records of the group.

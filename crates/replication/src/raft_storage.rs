@@ -31,6 +31,13 @@ impl RaftStorage {
         }
     }
 
+    pub(super) fn request_snapshot(&self, to: u64) {
+        let mut requests = self.snapshot_requests.borrow_mut();
+        if !requests.contains(&to) {
+            requests.push(to);
+        }
+    }
+
     fn stub(&self, index: u64) -> Entry {
         let term = self.entries.term(index).unwrap_or(0);
         let mut entry = Entry { index, term, ..Entry::default() };
@@ -94,10 +101,7 @@ impl Storage for RaftStorage {
 
     /// Records that a member needs a snapshot, which the host sends separately.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let mut requests = self.snapshot_requests.borrow_mut();
-        if !requests.contains(&to) {
-            requests.push(to);
-        }
+        self.request_snapshot(to);
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }

@@ -115,12 +115,9 @@ impl Group {
 
     /// Handles a member's message that it needs a snapshot.
     pub(super) fn on_snapshot_needed(&self, from: NodeId) {
-        let storage = self.raw.store();
-        let mut requests = storage.snapshot_requests.borrow_mut();
         let id = u64::from(from);
-        let is_member = self.raw.raft.prs().get(id).is_some();
-        if self.raw.raft.state == StateRole::Leader && is_member && !requests.contains(&id) {
-            requests.push(id);
+        if self.raw.raft.state == StateRole::Leader && self.raw.raft.prs().get(id).is_some() {
+            self.raw.store().request_snapshot(id);
         }
     }
 
@@ -141,11 +138,7 @@ impl Group {
     pub fn begin_restore(&mut self) -> Result<(), GroupError> {
         match self.raw.raft.state {
             StateRole::Leader => return Err(GroupError::Invalid),
-            StateRole::Candidate | StateRole::PreCandidate => {
-                let term = self.term();
-                self.raw.raft.become_follower(term, 0);
-                self.align_timeout();
-            }
+            StateRole::Candidate | StateRole::PreCandidate => self.become_follower(self.term()),
             StateRole::Follower => {}
         }
         self.restoring = true;
@@ -173,12 +166,9 @@ impl Group {
             log.commit_to(meta.index);
             Some(self.log_writer.next_index() - 1)
         } else {
-            let mut snapshot = Snapshot::default();
-            let mut metadata = SnapshotMetadata::default();
-            (metadata.index, metadata.term) = (meta.index, meta.term);
-            metadata.conf_state = Some(members.state.clone());
-            snapshot.metadata = Some(metadata);
-            if !self.raw.raft.restore(snapshot) {
+            let conf_state = Some(members.state.clone());
+            let metadata = Some(SnapshotMetadata { conf_state, index: meta.index, term: meta.term });
+            if !self.raw.raft.restore(Snapshot { metadata, ..Snapshot::default() }) {
                 return Err(GroupError::Invalid);
             }
             None

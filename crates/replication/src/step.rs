@@ -110,6 +110,11 @@ impl Group {
         self.align_timeout();
     }
 
+    pub(super) fn become_follower(&mut self, term: u64) {
+        self.raw.raft.become_follower(term, 0);
+        self.align_timeout();
+    }
+
     /// Returns whether this member may campaign now. The only voter wins immediately, so all its entries must
     /// be persisted first.
     fn may_campaign(&self) -> bool {
@@ -182,8 +187,7 @@ impl Group {
         }
         let term = notice.term.max(self.term());
         if term > self.term() || self.raw.raft.state != StateRole::Follower {
-            self.raw.raft.become_follower(term, 0);
-            self.align_timeout();
+            self.become_follower(term);
         }
     }
 
@@ -334,28 +338,18 @@ impl Group {
     pub fn set_disk_stalled(&mut self, is_stalled: bool) {
         self.is_disk_stalled = is_stalled;
         if is_stalled && self.raw.raft.state == StateRole::Leader {
-            match self.best_voter() {
-                Some(best) => self.raw.transfer_leader(u64::from(best)),
-                None => {
-                    let term = self.term();
-                    self.raw.raft.become_follower(term, 0);
-                    self.align_timeout();
-                }
+            match self.best_successor(&self.raw.store().members.state.voters) {
+                Some(best) => self.raw.transfer_leader(best),
+                None => self.become_follower(self.term()),
             }
         }
     }
 
-    /// Returns the active voter with the longest log.
-    pub(super) fn best_voter(&self) -> Option<NodeId> {
-        let members = &self.raw.store().members.state;
-        let voters = members.voters.iter().filter(|voter| **voter != self.own_id());
-        let nodes =
-            voters.filter_map(|voter| NodeId::try_from(*voter).ok()).filter(|node| self.is_active(*node));
-        nodes.max_by_key(|node| (self.matched(*node), *node))
-    }
-
-    pub(super) fn matched(&self, node: NodeId) -> u64 {
-        self.raw.raft.prs().get(u64::from(node)).map_or(0, |progress| progress.matched)
+    /// Returns the active one with the longest log among these voters, other than this member.
+    pub(super) fn best_successor<'a>(&self, voters: impl IntoIterator<Item = &'a u64>) -> Option<u64> {
+        let others = voters.into_iter().copied().filter(|id| *id != self.own_id());
+        let active = others.filter(|id| NodeId::try_from(*id).is_ok_and(|node| self.is_active(node)));
+        active.max_by_key(|id| (self.raw.raft.prs().get(*id).map_or(0, |progress| progress.matched), *id))
     }
 
     /// Returns whether a message of this node was received recently.

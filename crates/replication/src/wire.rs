@@ -57,15 +57,9 @@ pub(super) fn encode(
         }
     }
     let data_bytes = stubs.last().map_or(0, |last| entries.bytes_between(stubs[0].index - 1, last.index));
-    let length = message.encoded_len();
-    let mut out = BytesMut::with_capacity(HEADER_BYTES + length + usize::try_from(data_bytes).unwrap_or(0));
-    out.put_u8(VERSION);
     let entries_flag = if message.get_msg_type() == MessageType::MsgAppend { HAS_ENTRIES } else { 0 };
-    out.put_u8(entries_flag | if needs_snapshot { NEEDS_SNAPSHOT } else { 0 });
-    out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    out.reserve(length);
-    // Cannot fail, because the buffer is large enough.
-    let _ = message.encode(&mut out);
+    let flags = entries_flag | if needs_snapshot { NEEDS_SNAPSHOT } else { 0 };
+    let mut out = encode_head(&message, flags, usize::try_from(data_bytes).unwrap_or(0));
     if let (Some(first), Some(last)) = (stubs.first(), stubs.last()) {
         entries.read(first.index, last.index, &mut |index, data| {
             out.put_u64(entries.term(index).unwrap_or(0));
@@ -86,14 +80,19 @@ pub fn has_entries(message: &[u8]) -> bool {
 
 /// Encodes the notice to a node that is not a member.
 pub(super) fn encode_removal_notice(message: &Message) -> Bytes {
+    encode_head(message, REMOVAL_NOTICE, 0).freeze()
+}
+
+/// Encodes everything before the entries, in a buffer that has room for `data_bytes` more.
+fn encode_head(message: &Message, flags: u8, data_bytes: usize) -> BytesMut {
     let length = message.encoded_len();
-    let mut out = BytesMut::with_capacity(HEADER_BYTES + length);
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + length + data_bytes);
     out.put_u8(VERSION);
-    out.put_u8(REMOVAL_NOTICE);
+    out.put_u8(flags);
     out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     // Cannot fail, because the buffer is large enough.
     let _ = message.encode(&mut out);
-    out.freeze()
+    out
 }
 
 /// Decodes a message. Returns `None` if it is malformed.
