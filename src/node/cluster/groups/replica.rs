@@ -219,7 +219,7 @@ impl Replica {
             bytes += CHECKPOINT_QUEUE_BYTES + self.checkpoint_queue(id).unwrap_or(0);
         }
         self.cold.send();
-        self.checkpoint = (bytes >= CHECKPOINT_ROUND_BYTES).then_some(remaining);
+        self.checkpoint = (!remaining.is_empty()).then_some(remaining);
         self.checkpoint.is_none()
     }
 
