@@ -9,7 +9,7 @@ use super::group::MetadataGroup;
 use super::proposals::ProposalReply;
 use super::{AffectedConnections, replay_history};
 use crate::broker::ids::METADATA_GROUP;
-use crate::broker::topology::{Command, Outcome};
+use crate::broker::topology::Command;
 use crate::broker::versions;
 use crate::node::admin::events::members::publish_member_changes;
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
@@ -18,12 +18,6 @@ use crate::node::queues::requests::PendingResponse;
 use crate::node::upgrade;
 use crate::replication::shard_of;
 use crate::storage::StorageError;
-
-/// Returns whether the command had a visible effect.
-fn changes_anything(step: &EntryEffects) -> bool {
-    let is_noticed = |outcome: &Outcome| outcome.created || !outcome.changes.is_empty();
-    step.members_changed || step.outcomes.iter().any(is_noticed)
-}
 
 impl MetadataGroup {
     /// Applies an entry.
@@ -47,7 +41,9 @@ impl MetadataGroup {
             return self.raft.fail(&error);
         }
         self.row_log.append(&changes, &self.state);
-        if topology.version() != version || steps.iter().any(|(_, step)| changes_anything(step)) {
+        if topology.version() != version
+            || steps.iter().any(|(_, step)| step.members_changed || step.topology_changed)
+        {
             self.propagation.set_last_change(index);
         }
         let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };

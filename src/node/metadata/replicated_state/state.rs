@@ -34,6 +34,8 @@ pub(crate) struct EntryEffects {
     /// itself.
     pub(crate) outcomes: Vec<Outcome>,
     pub(crate) members_changed: bool,
+    /// Whether an object was created or a row of the topology has changed.
+    pub(crate) topology_changed: bool,
 }
 
 /// Collects the effects of a command and the rows to write.
@@ -50,6 +52,7 @@ impl EntryContext<'_> {
         command: Command,
     ) -> Result<MetadataReply, AmqpError> {
         let mut outcome = self.topology.apply_from(requester, command)?;
+        self.effects.topology_changed |= outcome.created || !outcome.changes.is_empty();
         self.changes.append(&mut outcome.changes);
         let queue = outcome.queue.as_ref().map(|queue| queue.id);
         let result = MetadataReply { created: outcome.created, queue, node: None };

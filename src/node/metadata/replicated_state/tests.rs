@@ -386,3 +386,17 @@ fn the_format_is_unchanged() {
         MetadataEntry::decode_all(bytes).ok()?.pop()
     });
 }
+
+/// The response waits for all nodes only after a change.
+#[test]
+fn a_new_password_counts_as_a_change_and_a_repeated_declaration_does_not() {
+    let mut replica = Replica::new(1);
+    let user = |password_hash: &str| {
+        let (name, password_hash) = ("user".to_owned(), password_hash.to_owned());
+        MetadataCommand::Topology(Command::PutUser { name, password_hash, tags: String::new() })
+    };
+    let commands = [user("old"), user("new"), declare("q", true, None), declare("q", true, None)];
+    let changed =
+        (3..).zip(commands).map(|(number, command)| replica.one(&entry(1, number, command)).topology_changed);
+    assert_eq!(changed.collect::<Vec<_>>(), [true, true, true, false]);
+}
