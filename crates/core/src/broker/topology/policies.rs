@@ -86,6 +86,8 @@ impl EffectivePolicyCache {
         &mut self,
         (policy, operator_policy): (MatchedPolicy<'_>, MatchedPolicy<'_>),
     ) -> Option<Arc<EffectivePolicy>> {
+        // Most objects have no policy and need no search.
+        policy.or(operator_policy)?;
         let is_same = |cached: &&Arc<EffectivePolicy>| {
             EffectivePolicy::is_merged_from(Some(cached), policy, operator_policy)
         };
