@@ -50,11 +50,11 @@ impl Topology {
         layout: MailboxLayout,
         rows: impl Iterator<Item = Row>,
     ) -> (Self, Vec<(RowKey, RestoreError)>) {
-        let mut rows: Vec<Row> = rows.collect();
-        rows.sort_by_cached_key(|row| row.key().restore_order());
+        let mut rows: Vec<_> = rows.map(|row| (row.key(), row)).collect();
+        rows.sort_by_cached_key(|(key, _)| key.restore_order());
         let (mut topology, mut errors) = (Self::new(layout), Vec::new());
-        for row in rows {
-            let (key, object) = (row.key(), describe(&row));
+        for (key, row) in rows {
+            let object = describe(&row);
             if let Err(reason) = topology.restore_row(row) {
                 errors.push((key, RestoreError { text: format!("{object} cannot be restored: {reason}") }));
             }
@@ -243,6 +243,13 @@ fn describe(row: &Row) -> String {
             format!("binding from '{source}' to '{}'", destination.name())
         }
         Row::Policy { name, .. } => format!("policy '{name}'"),
-        _ => "a setting".to_owned(),
+        Row::VhostSettings { .. } => "a setting".to_owned(),
+        // Restoring these never fails.
+        Row::ClusterVersions(_)
+        | Row::Counter { .. }
+        | Row::User { .. }
+        | Row::Vhost { .. }
+        | Row::Parameter { .. }
+        | Row::Cluster { .. } => String::new(),
     }
 }
