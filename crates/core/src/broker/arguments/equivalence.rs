@@ -7,7 +7,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::validate::QUEUE_ARGUMENTS;
-use super::value::{integer, plain_text, text, type_name};
+use super::value::{integer, plain_text, type_name};
 
 /// Compares a property, such as `durable`. `object` is the result of [`describe_object`](super::describe_object).
 pub(crate) fn compare_property<T: PartialEq + Display>(
@@ -56,11 +56,15 @@ pub(crate) fn check_equivalence(
     requested: &FieldTable,
     object: &str,
 ) -> Result<(), AmqpError> {
-    let type_of = |arguments| text(arguments, "x-queue-type").unwrap_or_else(|| "classic".to_owned());
     QUEUE_ARGUMENTS
         .iter()
-        .filter(|spec| spec.name != "x-queue-type" || type_of(current) != type_of(requested))
+        .filter(|spec| spec.name != "x-queue-type" || queue_type(current) != queue_type(requested))
         .try_for_each(|spec| compare_argument(spec.name, current, requested, object))
+}
+
+fn queue_type(arguments: &FieldTable) -> &[u8] {
+    let name = arguments.inner().get("x-queue-type").and_then(AMQPValue::as_long_string);
+    name.map_or(b"classic", |name| name.as_bytes())
 }
 
 fn is_equal(current: &AMQPValue, requested: &AMQPValue) -> bool {
