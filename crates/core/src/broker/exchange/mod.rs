@@ -104,7 +104,13 @@ impl ExchangeKind {
             Self::Headers => headers::validate(arguments),
             Self::ConsistentHash => consistent_hash::validate_binding(key),
             Self::LocalRandom => check_local_binding(key, queue),
-            _ => Ok(()),
+            Self::Direct
+            | Self::Fanout
+            | Self::Topic
+            | Self::ModulusHash
+            | Self::Random
+            | Self::RecentHistory
+            | Self::Deduplication => Ok(()),
         }
     }
 }
