@@ -1,6 +1,5 @@
 //! The values of all keys: the defaults, replaced by those of the file, then by overlays.
 
-use std::fmt;
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -20,16 +19,9 @@ pub(super) static DEFAULTS: LazyLock<Table> = LazyLock::new(|| {
 });
 
 /// An invalid configuration. The text contains the file, the key, its value and the allowed values.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct ConfigError(pub(super) String);
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// The places where values are set.
 pub(super) struct Sources<'a> {

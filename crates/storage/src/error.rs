@@ -1,39 +1,56 @@
 //! Errors of the store. Each text names the file and the reason.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
 /// An error of the store.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// The operating system returned an error. `action` is the failed operation, for instance "sync".
+    #[error("cannot {action} '{path}': {source}")]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     /// Another process uses the data directory.
+    #[error("data directory '{dir}' is in use by another process")]
     Locked { dir: PathBuf },
     /// A file has another format or version than this program can read.
+    #[error("'{path}' has format '{found}', this version reads '{expected}'")]
     Format { path: PathBuf, found: String, expected: String },
     /// This release does not support the cluster version of the data directory.
+    #[error("'{path}': {reason}")]
     UnsupportedVersion { path: PathBuf, reason: String },
     /// Synced data cannot be read back.
+    #[error("'{path}' is damaged at offset {offset}: {reason}")]
     Corrupt { path: PathBuf, offset: u64, reason: String },
     /// A required log segment is missing.
+    #[error("log segment '{path}' is missing")]
     MissingSegment { path: PathBuf },
     /// The log or the cold store is missing, but not both.
+    #[error("'{path}' is missing or empty, and with it {content}")]
     MissingPart { path: PathBuf, content: &'static str },
     /// A record exceeds the maximum size.
+    #[error("log record of {bytes} bytes is larger than the limit of {bytes_max} bytes")]
     RecordTooLarge { bytes: usize, bytes_max: usize },
     /// A record's index is not greater than the previous one of its shard, although the shard's records are
     /// looked up by index.
+    #[error("log record {index} of shard {shard} follows record {last}, but indexes must increase")]
     IndexNotIncreasing { shard: u16, index: u64, last: u64 },
     /// A requested record was never synced, or was released.
+    #[error("log record {index} of shard {shard} is not in the log")]
     NotInLog { shard: u16, index: u64 },
     /// A log record cannot be interpreted.
+    #[error("log record {index} of shard {shard} cannot be replayed: {reason}")]
     InvalidEntry { shard: u16, index: u64, reason: String },
     /// The log's writer thread panicked.
+    #[error("the log writer panicked")]
     WriterPanicked,
-    /// The cold store cannot read its files.
+    /// The cold store cannot read its files. A running node may notice this, too, so the remedy is part of the text.
+    #[error(
+        "the cold store is damaged: {reason}; restore a backup of the data directory, or start with \
+         --salvage to keep everything readable"
+    )]
     DamagedStore { reason: String },
     /// RocksDB returned an error.
+    #[error("cold store cannot {action}: {reason}")]
     Cold { action: &'static str, reason: String },
 }
 
@@ -51,59 +68,5 @@ impl StorageError {
     /// [`super::Log::recover`].
     pub fn invalid_entry(shard: u16, index: u64, reason: impl Into<String>) -> Self {
         Self::InvalidEntry { shard, index, reason: reason.into() }
-    }
-}
-
-impl fmt::Display for StorageError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { action, path, source } => write!(f, "cannot {action} '{}': {source}", path.display()),
-            Self::Locked { dir } => {
-                write!(f, "data directory '{}' is in use by another process", dir.display())
-            }
-            Self::Format { path, found, expected } => {
-                write!(f, "'{}' has format '{found}', this version reads '{expected}'", path.display())
-            }
-            Self::UnsupportedVersion { path, reason } => write!(f, "'{}': {reason}", path.display()),
-            Self::Corrupt { path, offset, reason } => {
-                write!(f, "'{}' is damaged at offset {offset}: {reason}", path.display())
-            }
-            Self::MissingSegment { path } => write!(f, "log segment '{}' is missing", path.display()),
-            Self::MissingPart { path, content } => {
-                write!(f, "'{}' is missing or empty, and with it {content}", path.display())
-            }
-            Self::RecordTooLarge { bytes, bytes_max } => {
-                write!(f, "log record of {bytes} bytes is larger than the limit of {bytes_max} bytes")
-            }
-            Self::IndexNotIncreasing { shard, index, last } => {
-                write!(
-                    f,
-                    "log record {index} of shard {shard} follows record {last}, but indexes must increase"
-                )
-            }
-            Self::NotInLog { shard, index } => {
-                write!(f, "log record {index} of shard {shard} is not in the log")
-            }
-            Self::InvalidEntry { shard, index, reason } => {
-                write!(f, "log record {index} of shard {shard} cannot be replayed: {reason}")
-            }
-            Self::WriterPanicked => write!(f, "the log writer panicked"),
-            // A running node may notice the damage, too, so the remedy is part of the text.
-            Self::DamagedStore { reason } => write!(
-                f,
-                "the cold store is damaged: {reason}; restore a backup of the data directory, or start with \
-                 --salvage to keep everything readable"
-            ),
-            Self::Cold { action, reason } => write!(f, "cold store cannot {action}: {reason}"),
-        }
-    }
-}
-
-impl std::error::Error for StorageError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { source, .. } => Some(source),
-            _ => None,
-        }
     }
 }

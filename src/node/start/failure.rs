@@ -10,57 +10,46 @@ use crate::node::shared::Shared;
 use crate::storage::StorageError;
 
 /// Reason why a node did not start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Cannot listen on the address. The text is the setting that changes it.
+    #[error("cannot listen on {0}: {reason}", reason = listen_reason(.1, .2))]
     Listen(SocketAddr, &'static str, io::Error),
     /// The data directory cannot be used.
+    #[error("{0}{remedy}", remedy = remedy(.0))]
     Storage(StorageError),
     /// Configuration, data directory and cluster do not match.
+    #[error("{0}")]
     Cluster(String),
     /// Another operation of the system failed.
+    #[error("{0}")]
     System(String),
 }
 
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Listen(address, setting, error) if error.kind() == io::ErrorKind::AddrInUse => {
-                write!(
-                    f,
-                    "cannot listen on {address}: the port is in use by another process; choose another with \
-                     {setting}"
-                )
-            }
-            Self::Listen(address, _, error) => write!(f, "cannot listen on {address}: {error}"),
-            Self::Storage(error @ StorageError::Corrupt { .. }) => {
-                write!(
-                    f,
-                    "{error}; restore a backup of the data directory, or start with --salvage to skip the \
-                     damaged records"
-                )
-            }
-            Self::Storage(error @ StorageError::MissingPart { .. }) => {
-                write!(
-                    f,
-                    "{error}; is its file system mounted? Mount it or restore a backup of the data \
-                     directory, or start with --salvage to continue without it"
-                )
-            }
-            Self::Storage(error @ StorageError::MissingSegment { .. }) => {
-                write!(
-                    f,
-                    "{error}; restore the file or a backup of the data directory, or start with --salvage to \
-                     continue without its records"
-                )
-            }
-            Self::Storage(error) => error.fmt(f),
-            Self::Cluster(reason) | Self::System(reason) => f.write_str(reason),
-        }
+fn listen_reason(setting: &str, error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::AddrInUse {
+        format!("the port is in use by another process; choose another with {setting}")
+    } else {
+        error.to_string()
     }
 }
 
-impl std::error::Error for StartError {}
+fn remedy(error: &StorageError) -> &'static str {
+    match error {
+        StorageError::Corrupt { .. } => {
+            "; restore a backup of the data directory, or start with --salvage to skip the damaged records"
+        }
+        StorageError::MissingPart { .. } => {
+            "; is its file system mounted? Mount it or restore a backup of the data directory, or start with \
+             --salvage to continue without it"
+        }
+        StorageError::MissingSegment { .. } => {
+            "; restore the file or a backup of the data directory, or start with --salvage to continue \
+             without its records"
+        }
+        _ => "",
+    }
+}
 
 impl From<StorageError> for StartError {
     fn from(error: StorageError) -> Self {

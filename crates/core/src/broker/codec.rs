@@ -3,34 +3,23 @@
 //! The encoded bytes do not describe themselves, so the order of fields and variants is part of a format. A changed
 //! type needs a new version. Messages have their own format, see [`super::batch`].
 
-use std::fmt;
-
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Reason why bytes cannot be decoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The value has a version that this program does not support.
+    #[error("data has version {found}, expected {expected}")]
     Version { found: u8, expected: u8 },
     /// The bytes are truncated or damaged.
+    #[error("data is truncated or damaged")]
     Malformed,
     /// Bytes remain after the value.
+    #[error("data has trailing bytes")]
     TrailingBytes,
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Version { found, expected } => write!(f, "data has version {found}, expected {expected}"),
-            Self::Malformed => f.write_str("data is truncated or damaged"),
-            Self::TrailingBytes => f.write_str("data has trailing bytes"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// Encodes a value.
 #[must_use]

@@ -1,7 +1,5 @@
 //! AMQP errors, which close a channel or a connection.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::reply_code::ReplyCode;
@@ -25,7 +23,8 @@ pub enum Scope {
 pub type MethodId = (u16, u16);
 
 /// An error that is sent to the client with `channel.close` or `connection.close`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{} {} - {text}", .code.id(), .code.name())]
 pub struct AmqpError {
     pub scope: Scope,
     pub code: ReplyCode,
@@ -70,11 +69,3 @@ pub fn precondition_failed(text: impl Into<String>) -> AmqpError {
 pub fn not_found(text: impl Into<String>) -> AmqpError {
     AmqpError::channel(ReplyCode::NotFound, text)
 }
-
-impl fmt::Display for AmqpError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} - {}", self.code.id(), self.code.name(), self.text)
-    }
-}
-
-impl std::error::Error for AmqpError {}

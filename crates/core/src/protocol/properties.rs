@@ -3,8 +3,6 @@
 //!
 //! Layout: class u16, weight u16, body size u64, flags u16, then each property whose flag is set.
 
-use std::fmt;
-
 use super::error::AmqpError;
 use super::reply_code::ReplyCode;
 use super::table::{self, TableError};
@@ -34,15 +32,19 @@ const CLUSTER_ID: u16 = 1 << 2;
 const UNKNOWN: u16 = 0b11;
 
 /// Reason why a content header cannot be parsed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PropertiesError {
     /// A property extends beyond the end.
+    #[error("properties are truncated")]
     Truncated,
     /// Bytes remain after the last property.
+    #[error("properties have trailing bytes")]
     TrailingBytes,
     /// A flag without a property is set.
+    #[error("properties have an unknown flag")]
     UnknownFlag,
     /// The headers table is malformed.
+    #[error("headers: {0}")]
     Headers(TableError),
 }
 
@@ -53,19 +55,6 @@ impl PropertiesError {
         AmqpError::connection(ReplyCode::FrameError, format!("cannot decode content header: {self}"))
     }
 }
-
-impl fmt::Display for PropertiesError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Truncated => f.write_str("properties are truncated"),
-            Self::TrailingBytes => f.write_str("properties have trailing bytes"),
-            Self::UnknownFlag => f.write_str("properties have an unknown flag"),
-            Self::Headers(error) => write!(f, "headers: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for PropertiesError {}
 
 /// The properties of a message, borrowed from its content header. Each is `None` if its flag is not set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -18,7 +18,6 @@ pub(in crate::node) mod statistics;
 mod users;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::pin::pin;
@@ -55,28 +54,21 @@ pub struct Control {
 }
 
 /// Reason why a request failed. Nothing has changed, except possibly for [`Self::Stopping`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// The object does not exist.
+    #[error("{0}")]
     NotFound(String),
     /// The request is invalid. Texts match RabbitMQ's.
+    #[error("{0}")]
     Invalid(String),
     /// The object is reserved, or the user lacks permission. Texts match RabbitMQ's.
+    #[error("{0}")]
     Refused(String),
     /// The node is stopping. The change may or may not have been made.
+    #[error("the node is stopping")]
     Stopping,
 }
-
-impl fmt::Display for ControlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotFound(text) | Self::Invalid(text) | Self::Refused(text) => f.write_str(text),
-            Self::Stopping => f.write_str("the node is stopping"),
-        }
-    }
-}
-
-impl std::error::Error for ControlError {}
 
 impl From<AmqpError> for ControlError {
     fn from(error: AmqpError) -> Self {

@@ -1,6 +1,5 @@
 //! The result of a successful login.
 
-use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::rights::Scopes;
@@ -69,7 +68,8 @@ impl Identity {
 }
 
 /// Reason why a login was rejected. Meant for the log, not for the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct LoginError(pub String);
 
 impl LoginError {
@@ -77,11 +77,3 @@ impl LoginError {
         Self(reason.into())
     }
 }
-
-impl fmt::Display for LoginError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for LoginError {}

@@ -15,7 +15,8 @@ use super::ReloadOutcome;
 use crate::node::lock;
 
 /// A file that cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{file}: {reason}")]
 pub(crate) struct FileError {
     file: PathBuf,
     reason: String,
@@ -28,12 +29,6 @@ impl FileError {
 
     pub(crate) fn file(&self) -> &Path {
         &self.file
-    }
-}
-
-impl fmt::Display for FileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.file.display(), self.reason)
     }
 }
 

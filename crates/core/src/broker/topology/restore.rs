@@ -1,7 +1,6 @@
 //! Restoring a topology from its rows after a restart.
 
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::arguments::{QueueSettings, known_arguments};
@@ -17,19 +16,12 @@ use super::vhost::Vhost;
 use super::{Command, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
 
 /// A row that is inconsistent with the others.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct RestoreError {
     /// The row and the reason.
     pub text: String,
 }
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl Error for RestoreError {}
 
 /// Reason why a row cannot be restored.
 type Reason = Box<dyn Error>;

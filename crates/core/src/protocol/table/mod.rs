@@ -6,8 +6,6 @@
 
 mod value;
 
-use std::fmt;
-
 use amq_protocol::types::AMQPValue;
 
 pub use self::value::{from_field_table, put_field, put_raw, put_without, to_field_table};
@@ -17,30 +15,21 @@ use super::wire::Reader;
 pub const DEPTH_MAX: usize = 64;
 
 /// Reason why a raw table cannot be parsed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
     /// A name, value or length extends beyond the end.
+    #[error("field table is truncated")]
     Truncated,
     /// A field has an unknown type.
+    #[error("field table has a field of unknown type {0}")]
     UnknownKind(u8),
     /// Tables and arrays are nested too deep.
+    #[error("field table is nested too deep")]
     TooDeep,
     /// A field name is not UTF-8.
+    #[error("field table has a name that is not UTF-8")]
     NotUtf8,
 }
-
-impl fmt::Display for TableError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Truncated => f.write_str("field table is truncated"),
-            Self::UnknownKind(kind) => write!(f, "field table has a field of unknown type {kind}"),
-            Self::TooDeep => f.write_str("field table is nested too deep"),
-            Self::NotUtf8 => f.write_str("field table has a name that is not UTF-8"),
-        }
-    }
-}
-
-impl std::error::Error for TableError {}
 
 /// Checks that a raw table and all nested ones can be parsed. `depth_max` includes the table itself.
 ///
