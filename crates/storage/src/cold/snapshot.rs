@@ -14,6 +14,7 @@ use std::{
     collections::VecDeque,
     fs::File,
     io::{self, Read},
+    iter::Peekable,
 };
 
 use super::{ColdStore, batch::Family, engine::View, keys, large_chunks::PinnedChunk};
@@ -44,30 +45,45 @@ pub struct SnapshotScope {
     pub names: Vec<&'static str>,
 }
 
+impl SnapshotScope {
+    /// Returns the ranges of all rows, in the order of the snapshot.
+    fn into_ranges(self) -> Box<dyn Iterator<Item = RowRange> + Send> {
+        let Self { queues, group, names } = self;
+        let of_queue = |queue| {
+            QUEUE_FAMILIES.map(|family| RowRange {
+                family,
+                from: keys::queue(queue).to_vec(),
+                to: keys::queue_end(queue).to_vec(),
+            })
+        };
+        let of_name = move |name| {
+            let key = keys::group(group, name);
+            RowRange { family: Family::Default, to: [key.as_slice(), &[0]].concat(), from: key }
+        };
+        Box::new(queues.into_iter().flat_map(of_queue).chain(names.into_iter().map(of_name)))
+    }
+}
+
 /// A snapshot being read.
 pub struct ColdSnapshot<'s> {
     store: &'s ColdStore,
     view: Box<dyn View + Send + 's>,
-    scope: SnapshotScope,
     large: VecDeque<PinnedChunk>,
-    /// Position in `scope.queues` and in `QUEUE_FAMILIES`.
-    queue_position: usize,
-    family_position: usize,
-    /// First key that was not read yet.
-    next_key: Vec<u8>,
+    /// Rows that were not read yet.
+    ranges: Peekable<Box<dyn Iterator<Item = RowRange> + Send>>,
     /// Rows that are not part of a piece yet.
     rows: VecDeque<SnapshotRow>,
     /// Number of rows in all pieces.
     rows_written: u64,
-    stage: ReadStage,
+    /// Whether the end marker was added to `rows`.
+    has_ended: bool,
 }
 
-/// Next part of the snapshot.
-enum ReadStage {
-    Queues,
-    Group,
-    End,
-    Finished,
+/// The rows from the key `from` up to and excluding `to`.
+struct RowRange {
+    family: Family,
+    from: Vec<u8>,
+    to: Vec<u8>,
 }
 
 /// A row to be written.
@@ -98,18 +114,15 @@ impl ColdStore {
         let large = self.large_chunks.pin(&scope.queues)?.into();
         let view = self.engine.snapshot();
         drop(write_lock);
-        let next_key = scope.queues.first().map_or_else(Vec::new, |queue| keys::queue(*queue).to_vec());
+        let ranges = scope.into_ranges().peekable();
         Ok(ColdSnapshot {
             store: self,
             view,
-            scope,
             large,
-            queue_position: 0,
-            family_position: 0,
-            next_key,
+            ranges,
             rows: VecDeque::new(),
             rows_written: 0,
-            stage: ReadStage::Queues,
+            has_ended: false,
         })
     }
 }
@@ -129,8 +142,7 @@ impl ColdSnapshot<'_> {
                 break;
             }
             row.write_to(&mut piece, len).map_err(StorageError::io("read a chunk of", &store.dir))?;
-            let is_whole = row.at == row.total;
-            if is_whole {
+            if row.at == row.total {
                 self.rows.pop_front();
             }
             self.rows_written += 1;
@@ -139,69 +151,35 @@ impl ColdSnapshot<'_> {
     }
 
     fn next_row(&mut self) -> Result<Option<&mut SnapshotRow>, StorageError> {
-        while self.rows.is_empty() {
-            match self.stage {
-                ReadStage::Queues => self.read_queues()?,
-                ReadStage::Group => self.read_group()?,
-                ReadStage::End => {
-                    let count = self.rows_written.to_le_bytes().into();
-                    self.rows.push_back(SnapshotRow::of(END_MARKER, Box::default(), count));
-                    self.stage = ReadStage::Finished;
-                }
-                ReadStage::Finished => return Ok(None),
-            }
+        while self.rows.is_empty() && !self.has_ended {
+            self.read_rows()?;
         }
         Ok(self.rows.front_mut())
     }
 
-    fn read_queues(&mut self) -> Result<(), StorageError> {
+    /// Reads the next large chunk, or else rows of the next range for about one piece, or else adds the end marker.
+    fn read_rows(&mut self) -> Result<(), StorageError> {
         if let Some(pinned) = self.large.pop_front() {
             self.rows.push_back(open_large_chunk(&pinned)?);
-        } else if let Some(queue) = self.scope.queues.get(self.queue_position).copied() {
-            self.read_queue_rows(queue)?;
-        } else {
-            self.stage = ReadStage::Group;
+            return Ok(());
         }
-        Ok(())
-    }
-
-    /// Reads rows of a queue and family, and advances to the next ones at the end.
-    fn read_queue_rows(&mut self, queue: u64) -> Result<(), StorageError> {
-        let family = QUEUE_FAMILIES[self.family_position];
-        let end = keys::queue_end(queue);
+        let Some(range) = self.ranges.peek_mut() else {
+            let count = self.rows_written.to_le_bytes().into();
+            self.rows.push_back(SnapshotRow::of(END_MARKER, Box::default(), count));
+            self.has_ended = true;
+            return Ok(());
+        };
         let mut bytes = 0;
-        let mut is_end = true;
-        for row in self.view.rows(family, Some((self.next_key.clone(), end.to_vec()))) {
+        for row in self.view.rows(range.family, Some((range.from.clone(), range.to.clone()))) {
             let (key, value) = row?;
             if bytes >= SNAPSHOT_PIECE_BYTES {
-                (self.next_key, is_end) = (key.into_vec(), false);
-                break;
+                range.from = key.into_vec();
+                return Ok(());
             }
             bytes += ROW_HEADER_BYTES + key.len() + value.len();
-            self.rows.push_back(SnapshotRow::of(family as u8, key, value));
+            self.rows.push_back(SnapshotRow::of(range.family as u8, key, value));
         }
-        if is_end {
-            self.family_position += 1;
-            if self.family_position == QUEUE_FAMILIES.len() {
-                self.family_position = 0;
-                self.queue_position += 1;
-            }
-            let queue = self.scope.queues.get(self.queue_position).copied();
-            self.next_key = queue.map_or_else(Vec::new, |queue| keys::queue(queue).to_vec());
-        }
-        Ok(())
-    }
-
-    fn read_group(&mut self) -> Result<(), StorageError> {
-        for name in &self.scope.names {
-            let key = keys::group(self.scope.group, name);
-            let end = [key.as_slice(), &[0]].concat();
-            for row in self.view.rows(Family::Default, Some((key, end))) {
-                let (key, value) = row?;
-                self.rows.push_back(SnapshotRow::of(Family::Default as u8, key, value));
-            }
-        }
-        self.stage = ReadStage::End;
+        self.ranges.next();
         Ok(())
     }
 }
