@@ -16,6 +16,11 @@ pub(super) fn chunk(queue: u64, first_seq: u64) -> [u8; 16] {
     key
 }
 
+/// Splits the key of a chunk into queue and first sequence number.
+pub(super) fn split_chunk_key(key: &[u8]) -> Option<(u64, u64)> {
+    number(key, 0).zip(number(key, 1))
+}
+
 /// A key greater than all keys of a queue.
 pub(super) fn queue_end(queue: u64) -> [u8; QUEUE_END_BYTES] {
     let mut key = [0xff; QUEUE_END_BYTES];

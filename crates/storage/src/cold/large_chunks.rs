@@ -144,12 +144,6 @@ impl LargeChunkDraft {
         self.len += part.len() as u64;
         Ok(())
     }
-
-    fn is_whole(&self) -> bool {
-        self.len >= HEADER_BYTES as u64
-            && self.header[..8] == MAGIC
-            && self.header[8..12] == self.crc.to_le_bytes()
-    }
 }
 
 impl Drop for LargeChunkDraft {
@@ -231,7 +225,7 @@ impl LargeChunks {
     /// Turns a complete draft into a chunk and makes it durable. Returns false if the draft is incomplete or
     /// damaged.
     pub(super) fn finish_draft(&self, mut draft: LargeChunkDraft) -> Result<bool, StorageError> {
-        if !draft.is_whole() {
+        if draft.len < HEADER_BYTES as u64 || !header_matches(&draft.header, draft.crc) {
             return Ok(false);
         }
         let _lock = self.lock_for_write();
@@ -338,10 +332,8 @@ impl LargeChunks {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(StorageError::io("read", &path))?,
         };
-        let is_whole = bytes.split_at_checked(HEADER_BYTES).is_some_and(|(header, chunk)| {
-            header[..8] == MAGIC && header[8..12] == crc32c(chunk).to_le_bytes()
-        });
-        if !is_whole {
+        let parts = bytes.split_first_chunk();
+        if !parts.is_some_and(|(header, chunk)| header_matches(header, crc32c(chunk))) {
             return Err(StorageError::corrupt(&path, 0, "the chunk does not match its checksum"));
         }
         Ok(Some(Bytes::from(bytes).slice(HEADER_BYTES..)))
@@ -356,6 +348,11 @@ fn key_of(path: &Path) -> Option<(u64, u64)> {
     let name = path.file_name()?.to_str()?.strip_suffix(".chunk")?;
     let (queue, first) = name.split_once('-')?;
     Some((u64::from_str_radix(queue, 16).ok()?, u64::from_str_radix(first, 16).ok()?))
+}
+
+/// Whether this is the header of a chunk with the checksum `crc`.
+fn header_matches(header: &[u8; HEADER_BYTES], crc: u32) -> bool {
+    header[..8] == MAGIC && header[8..12] == crc.to_le_bytes()
 }
 
 fn write_file(path: &Path, chunk: &LargeChunk) -> io::Result<()> {

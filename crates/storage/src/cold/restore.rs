@@ -131,9 +131,7 @@ impl SnapshotRestore {
     }
 
     fn handle_large_part(&mut self, store: &ColdStore, part: &RowPart<'_>) -> Result<bool, StorageError> {
-        let (Some(queue), Some(first)) = (keys::number(part.key, 0), keys::number(part.key, 1)) else {
-            return Ok(false);
-        };
+        let Some((queue, first)) = keys::split_chunk_key(part.key) else { return Ok(false) };
         let mut draft = match mem::take(&mut self.partial) {
             PartialValue::Empty if part.at == 0 && part.key.len() == 16 => {
                 store.large_chunks.create_draft(queue, first)?

@@ -84,7 +84,7 @@ impl ColdStore {
     fn delete_unreadable_chunks(self, part_count: PartCount) -> Result<(Self, BTreeSet<u64>), StorageError> {
         let (mut batch, mut queues) = (ColdBatch::new(), BTreeSet::new());
         for row in self.rows(Family::Chunks, None) {
-            let (queue, first) = chunk_key(&row?.0)?;
+            let (queue, first) = keys::split_chunk_key(&row?.0).ok_or_else(|| malformed(Family::Chunks))?;
             let first_part = self.readable_part(queue, first)?;
             let parts = first_part.as_deref().map_or(1, part_count);
             let mut is_readable = first_part.is_some();
@@ -176,7 +176,7 @@ fn copy_readable(
     let first_parts = new.rows(Family::Chunks, None).map(|row| row.map(|(key, _)| key));
     let mut other_parts = BTreeSet::new();
     copy_parts(dir, &old, &new, first_parts, &mut |key, part| {
-        let Ok((queue, first)) = chunk_key(key) else { return };
+        let Some((queue, first)) = keys::split_chunk_key(key) else { return };
         let count = decompress(part.to_vec()).map_or(1, |part| part_count(&part));
         let others = (1..count).map(|number| keys::chunk(queue, first.saturating_add(number)));
         other_parts.extend(others.map(Box::<[u8]>::from));
@@ -251,10 +251,6 @@ fn put(
 ) -> Result<(), StorageError> {
     batch.put_row(family, key, value);
     if batch.bytes() >= BATCH_BYTES { store.write(std::mem::take(batch)) } else { Ok(()) }
-}
-
-fn chunk_key(key: &[u8]) -> Result<(u64, u64), StorageError> {
-    keys::number(key, 0).zip(keys::number(key, 1)).ok_or_else(|| malformed(Family::Chunks))
 }
 
 /// Returns the files of a directory with this extension, ordered by name.
