@@ -56,8 +56,7 @@ pub enum StorageError {
 
 impl StorageError {
     pub(super) fn io(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
-        let path = path.into();
-        move |source| Self::Io { action, path, source }
+        move |source| Self::Io { action, path: path.into(), source }
     }
 
     pub(super) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> Self {
