@@ -24,8 +24,6 @@ use crate::{directory::create_dir, error::StorageError, shared_buffers::share};
 /// Number of segments that are read from disk ahead of the replay.
 const PREFETCHED_SEGMENTS: usize = 3;
 
-type Replay<'r> = &'r mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>;
-
 /// A log on disk.
 #[derive(Debug)]
 pub struct Log;
@@ -93,7 +91,7 @@ fn first_header(dir: &Path, files: &SegmentFiles) -> Result<SegmentHeader, Stora
 struct Recovery<'r> {
     dir: &'r Path,
     table: &'r SegmentTable,
-    replay: Replay<'r>,
+    replay: &'r mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>,
     salvage: bool,
     known: KnownState,
     /// The last index of each readable shard.
@@ -210,15 +208,15 @@ impl Recovery<'_> {
         let size = file.metadata().map_err(StorageError::io("read the metadata of", &path))?.len();
         let newest = self.known.newest.filter(|newest| newest.number == header.number);
         let synced_end = newest.map_or(SEGMENT_HEADER_LEN, |newest| newest.synced_end);
-        if let Some(end) = Some(end.unwrap_or(synced_end)).filter(|end| *end > size) {
-            let reason = format!("the file ends here, but its records end at {end}");
+        let known_end = end.unwrap_or(synced_end);
+        if known_end > size {
+            let reason = format!("the file ends here, but its records end at {known_end}");
             self.salvage_or_fail(StorageError::corrupt(&path, size, reason))?;
         }
         let limit = end.map_or(size, |end| end.min(size));
         let scan = Scan::new(&file, header.seed(), limit);
-        let is_closed = end.is_some();
-        let known_end = if is_closed { limit } else { synced_end.min(limit) };
-        let scanned = self.replay_records(&path, header.number, scan, limit, known_end, is_closed)?;
+        let scanned =
+            self.replay_records(&path, header.number, scan, limit, known_end.min(size), end.is_some())?;
         if is_last {
             finish_last_segment(&file, &scanned).map_err(StorageError::io("write", &path))?;
         }
@@ -240,13 +238,12 @@ impl Recovery<'_> {
             synced_end: SEGMENT_HEADER_LEN,
         };
         let mut original = OriginalBody::default();
+        let unreadable = |error| StorageError::io("read", path)(error);
         // Invalid data before this offset is damage; after it, it is a torn tail that was never reported as
         // synced.
         let mut synced_end = is_closed.then_some(limit);
         while scanned.end < limit {
-            if let Some((header, payload)) =
-                scan.record(scanned.end).map_err(StorageError::io("read", path))?
-            {
+            if let Some((header, payload)) = scan.record(scanned.end).map_err(unreadable)? {
                 let offset = scanned.end;
                 scanned.end += header.size();
                 if header.is_sync_mark {
@@ -254,8 +251,7 @@ impl Recovery<'_> {
                 } else if header.has_shared_body {
                     scanned.last_indexes.raise(header.shard, header.index);
                     let payload = payload.to_vec();
-                    let body = original.read(&mut scan, &payload).map_err(StorageError::io("read", path))?;
-                    match body {
+                    match original.read(&mut scan, &payload).map_err(unreadable)? {
                         Some((head, body)) => (self.replay)(header.entry(head, Some(body)))?,
                         None => {
                             let reason = "the record with the message of this one is damaged";
@@ -278,8 +274,7 @@ impl Recovery<'_> {
             let end = match synced_end {
                 Some(end) => end,
                 None => {
-                    let marked = scan.highest_synced_offset(scanned.end);
-                    let marked = marked.map_err(StorageError::io("read", path))?;
+                    let marked = scan.highest_synced_offset(scanned.end).map_err(unreadable)?;
                     *synced_end.insert(marked.max(known_end))
                 }
             };
