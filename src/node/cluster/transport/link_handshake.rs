@@ -39,20 +39,13 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Duplex for T {}
 
 /// Reason why a connection failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LinkError {
     /// The other machine is up, but nothing listens on the port.
+    #[error("connection refused")]
     Refused,
+    #[error("{0}")]
     Other(String),
-}
-
-impl fmt::Display for LinkError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Refused => "connection refused",
-            Self::Other(text) => text,
-        })
-    }
 }
 
 impl LinkError {
@@ -68,8 +61,6 @@ impl LinkError {
         }
     }
 }
-
-impl std::error::Error for LinkError {}
 
 impl From<Error> for LinkError {
     fn from(error: Error) -> Self {
