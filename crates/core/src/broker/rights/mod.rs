@@ -54,11 +54,6 @@ pub struct VhostRights {
 
 impl VhostRights {
     #[must_use]
-    pub fn all() -> Self {
-        Self { permission: Some(Permission::all()), topics: BTreeMap::new() }
-    }
-
-    #[must_use]
     pub fn allows(&self, right: Right, name: &str) -> bool {
         self.permission.as_ref().is_some_and(|permission| permission.allows(right, name))
     }

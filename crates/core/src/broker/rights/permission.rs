@@ -44,11 +44,6 @@ impl Permission {
     }
 
     #[must_use]
-    pub fn all() -> Self {
-        Self { configure: NamePattern::All, write: NamePattern::All, read: NamePattern::All }
-    }
-
-    #[must_use]
     pub fn allows(&self, right: Right, name: &str) -> bool {
         self.pattern_for(right).matches(name)
     }
@@ -134,14 +129,14 @@ mod tests {
         assert!(!permission.allows(Right::Configure, "not-mine-1"));
         assert!(permission.allows(Right::Write, "bab"));
         assert!(!permission.allows(Right::Read, "a") && !permission.allows(Right::Read, ""));
-        assert!(Permission::all().allows(Right::Read, "\n"));
+        assert!(Permission::new(PermissionSpec::all()).unwrap().allows(Right::Read, "\n"));
     }
 
     #[test]
     fn permissions_return_their_patterns() {
         let spec = permission("^$", ".*", "a|b").spec();
         assert_eq!([&*spec.configure, &*spec.write, &*spec.read], ["^$", ".*", "a|b"]);
-        assert_eq!(Permission::all().spec(), PermissionSpec::all());
+        assert_eq!(Permission::new(PermissionSpec::all()).unwrap().spec(), PermissionSpec::all());
     }
 
     #[test]
