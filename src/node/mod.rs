@@ -37,8 +37,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use admin::control::{ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, QueueSpec};
 pub use admin::control::{
-    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
-    QueueState,
+    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
 };
 pub use admin::control::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
 pub use admin::events::log_lines::{LineWriter, LogLines};

@@ -7,7 +7,7 @@ use axum::routing::get;
 use serde_json::{Map, Value, json};
 
 use super::numbers::{Histories, node_spans};
-use super::overview::{contexts, exchange_types, with_rates};
+use super::overview::{churn, contexts, exchange_types, with_rates};
 use crate::management::http::{
     Administrator, Api, ApiError, ApiResult, ListQuery, Monitoring, Parameters, reply,
 };
@@ -122,15 +122,9 @@ fn row(api: &Api, node: &NodeStats, is_drained: bool, histories: &Histories) -> 
         ("msg_store_write_count", 0),
         ("queue_index_write_count", 0),
         ("queue_index_read_count", 0),
-        ("connection_created", node.churn.connection_created),
-        ("connection_closed", node.churn.connection_closed),
-        ("channel_created", node.churn.channel_created),
-        ("channel_closed", node.churn.channel_closed),
-        ("queue_declared", node.churn.queue_declared),
-        ("queue_created", node.churn.queue_created),
-        ("queue_deleted", node.churn.queue_deleted),
     ];
     let mut row = with_rates(&counts, histories);
+    row.extend(churn(std::slice::from_ref(node), histories));
     if let Value::Object(details) = details {
         row.extend(details);
     }

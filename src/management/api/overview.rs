@@ -1,6 +1,9 @@
 //! The overview of the cluster.
 
+use std::sync::Arc;
+
 use axum::Router;
+use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
@@ -10,11 +13,11 @@ use super::common::Object;
 use super::connections;
 use super::numbers::{Histories, MessageStats};
 use super::parameters::cluster_tags;
-use super::vhosts::fetch_visible_totals;
+use super::vhosts::{VhostTotals, fetch_visible_totals};
 use crate::broker::counts::MessageCounts;
 use crate::management::http::{Api, Caller, ListQuery, reply};
-use crate::node::statistics::{Churn, HistoryOf, NodeStats};
-use crate::node::{Control, Overview};
+use crate::node::Control;
+use crate::node::statistics::{Churn, HistoryOf, NodeStats, QueueTotals};
 use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
 const EXCHANGE_TYPES: [(&str, &str); 11] = [
@@ -36,17 +39,23 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 struct Row {
-    control: Control,
-    overview: Overview,
-    histories: Histories,
+    caller: Caller,
+    /// Name of the node that answers the request.
+    node: String,
     totals: Totals,
-    is_monitoring: bool,
+    churn: Map<String, Value>,
+}
+
+struct Totals {
+    messages: MessageStats,
+    queues: Map<String, Value>,
+    objects: ObjectTotals,
 }
 
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { control, overview, histories, totals, is_monitoring } = self;
-        let (message_stats, queue_totals, object_totals) = totals;
+        let Self { caller, node, totals, churn } = self;
+        let (control, is_monitoring) = (&caller.control, caller.is_monitoring());
         let ages_s = [60, 3600, 28800];
         let retention = json!({"global": ages_s, "basic": ages_s, "detailed": ages_s});
 
@@ -65,14 +74,14 @@ impl Serialize for Row {
         object.field("release_series_support_status", "supported")?;
         object.field("disable_stats", false)?;
         object.field("enable_queue_totals", false)?;
-        object.field("message_stats", message_stats)?;
-        object.field("churn_rates", churn(&overview.nodes, histories))?;
-        object.field("queue_totals", queue_totals)?;
-        object.field("object_totals", object_totals)?;
+        object.field("message_stats", &totals.messages)?;
+        object.field("churn_rates", churn)?;
+        object.field("queue_totals", &totals.queues)?;
+        object.field("object_totals", &totals.objects)?;
         object.field("statistics_db_event_queue", 0)?;
-        object.field("node", &overview.node)?;
-        object.optional("listeners", is_monitoring.then(|| listeners(control, &overview.node)))?;
-        object.optional("contexts", is_monitoring.then(|| contexts(control, &overview.node)))?;
+        object.field("node", node)?;
+        object.optional("listeners", is_monitoring.then(|| listeners(control, node)))?;
+        object.optional("contexts", is_monitoring.then(|| contexts(control, node)))?;
         object.end()
     }
 }
@@ -94,54 +103,56 @@ pub(super) fn exchange_types() -> Value {
         .collect()
 }
 
-async fn overview(caller: Caller, query: ListQuery) -> Response {
-    let overview = caller.control.statistics().overview().await;
+async fn overview(State(api): State<Api>, caller: Caller, query: ListQuery) -> Response {
+    let nodes = caller.control.statistics().node_list().await.value;
     let histories = Histories::fetch(&caller.control, HistoryOf::Node, &query.parameters).await;
-    let is_monitoring = caller.is_monitoring();
-    let totals =
-        if is_monitoring { all_totals(&overview, &histories) } else { visible_totals(&caller).await };
-    query.reply_one(&Row { control: caller.control, overview, histories, totals, is_monitoring })
+    let totals = if caller.is_monitoring() {
+        all_totals(&caller.control, &nodes, &histories)
+    } else {
+        visible_totals(&caller).await
+    };
+    let churn = churn(&nodes, &histories);
+    query.reply_one(&Row { caller, node: api.config.node.name.clone(), totals, churn })
 }
 
-type Totals = (MessageStats, Map<String, Value>, ObjectTotals);
-
 /// Returns the totals of all virtual hosts, with their histories.
-fn all_totals(overview: &Overview, histories: &Histories) -> Totals {
-    let sum = |of: fn(&NodeStats) -> u64| overview.nodes.iter().map(of).sum::<u64>();
-    let ready = sum(|node| node.queues().ready);
-    let unacked = sum(|node| node.queues().unacked);
-    let messages = sum(|node| node.queues().messages());
-    let object_totals = ObjectTotals {
+fn all_totals(control: &Control, nodes: &[NodeStats], histories: &Histories) -> Totals {
+    let sum = |of: fn(&NodeStats) -> u64| nodes.iter().map(of).sum::<u64>();
+    let vhosts = control.topology().vhosts();
+    let objects = ObjectTotals {
         channels: sum(|node| node.clients.channels),
         connections: sum(|node| node.clients.connections),
         consumers: sum(|node| node.clients.consumers),
-        exchanges: overview.exchanges,
-        queues: overview.queues,
+        exchanges: count_exchanges(control, &vhosts),
+        queues: control.topology().named_queues().count() as u64,
     };
-    let queue_totals = queue_totals([ready, unacked, messages], histories);
-    (message_stats(&overview.nodes, histories), queue_totals, object_totals)
+    let mut queues = QueueTotals::default();
+    nodes.iter().for_each(|node| queues.merge(&node.queues()));
+    Totals { messages: message_stats(nodes, histories), queues: queue_totals(&queues, histories), objects }
 }
 
 /// Returns the totals of the virtual hosts and connections that the user can see. They have no histories.
 async fn visible_totals(caller: &Caller) -> Totals {
-    let totals = fetch_visible_totals(caller).await;
+    let VhostTotals { queues, clients } = fetch_visible_totals(caller).await;
     let (mut connections, mut channels) = (0, 0);
     for connection in connections::visible(caller, |_| true).await {
         connections += 1;
         channels += connection.stats.channels.len() as u64;
     }
-    // The default exchange has no entry.
-    let exchanges = |vhost: &str| caller.control.topology().exchanges(vhost).len() as u64 + 1;
-    let object_totals = ObjectTotals {
+    let objects = ObjectTotals {
         channels,
         connections,
-        consumers: totals.consumers,
-        exchanges: caller.vhosts().iter().map(|vhost| exchanges(vhost)).sum(),
-        queues: totals.queues,
+        consumers: queues.consumers,
+        exchanges: count_exchanges(&caller.control, &caller.vhosts()),
+        queues: queues.queues,
     };
-    let histories = Histories::default();
-    let queue_totals = queue_totals([totals.ready, totals.unacked, totals.messages], &histories);
-    (MessageStats::new(&totals.clients.counts, &totals.clients.rates), queue_totals, object_totals)
+    let messages = MessageStats::new(&clients.counts, &clients.rates);
+    Totals { messages, queues: queue_totals(&queues, &Histories::default()), objects }
+}
+
+/// Includes the default exchange of each virtual host, which has no entry.
+fn count_exchanges(control: &Control, vhosts: &[Arc<str>]) -> u64 {
+    vhosts.iter().map(|vhost| control.topology().exchanges(vhost).len() as u64 + 1).sum()
 }
 
 fn message_stats(nodes: &[NodeStats], histories: &Histories) -> MessageStats {
@@ -155,7 +166,8 @@ fn message_stats(nodes: &[NodeStats], histories: &Histories) -> MessageStats {
     MessageStats::new(&counts, &rates).with_disk(0, writes).with(histories)
 }
 
-fn churn(nodes: &[NodeStats], histories: &Histories) -> Map<String, Value> {
+/// Returns the created and deleted objects of these nodes, with their rates.
+pub(super) fn churn(nodes: &[NodeStats], histories: &Histories) -> Map<String, Value> {
     let sum = |of: fn(&Churn) -> u64| nodes.iter().map(|node| of(&node.churn)).sum::<u64>();
     let counts = [
         ("channel_closed", sum(|churn| churn.channel_closed)),
@@ -169,10 +181,10 @@ fn churn(nodes: &[NodeStats], histories: &Histories) -> Map<String, Value> {
     with_rates(&counts, histories)
 }
 
-fn queue_totals([ready, unacked, messages]: [u64; 3], histories: &Histories) -> Map<String, Value> {
-    let counts = [("messages_ready", ready), ("messages_unacknowledged", unacked)];
+fn queue_totals(queues: &QueueTotals, histories: &Histories) -> Map<String, Value> {
+    let counts = [("messages_ready", queues.ready), ("messages_unacknowledged", queues.unacked)];
     let mut totals = with_rates(&counts, histories);
-    totals.insert("messages".to_owned(), messages.into());
+    totals.insert("messages".to_owned(), queues.messages().into());
     totals.insert("messages_details".to_owned(), json!(histories.depth_rate()));
     totals
 }

@@ -13,7 +13,7 @@ use super::numbers::{Histories, MessageStats, rounded};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, VhostSettings};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
-use crate::node::statistics::{HistoryOf, VhostStats};
+use crate::node::statistics::{HistoryOf, QueueTotals, VhostStats};
 use crate::node::{Control, ControlError};
 
 pub(super) fn routes() -> Router<Api> {
@@ -30,12 +30,7 @@ pub(super) fn routes() -> Router<Api> {
 /// Totals of the queues and clients of virtual hosts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VhostTotals {
-    pub(super) queues: u64,
-    pub(super) consumers: u64,
-    pub(super) ready: u64,
-    pub(super) unacked: u64,
-    /// All messages, including those in a retry delay.
-    pub(super) messages: u64,
+    pub(super) queues: QueueTotals,
     pub(super) clients: VhostStats,
 }
 
@@ -47,12 +42,7 @@ async fn fetch_totals(control: &Control, vhost: Option<&str>) -> HashMap<String,
     let mut totals: HashMap<_, _> = vhosts.into_iter().map(totals).collect();
     for queue in queues {
         let sum = totals.entry(queue.entry.vhost.to_string()).or_default();
-        sum.queues += 1;
-        let Some(stats) = queue.stats else { continue };
-        sum.consumers += u64::from(stats.consumers.count);
-        sum.ready += stats.ready;
-        sum.unacked += stats.unacked;
-        sum.messages += stats.messages();
+        sum.queues.add(&queue.stats.unwrap_or_default());
     }
     totals
 }
@@ -64,11 +54,7 @@ pub(super) async fn fetch_visible_totals(caller: &Caller) -> VhostTotals {
         let Some(totals) = fetch_totals(&caller.control, Some(&vhost)).await.remove(&*vhost) else {
             continue;
         };
-        all.queues += totals.queues;
-        all.consumers += totals.consumers;
-        all.ready += totals.ready;
-        all.unacked += totals.unacked;
-        all.messages += totals.messages;
+        all.queues.merge(&totals.queues);
         all.clients.add(&totals.clients);
     }
     all
@@ -97,8 +83,7 @@ struct Row {
 impl Serialize for Row {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let VhostSettings { description, tags, default_queue_type, is_protected, .. } = &self.settings;
-        let Self { totals, histories, .. } = self;
-        let clients = &totals.clients;
+        let Self { totals: VhostTotals { queues, clients }, histories, .. } = self;
         let traffic_rate = |name, current| histories.rate(name, rounded(current));
         let stats = || MessageStats::new(&clients.counts, &clients.rates).with(histories);
         let metadata = Metadata {
@@ -116,11 +101,11 @@ impl Serialize for Row {
         object.field("protected_from_deletion", *is_protected)?;
         object.field("tracing", self.is_traced)?;
         object.field("cluster_state", &self.nodes)?;
-        object.field("messages", totals.messages)?;
+        object.field("messages", queues.messages())?;
         object.field("messages_details", histories.depth_rate())?;
-        object.field("messages_ready", totals.ready)?;
+        object.field("messages_ready", queues.ready)?;
         object.field("messages_ready_details", histories.rate("messages_ready", 0.0))?;
-        object.field("messages_unacknowledged", totals.unacked)?;
+        object.field("messages_unacknowledged", queues.unacked)?;
         object.field("messages_unacknowledged_details", histories.rate("messages_unacknowledged", 0.0))?;
         object.field("recv_oct", clients.recv_oct)?;
         object.field("recv_oct_details", traffic_rate("recv_oct", clients.traffic_rates.recv_oct))?;

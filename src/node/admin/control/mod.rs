@@ -29,8 +29,7 @@ pub use cluster::ClusterAdmin;
 pub use messages::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
 pub use queues::{NO_CONNECTION, QueueSpec};
 pub use statistics::{
-    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, Overview, QueueDetail, QueueInfo,
-    QueueState,
+    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
 };
 pub use users::NewPassword;
 

@@ -100,19 +100,6 @@ pub struct ConnectionInfo {
     pub stats: ConnectionStats,
 }
 
-/// Summary of the cluster.
-#[derive(Clone, Debug, Default)]
-pub struct Overview {
-    /// Nodes that responded.
-    pub nodes: Vec<NodeStats>,
-    /// Name of the node that answers the request.
-    pub node: String,
-    /// Number of declared queues.
-    pub queues: u64,
-    /// Number of exchanges, including the default exchange of each vhost.
-    pub exchanges: u64,
-}
-
 /// Handle for the statistics and connections of all nodes.
 pub struct ClusterStatistics {
     shared: Arc<Shared>,
@@ -141,16 +128,6 @@ impl ClusterStatistics {
             }
         }
         result
-    }
-
-    /// Returns a summary of the cluster.
-    pub async fn overview(&self) -> Overview {
-        let nodes = self.node_list().await.value;
-        let topology = self.shared.topology();
-        let vhosts = topology.vhosts();
-        let queues = vhosts.iter().map(|vhost| topology.queues(vhost).len() as u64).sum();
-        let exchanges = vhosts.iter().map(|vhost| topology.exchanges(vhost).len() as u64 + 1).sum();
-        Overview { nodes, node: self.shared.config.node.name.clone(), queues, exchanges }
     }
 
     /// Returns the statistics of all nodes.
