@@ -1,7 +1,6 @@
 //! Exchanges.
 
 use std::collections::HashMap;
-use std::mem::take;
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
@@ -107,11 +106,6 @@ impl ExchangeMessageStats {
 /// Statistics by virtual host and exchange name.
 type StatsByExchange = HashMap<(String, String), ExchangeStats>;
 
-async fn fetch_stats(control: &Control) -> StatsByExchange {
-    let all = control.statistics().exchange_stats().await;
-    all.into_iter().map(|mut stats| ((take(&mut stats.vhost), take(&mut stats.name)), stats)).collect()
-}
-
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut object = Object::new(serializer)?;
@@ -140,7 +134,7 @@ fn rows(control: &Control, vhost: &Arc<str>, all_stats: &StatsByExchange) -> Vec
 
 async fn list(scope: ListScope, query: ListQuery) -> ApiResult {
     let (control, vhosts) = (&scope.caller.control, scope.vhosts());
-    let all_stats = fetch_stats(control).await;
+    let all_stats = control.statistics().exchange_stats().await;
     query.reply(vhosts.iter().flat_map(|vhost| rows(control, vhost, &all_stats)).collect())
 }
 
@@ -159,7 +153,7 @@ async fn show(caller: Caller, Path((vhost, name)): ObjectPath, query: ListQuery)
     let row = find(&caller.control, &vhost, &name)?;
     let history_of = HistoryOf::Exchange { vhost: vhost.clone(), name: name.clone() };
     let histories = Histories::fetch(&caller.control, history_of, &query.parameters).await;
-    let row = row.with_stats(&fetch_stats(&caller.control).await, &histories);
+    let row = row.with_stats(&caller.control.statistics().exchange_stats().await, &histories);
     let mut shown = json!(Row { is_detail: true, ..row });
     add_waiting_messages(&caller.control, &vhost, &name, &mut shown).await;
     Ok(query.reply_one(&shown))

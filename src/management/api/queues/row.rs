@@ -167,7 +167,7 @@ impl Serialize for Row {
         object.field("reductions", 0)?;
         object.field("reductions_details", Rate::default())?;
         object.field("single_active_consumer_tag", single_active.map(|consumer| &consumer.tag))?;
-        object.field("state", self.queue.state.as_str())?;
+        object.field("state", self.queue.state)?;
         object.field("type", entry.settings.queue_type.name())?;
         object.field("vhost", &*entry.vhost)?;
         object.end()
@@ -188,7 +188,7 @@ impl Serialize for BasicRow {
         object.optional("messages_unacknowledged", totals.map(|totals| totals.unacked))?;
         object.field("name", &*entry.name)?;
         object.field("node", node)?;
-        object.field("state", state.as_str())?;
+        object.field("state", state)?;
         object.field("type", entry.settings.queue_type.name())?;
         object.field("vhost", &*entry.vhost)?;
         object.end()

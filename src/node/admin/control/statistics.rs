@@ -1,8 +1,9 @@
 //! Statistics of this node and of the whole cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::ClusterAdmin;
@@ -31,8 +32,9 @@ pub struct ClusterResult<T> {
     pub missing_nodes: Vec<String>,
 }
 
-/// Availability of a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Availability of a queue, with RabbitMQ's names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum QueueState {
     Running,
     /// An operator has paused deliveries; the queue accepts messages.
@@ -41,19 +43,6 @@ pub enum QueueState {
     Minority,
     /// The queue's node does not respond.
     Down,
-}
-
-impl QueueState {
-    /// Returns RabbitMQ's name of the state.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Minority => "minority",
-            Self::Down => "down",
-        }
-    }
 }
 
 /// A queue with its statistics.
@@ -319,10 +308,11 @@ impl ClusterStatistics {
         consumers
     }
 
-    /// Returns message counts of exchanges, summed over all nodes. Exchanges without traffic are omitted.
-    pub async fn exchange_stats(&self) -> Vec<ExchangeStats> {
+    /// Returns message counts of exchanges, summed over all nodes, by vhost and name. Exchanges without traffic are
+    /// omitted.
+    pub async fn exchange_stats(&self) -> HashMap<(String, String), ExchangeStats> {
         let responses = self.query_nodes(StatsRequest::Exchanges).await.value;
-        let mut sums: BTreeMap<(String, String), ExchangeStats> = BTreeMap::new();
+        let mut sums: HashMap<_, ExchangeStats> = HashMap::new();
         for (_, response) in responses {
             let StatsResponse::Exchanges(exchanges) = response else { continue };
             for exchange in exchanges {
@@ -336,7 +326,7 @@ impl ClusterStatistics {
                 }
             }
         }
-        sums.into_values().collect()
+        sums
     }
 
     /// Returns the statistics of all vhosts or only one, summed over all nodes.
