@@ -51,6 +51,7 @@ pub use admin::message_jobs::job_request::{
     TransferDestination,
 };
 pub use admin::statistics;
+pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
 pub use clients::auth::{Identity, LoginAttempts, LoginError, LoginProtocol, ObjectKind};
 pub use clients::client_endpoint::LoginSource;
 pub use clients::connection_slots::ConnectionSlot;

@@ -121,17 +121,17 @@ async fn require_this_node(api: &Api, node: &str) -> Result<(), ApiError> {
 async fn attempts(State(api): State<Api>, _: Monitoring, Path(node): Path<String>) -> ApiResult {
     require_this_node(&api, &node).await?;
     let protocols = [LoginProtocol::Http, LoginProtocol::Amqp];
-    let rows = protocols.map(|protocol| Row::of(protocol, api.control.login_totals(protocol)));
+    let rows = protocols.map(|protocol| Row::of(protocol, api.control.login_attempts().totals(protocol)));
     Ok(reply::json(&rows.into_iter().filter(|row| row.auth_attempts > 0).collect::<Vec<_>>()))
 }
 
 async fn by_source(State(api): State<Api>, _: Monitoring, Path(node): Path<String>) -> ApiResult {
     require_this_node(&api, &node).await?;
-    Ok(reply::json(&api.control.login_attempts().into_iter().map(Row::from).collect::<Vec<_>>()))
+    Ok(reply::json(&api.control.login_attempts().list().into_iter().map(Row::from).collect::<Vec<_>>()))
 }
 
 async fn clear_attempts(State(api): State<Api>, _: Administrator, Path(node): Path<String>) -> ApiResult {
     require_this_node(&api, &node).await?;
-    api.control.clear_login_attempts();
+    api.control.login_attempts().clear();
     Ok(reply::no_content())
 }

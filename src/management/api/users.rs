@@ -13,7 +13,7 @@ use super::common::read_tags;
 use super::limits::limits_object;
 use crate::broker::topology::{Command, User};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
-use crate::node::{Control, NewPassword};
+use crate::node::{Control, NewPassword, StoredHash};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -35,11 +35,11 @@ struct Row {
 
 impl From<&User> for Row {
     fn from(user: &User) -> Self {
-        let (hashing_algorithm, hash) = Control::split_password_hash(&user.password_hash);
+        let (algorithm, hash) = StoredHash(&user.password_hash).parts();
         Self {
             name: user.name.to_string(),
             password_hash: hash.to_owned(),
-            hashing_algorithm,
+            hashing_algorithm: algorithm.name(),
             tags: user.tag_list().map(str::to_owned).collect(),
             limits: limits_object(user.limits.named()),
         }

@@ -123,7 +123,7 @@ fn nodes(api: &Api) -> BTreeMap<String, &'static str> {
 /// Returns the virtual hosts that the user may monitor or access.
 pub(super) fn visible(caller: &Caller) -> Vec<Arc<str>> {
     let mut names = caller.control.topology().vhosts();
-    names.retain(|name| caller.is_monitoring() || caller.may_access_vhost(name));
+    names.retain(|name| caller.is_monitoring() || caller.control.may_access_vhost(name));
     names
 }
 

@@ -7,11 +7,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::node::Control;
+use crate::node::{HashingAlgorithm, StoredHash};
 
-/// The name of Warren's own algorithm in the file.
-const WARREN_ALGORITHM: &str = "argon2";
-const DEFAULT_ALGORITHM: &str = "rabbit_password_hashing_sha256";
+const DEFAULT_ALGORITHM: HashingAlgorithm = HashingAlgorithm::Sha256;
 /// Files before 3.6 do not name the algorithm; it is always this one.
 const ALGORITHM_BEFORE_3_6: &str = "rabbit_password_hashing_md5";
 
@@ -20,16 +18,16 @@ const ALGORITHM_BEFORE_3_6: &str = "rabbit_password_hashing_md5";
 /// # Errors
 /// The reason why the hash cannot be used.
 pub(super) fn to_stored(hash: &str, algorithm: Option<&str>, version: &str) -> Result<String, String> {
-    let default = if is_before_3_6(version) { ALGORITHM_BEFORE_3_6 } else { DEFAULT_ALGORITHM };
-    Control::stored_password_hash(hash, algorithm.unwrap_or(default)).map_err(|error| error.to_string())
+    let default = if is_before_3_6(version) { ALGORITHM_BEFORE_3_6 } else { DEFAULT_ALGORITHM.name() };
+    StoredHash::import(hash, Some(algorithm.unwrap_or(default)))
 }
 
 /// Converts a stored hash to its form in files, and returns its algorithm.
 pub(super) fn to_exported(stored: &str) -> (String, &'static str) {
-    match Control::split_password_hash(stored) {
-        _ if stored.is_empty() => (String::new(), DEFAULT_ALGORITHM),
-        (WARREN_ALGORITHM, hash) => (STANDARD.encode(hash), WARREN_ALGORITHM),
-        (algorithm, hash) => (hash.to_owned(), algorithm),
+    match StoredHash(stored).parts() {
+        _ if stored.is_empty() => (String::new(), DEFAULT_ALGORITHM.name()),
+        (algorithm @ HashingAlgorithm::Argon2, hash) => (STANDARD.encode(hash), algorithm.name()),
+        (algorithm, hash) => (hash.to_owned(), algorithm.name()),
     }
 }
 

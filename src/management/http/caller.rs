@@ -92,17 +92,11 @@ impl Caller {
         self.is_monitoring() || self.is_policymaker() || self.identity.has_tag("management")
     }
 
-    /// Returns whether the user has permissions in a virtual host.
-    #[must_use]
-    pub fn may_access_vhost(&self, vhost: &str) -> bool {
-        self.control.may_access_vhost(&self.identity, vhost)
-    }
-
     /// Returns the virtual hosts whose objects are visible to the user in lists.
     #[must_use]
     pub fn vhosts(&self) -> Vec<Arc<str>> {
         let mut names = self.control.topology().vhosts();
-        names.retain(|name| self.is_administrator() || self.may_access_vhost(name));
+        names.retain(|name| self.is_administrator() || self.control.may_access_vhost(name));
         names
     }
 
@@ -120,7 +114,7 @@ impl Caller {
     /// 404 if the virtual host does not exist, 401 without access.
     pub fn require_access(&self, vhost: &str) -> Result<(), ApiError> {
         self.require_vhost(vhost)?;
-        if self.is_administrator() || self.may_access_vhost(vhost) {
+        if self.is_administrator() || self.control.may_access_vhost(vhost) {
             return Ok(());
         }
         Err(ApiError::not_authorised("User not authorised to access virtual host"))

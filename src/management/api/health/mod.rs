@@ -179,7 +179,7 @@ async fn node_is_quorum_critical(caller: Caller) -> ApiResult {
     if groups.is_empty() {
         return Ok(ok());
     }
-    let is_visible = |vhost: &str| caller.is_monitoring() || caller.may_access_vhost(vhost);
+    let is_visible = |vhost: &str| caller.is_monitoring() || caller.control.may_access_vhost(vhost);
     let queues: Vec<_> = status
         .queues
         .iter()

@@ -7,7 +7,7 @@ use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::Command;
 use crate::node::clients::auth;
 use crate::node::clients::auth::{
-    Identity, LoginAttempts, LoginError, LoginProtocol, StoredHash, VhostAccess,
+    Identity, LoginError, LoginProtocol, LoginThrottle, StoredHash, VhostAccess,
 };
 use crate::node::clients::client_endpoint::LoginSource;
 
@@ -62,22 +62,6 @@ impl Control {
             .await
             .flatten()
             .map_err(ControlError::Invalid)
-    }
-
-    /// Converts the hash of a password to its stored form.
-    ///
-    /// # Errors
-    /// Fails if the hash is invalid, its algorithm is not supported, or checking a password would be
-    /// too expensive.
-    pub fn stored_password_hash(hash: &str, algorithm: &str) -> Result<String, ControlError> {
-        StoredHash::import(hash, Some(algorithm)).map_err(ControlError::Invalid)
-    }
-
-    /// Splits a stored hash into RabbitMQ's name of its algorithm, or `argon2`, and the hash in that format.
-    #[must_use]
-    pub fn split_password_hash(stored: &str) -> (&'static str, &str) {
-        let (algorithm, hash) = StoredHash(stored).parts();
-        (algorithm.name(), hash)
     }
 
     /// Creates the configured default user and the vhost `/`, unless users and vhosts exist.
@@ -148,27 +132,15 @@ impl Control {
         }
     }
 
-    /// Returns whether a user has access to a vhost.
+    /// Returns whether this handle's user has access to a vhost.
     #[must_use]
-    pub fn may_access_vhost(&self, identity: &Identity, vhost: &str) -> bool {
+    pub fn may_access_vhost(&self, vhost: &str) -> bool {
         let topology = self.shared.topology();
-        topology.has_vhost(vhost) && VhostAccess::of(identity, vhost, &topology).may_access_vhost()
+        topology.has_vhost(vhost) && VhostAccess::of(&self.identity, vhost, &topology).may_access_vhost()
     }
 
-    /// Returns recent login attempts, by source address and user.
-    #[must_use]
-    pub fn login_attempts(&self) -> Vec<LoginAttempts> {
-        self.shared.logins.attempts.list()
-    }
-
-    /// Returns the numbers of successful and failed logins of a protocol.
-    #[must_use]
-    pub fn login_totals(&self, protocol: LoginProtocol) -> (u64, u64) {
-        self.shared.logins.attempts.totals(protocol)
-    }
-
-    /// Clears the recorded login attempts.
-    pub fn clear_login_attempts(&self) {
-        self.shared.logins.attempts.clear();
+    /// Returns the login attempts on this node.
+    pub(crate) fn login_attempts(&self) -> &LoginThrottle {
+        &self.shared.logins.attempts
     }
 }
