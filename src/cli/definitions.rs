@@ -3,11 +3,9 @@
 use std::io::Read;
 use std::path::PathBuf;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::{Args, ValueEnum};
-use ring::digest::{SHA256, digest};
 use serde_json::Value;
+use warren::node::rabbitmq_hash;
 use warren::protocol::uri::HIDDEN_PASSWORD;
 
 use super::access::{Access, Output};
@@ -126,10 +124,8 @@ fn replace_hash(file: &mut Value, name: &str, password: &str) -> Result<(), CliE
     let users = file.get_mut("users").and_then(Value::as_array_mut).into_iter().flatten();
     let mut ours = users.filter(|user| user["hashing_algorithm"] == WARREN_HASHES);
     if let Some(user) = ours.find(|user| user["name"] == name) {
-        let mut salt = [0; 4];
-        getrandom::fill(&mut salt).map_err(|error| CliError::usage(format!("no random numbers: {error}")))?;
-        let digest = digest(&SHA256, &[&salt, password.as_bytes()].concat());
-        user["password_hash"] = STANDARD.encode([&salt, digest.as_ref()].concat()).into();
+        let no_salt = |error| CliError::usage(format!("no random numbers: {error}"));
+        user["password_hash"] = rabbitmq_hash(password).map_err(no_salt)?.into();
         user["hashing_algorithm"] = RABBITMQ_HASHES.into();
     }
     Ok(())

@@ -52,7 +52,7 @@ pub use admin::message_jobs::job_request::{
 };
 pub use admin::statistics;
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
-pub use clients::auth::{Identity, LoginAttempts, LoginError, LoginProtocol, ObjectKind};
+pub use clients::auth::{Identity, LoginAttempts, LoginError, LoginProtocol, ObjectKind, rabbitmq_hash};
 pub use clients::client_endpoint::LoginSource;
 pub use clients::connection_slots::ConnectionSlot;
 pub use clients::control_socket::control_socket_path;

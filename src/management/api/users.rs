@@ -2,7 +2,6 @@
 
 use axum::Router;
 use axum::extract::Path;
-use axum::response::Response;
 use axum::routing::{get, post};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +12,7 @@ use super::common::read_tags;
 use super::limits::limits_object;
 use crate::broker::topology::{Command, User};
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, reply};
-use crate::node::{Control, NewPassword, StoredHash};
+use crate::node::{Control, NewPassword, StoredHash, rabbitmq_hash};
 
 pub(super) fn routes() -> Router<Api> {
     Router::new()
@@ -113,12 +112,7 @@ async fn delete_many(caller: Administrator, body: Body) -> ApiResult {
     Ok(reply::no_content())
 }
 
-/// Returns the hash that RabbitMQ would store for a password: a salt of four random bytes, and the SHA-256
-/// hash of salt and password.
-async fn hash(_: Caller, Path(password): Path<String>) -> Result<Response, ApiError> {
-    let mut hash = [0_u8; 4].to_vec();
-    getrandom::fill(&mut hash).map_err(|error| ApiError::unavailable(error.to_string()))?;
-    let salted = [hash.as_slice(), password.as_bytes()].concat();
-    hash.extend_from_slice(ring::digest::digest(&ring::digest::SHA256, &salted).as_ref());
-    Ok(reply::json(&json!({"ok": STANDARD.encode(hash)})))
+async fn hash(_: Caller, Path(password): Path<String>) -> ApiResult {
+    let hash = rabbitmq_hash(&password).map_err(|error| ApiError::unavailable(error.to_string()))?;
+    Ok(reply::json(&json!({"ok": hash})))
 }

@@ -131,6 +131,17 @@ fn import_argon2(hash: &str) -> Result<String, String> {
     Ok(text)
 }
 
+/// Returns the SHA-256 hash that RabbitMQ would store for a password.
+///
+/// # Errors
+/// Fails if the system has no random numbers for the salt.
+pub fn rabbitmq_hash(password: &str) -> Result<String, getrandom::Error> {
+    let mut salt = [0; SALT_BYTES];
+    getrandom::fill(&mut salt)?;
+    let digest = digest(&SHA256, &[&salt, password.as_bytes()].concat());
+    Ok(STANDARD.encode([&salt, digest.as_ref()].concat()))
+}
+
 /// Checks a RabbitMQ hash: base64 of the salt and of the digest of salt and password.
 fn matches_salted(algorithm: &'static Algorithm, hash: &str, password: &[u8]) -> bool {
     let Ok(bytes) = STANDARD.decode(hash) else { return false };

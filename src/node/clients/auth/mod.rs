@@ -24,6 +24,7 @@ pub use access::ObjectKind;
 pub(crate) use access::{VhostAccess, access_refused, vhost_access_refused};
 pub use attempts::{LoginAttempts, LoginProtocol};
 pub(crate) use attempts::{LoginThrottle, shorten_user_name};
+pub use hashes::rabbitmq_hash;
 pub(crate) use hashes::{HashingAlgorithm, StoredHash};
 pub use identity::{Identity, LoginError};
 pub(crate) use login::{authenticate, authenticate_token, authenticate_without_password};
