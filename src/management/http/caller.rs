@@ -25,12 +25,43 @@ pub struct Caller {
     message_memory: Arc<UserSlots>,
 }
 
-/// Requires the tag `monitoring`: connections, channels and nodes of all users are visible.
-pub struct Monitoring(Caller);
-/// Requires the tag `policymaker`: policies and parameters may be changed.
-pub struct Policymaker(Caller);
-/// Requires the tag `administrator`.
-pub struct Administrator(Caller);
+/// Defines a [`Caller`] that passes `$has_tag`. Other users get `$error`.
+macro_rules! caller_with_tag {
+    ($(#[$about:meta])* $name:ident, $has_tag:path, $error:expr) => {
+        $(#[$about])*
+        pub struct $name(Caller);
+
+        impl FromRequestParts<Api> for $name {
+            type Rejection = ApiError;
+
+            async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
+                let caller = Caller::from_request_parts(parts, api).await?;
+                if $has_tag(&caller) { Ok(Self(caller)) } else { Err($error) }
+            }
+        }
+
+        impl Deref for $name {
+            type Target = Caller;
+
+            fn deref(&self) -> &Caller {
+                &self.0
+            }
+        }
+    };
+}
+
+caller_with_tag! {
+    /// Requires the tag `monitoring`: connections, channels and nodes of all users are visible.
+    Monitoring, Caller::is_monitoring, ApiError::not_authorised("Not monitor user")
+}
+caller_with_tag! {
+    /// Requires the tag `policymaker`: policies and parameters may be changed.
+    Policymaker, Caller::is_policymaker, ApiError::no_access()
+}
+caller_with_tag! {
+    /// Requires the tag `administrator`.
+    Administrator, Caller::is_administrator, ApiError::not_authorised("Not administrator user")
+}
 
 /// The virtual hosts of a list: the one in the path, which the user must be able to see, or else all.
 pub struct ListScope {
@@ -191,30 +222,6 @@ fn basic(header: &str) -> Option<(String, String)> {
     Some((name.to_owned(), password.to_owned()))
 }
 
-impl Deref for Monitoring {
-    type Target = Caller;
-
-    fn deref(&self) -> &Caller {
-        &self.0
-    }
-}
-
-impl Deref for Policymaker {
-    type Target = Caller;
-
-    fn deref(&self) -> &Caller {
-        &self.0
-    }
-}
-
-impl Deref for Administrator {
-    type Target = Caller;
-
-    fn deref(&self) -> &Caller {
-        &self.0
-    }
-}
-
 impl FromRequestParts<Api> for Caller {
     type Rejection = ApiError;
 
@@ -240,41 +247,6 @@ impl FromRequestParts<Api> for ListScope {
         let vhost = path.map_err(|_| ApiError::object_not_found())?.map(|Path(vhost)| vhost);
         vhost.as_ref().map_or(Ok(()), |vhost| caller.require_visible(vhost))?;
         Ok(Self { caller, vhost })
-    }
-}
-
-impl FromRequestParts<Api> for Monitoring {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request_parts(parts, api).await?;
-        if caller.is_monitoring() {
-            Ok(Self(caller))
-        } else {
-            Err(ApiError::not_authorised("Not monitor user"))
-        }
-    }
-}
-
-impl FromRequestParts<Api> for Policymaker {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request_parts(parts, api).await?;
-        if caller.is_policymaker() { Ok(Self(caller)) } else { Err(ApiError::no_access()) }
-    }
-}
-
-impl FromRequestParts<Api> for Administrator {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        let caller = Caller::from_request_parts(parts, api).await?;
-        if caller.is_administrator() {
-            Ok(Self(caller))
-        } else {
-            Err(ApiError::not_authorised("Not administrator user"))
-        }
     }
 }
 
