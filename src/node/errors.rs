@@ -4,8 +4,7 @@ use super::shared::{Shared, shutdown_error};
 use crate::broker::arguments::describe_object;
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::topology::QueueEntry;
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, not_found};
 
 impl Shared {
     /// Returns the error for a queue that does not respond: this node is stopping, or the leader or home node
@@ -22,16 +21,13 @@ impl Shared {
             }
             Home::Group(_) => format!("failed to perform operation on {name} due to timeout"),
         };
-        AmqpError::channel(ReplyCode::NotFound, text)
+        not_found(text)
     }
 
     /// Like [`Self::unavailable_error`], for a queue that may no longer exist.
     pub(crate) fn unavailable_error_for(&self, queue: QueueId) -> AmqpError {
         let entry = self.topology().queue_by_id(queue).cloned();
-        entry.map_or_else(
-            || AmqpError::channel(ReplyCode::NotFound, "the queue no longer exists"),
-            |entry| self.unavailable_error(&entry),
-        )
+        entry.map_or_else(|| not_found("the queue no longer exists"), |entry| self.unavailable_error(&entry))
     }
 
     /// Describes [`RouteError::TooManySteps`](crate::broker::topology::RouteError::TooManySteps).

@@ -29,7 +29,7 @@ use crate::node::metadata::sync::MetadataSync;
 use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::Resources;
 use crate::node::shovels::supervisor::RunningShovels;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 use crate::storage::FormatFile;
 
@@ -272,7 +272,7 @@ impl Shared {
             return Ok(());
         }
         let text = format!("exchange '{name}' in vhost '{vhost}' in use: it has half messages");
-        Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
+        Err(precondition_failed(text))
     }
 
     /// Commits a transaction. It is durable and visible when this returns.

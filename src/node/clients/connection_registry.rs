@@ -7,7 +7,7 @@ use crate::broker::maps::Map;
 use crate::broker::topology::{UserLimits, VhostLimits};
 use crate::node::inputs::{ClientInput, ClientLink};
 use crate::node::lock;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 #[derive(Debug, Default)]
@@ -148,7 +148,7 @@ impl ConnectionRegistry {
             "the consumers in vhost '{vhost}' need more than {bytes_max} bytes: cancel some, or raise \
              memory.vhost_bytes"
         );
-        Err(AmqpError::channel(ReplyCode::PreconditionFailed, text))
+        Err(precondition_failed(text))
     }
 
     /// Counts the memory of a new consumer.

@@ -6,7 +6,7 @@ use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
 
-use super::context::{precondition_failed, queue_not_found};
+use super::context::queue_not_found;
 use super::declare::{generate_name, unimplemented};
 use super::release::channel_consumers;
 use super::session::Session;
@@ -22,7 +22,7 @@ use crate::broker::topology::{QueueEntry, consumer_bytes};
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
 use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::inbound::LARGE_BODY_BYTES;
 use crate::protocol::reply_code::ReplyCode;
 

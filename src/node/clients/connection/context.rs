@@ -17,7 +17,7 @@ use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::inputs::ClientLink;
 use crate::node::mailbox::Mailbox;
 use crate::node::shared::Shared;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, not_found};
 use crate::protocol::reply_code::ReplyCode;
 
 pub(super) struct Context {
@@ -70,7 +70,7 @@ impl Context {
         if !name.is_empty() {
             return Ok(name.to_owned());
         }
-        let error = || AmqpError::channel(ReplyCode::NotFound, "no previously declared queue");
+        let error = || not_found("no previously declared queue");
         self.channel(number)?.last_queue.clone().ok_or_else(error)
     }
 
@@ -126,9 +126,5 @@ pub(super) fn channel_not_open() -> AmqpError {
 }
 
 pub(super) fn queue_not_found(name: &str, vhost: &str) -> AmqpError {
-    AmqpError::channel(ReplyCode::NotFound, format!("no queue '{name}' in vhost '{vhost}'"))
-}
-
-pub(super) fn precondition_failed(text: String) -> AmqpError {
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+    not_found(format!("no queue '{name}' in vhost '{vhost}'"))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use bytes::Bytes;
 
-use super::context::{Context, precondition_failed, queue_not_found};
+use super::context::{Context, queue_not_found};
 use super::declare::generate_name;
 use crate::broker::batch;
 use crate::broker::channel::ReplyConsumer;
@@ -14,7 +14,7 @@ use crate::broker::ids::node_of;
 use crate::broker::queue::ConsumerId;
 use crate::node::clients::replies::{REPLY_TO, REPLY_TO_PREFIX, ReplyRoute, Requester, reply_to_prefix};
 use crate::node::cluster::manager::admin_requests::AdminRequest;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 impl Context {
     /// `basic.consume` on [`REPLY_TO`]. The tag must be free.
@@ -26,10 +26,10 @@ impl Context {
     ) -> Result<(), AmqpError> {
         let channel = self.channel(number)?;
         if channel.reply_consumer.is_some() {
-            return Err(precondition_failed("reply consumer already set".to_owned()));
+            return Err(precondition_failed("reply consumer already set"));
         }
         if !consume.no_ack {
-            return Err(precondition_failed("reply consumer cannot acknowledge".to_owned()));
+            return Err(precondition_failed("reply consumer cannot acknowledge"));
         }
         let name = generate_name(&reply_to_prefix(node_of(self.link.id)))?;
         let id = self.shared.next_id();
@@ -79,7 +79,7 @@ impl Context {
         }
         let consumer = self.channel(number)?.reply_consumer.as_ref();
         let name = consumer.map(|consumer| consumer.name.clone());
-        name.map(Some).ok_or_else(|| precondition_failed("fast reply consumer does not exist".to_owned()))
+        name.map(Some).ok_or_else(|| precondition_failed("fast reply consumer does not exist"))
     }
 
     /// Returns the receivers of replies published with these keys to the default exchange, without

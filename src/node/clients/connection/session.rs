@@ -7,7 +7,7 @@ use amq_protocol::protocol::{AMQPClass, confirm};
 
 use super::block::BlockState;
 use super::budget::BudgetShare;
-use super::context::{Context, precondition_failed};
+use super::context::Context;
 use super::declare::unimplemented;
 use super::deliver::Consumers;
 use super::publisher::Publisher;
@@ -22,7 +22,7 @@ use crate::node::clients::connection_slots::ConnectionSlot;
 use crate::node::inputs::ClientInput;
 use crate::node::shared::Shared;
 use crate::protocol::connection::{Connection, Event, Limits};
-use crate::protocol::error::{AmqpError, MethodId, Scope};
+use crate::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
 use crate::protocol::inbound::{InboundError, Input};
 use crate::protocol::negotiation::server_properties;
 
@@ -256,7 +256,7 @@ impl Session {
             AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
                 let channel = self.context.channel(number)?;
                 if channel.transaction.is_some() {
-                    return Err(precondition_failed("cannot switch from tx to confirm mode".to_owned()));
+                    return Err(precondition_failed("cannot switch from tx to confirm mode"));
                 }
                 channel.confirms.get_or_insert_default();
                 let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});

@@ -1,12 +1,12 @@
 //! `basic.ack`, `basic.nack`, `basic.reject`, `basic.recover`.
 
-use super::context::{Context, precondition_failed};
+use super::context::Context;
 use crate::broker::channel::Channel;
 use crate::broker::channel::unacked::{DeliverySource, Settlement};
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 impl Context {

@@ -1,11 +1,11 @@
 //! Delivery acknowledgement timeout: requeues the messages and cancels the consumer (RabbitMQ: Consumers,
 //! Delivery Acknowledgement Timeout).
 
-use super::context::{Context, precondition_failed};
+use super::context::Context;
 use crate::broker::channel::unacked::{AckTimeout, DeliverySource};
 use crate::broker::topology::QueueEntry;
 use crate::node::shared::Shared;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Maximum time between checks, because the timeout of a queue may change while messages are unacknowledged.
 const CHECK_INTERVAL_MAX_MS: u64 = 60_000;

@@ -26,8 +26,7 @@ use crate::node::queues::requests::{
     ConsumeError, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse, ReplyTo,
 };
 use crate::node::queues::transfer::{Origin, TransferOutcome};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Queues reconfigured per round.
 const QUEUES_PER_ROUND: usize = 512;
@@ -291,8 +290,7 @@ impl Shard {
             };
             let batches = slot.queue.reserve(batch, *body_bytes).map_err(|reason| {
                 let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
-                let text = format!("cannot commit: {queue} {reason}");
-                AmqpError::channel(ReplyCode::PreconditionFailed, text)
+                precondition_failed(format!("cannot commit: {queue} {reason}"))
             });
             let features = slot.entry.settings.features();
             if features.tenants.is_some() || features.producers.is_some() {

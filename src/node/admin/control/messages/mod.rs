@@ -21,10 +21,9 @@ use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
 use crate::node::clients::connection::internal_publisher;
 use crate::node::clients::connection::internal_publisher::PublishOutcome;
 use crate::node::shared::Shared;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::inbound::Publish;
 use crate::protocol::properties::{Properties, encode_header};
-use crate::protocol::reply_code::ReplyCode;
 
 /// A message to publish.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +61,7 @@ impl Messages {
         let bytes_max = self.shared.config.limits.message_bytes_max;
         if body.len() as u64 > bytes_max {
             let text = format!("message size {} is larger than configured max size {bytes_max}", body.len());
-            return Err(control_error(&AmqpError::channel(ReplyCode::PreconditionFailed, text)));
+            return Err(control_error(&precondition_failed(text)));
         }
         let header = checked_header(properties, body.len() as u64)?;
         let message = Publish {

@@ -9,10 +9,10 @@ use crate::broker::batch::Batch;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::topology::DedupCheck;
 use crate::broker::versions;
-use crate::node::clients::connection::context::{Context, channel_not_open, precondition_failed};
+use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{DedupRequest, QueueRequest, ReplyTo};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties;
 
 impl Publisher {

@@ -2,8 +2,7 @@
 
 use crate::broker::arguments::type_name;
 use crate::broker::named;
-use crate::node::clients::connection::context::precondition_failed;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::{self, Edit, Properties};
 use crate::protocol::table;
 

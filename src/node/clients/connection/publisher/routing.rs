@@ -7,10 +7,10 @@ use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{self, DedupCheck, RouteError, RouteQuery, remove_repeated_keys};
 use crate::node::clients::auth::ObjectKind;
-use crate::node::clients::connection::context::{Context, precondition_failed};
+use crate::node::clients::connection::context::Context;
 use crate::node::clients::connection::direct_reply::is_reply_name;
 use crate::node::clients::replies::ReplyRoute;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 use crate::protocol::inbound::Publish;
 use crate::protocol::properties::Properties;
 use crate::protocol::reply_code::ReplyCode;
@@ -231,10 +231,7 @@ impl Router {
 fn route_error(context: &Context, error: RouteError, exchange: &str) -> AmqpError {
     let vhost = context.access.vhost();
     match error {
-        RouteError::NoExchange => {
-            let text = format!("no exchange '{exchange}' in vhost '{vhost}'");
-            AmqpError::channel(ReplyCode::NotFound, text)
-        }
+        RouteError::NoExchange => not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")),
         RouteError::InternalExchange => {
             let text = format!("cannot publish to internal exchange '{exchange}' in vhost '{vhost}'");
             AmqpError::channel(ReplyCode::AccessRefused, text)

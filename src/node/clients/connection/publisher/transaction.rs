@@ -9,14 +9,13 @@ use super::{Publisher, RoutedPublish, publisher_id, send_replies};
 use crate::broker::batch;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
-use crate::node::clients::connection::context::{Context, channel_not_open, precondition_failed};
+use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::clients::connection::declare::unimplemented;
 use crate::node::clients::connection::settle::resume_consumers;
 use crate::node::clients::replies::ReplyRoute;
 use crate::node::inputs::Commit;
 use crate::node::shared::Shared;
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Encoded reply and its receiver.
 type PendingReply = (Vec<u8>, ReplyRoute);
@@ -177,8 +176,7 @@ impl Publisher {
     ) -> Result<Vec<PendingReply>, AmqpError> {
         let transaction = context.channel(number)?.transaction.as_deref();
         let published = transaction.map(|transaction| transaction.bytes());
-        let published =
-            published.ok_or_else(|| precondition_failed("channel is not transactional".to_owned()))?;
+        let published = published.ok_or_else(|| precondition_failed("channel is not transactional"))?;
         self.transactions.unverified_versions.remove(&number);
         let replies = self.transactions.replies.remove(&number).unwrap_or_default();
         let replied: usize = replies.iter().map(|(record, _)| record.len()).sum();
@@ -191,7 +189,7 @@ fn transaction_too_large(bytes_max: usize) -> AmqpError {
     let text = format!(
         "the open transactions of the connection exceed {bytes_max} bytes (limits.transaction_bytes_max)"
     );
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+    precondition_failed(text)
 }
 
 /// Transactional publishes are routed when they are published; their queue may have been migrated since.
@@ -207,7 +205,7 @@ fn retarget_publishes(shared: &Shared, publishes: &mut [QueuePublishes]) {
 fn begin_transactions(context: &mut Context, number: u16) -> Result<(), AmqpError> {
     let channel = context.channel(number)?;
     if channel.confirms.is_some() {
-        return Err(precondition_failed("cannot switch from confirm to tx mode".to_owned()));
+        return Err(precondition_failed("cannot switch from confirm to tx mode"));
     }
     channel.transaction.get_or_insert_default();
     Ok(())

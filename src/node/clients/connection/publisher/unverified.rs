@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Minority;
-use crate::node::clients::connection::context::{Context, precondition_failed};
+use crate::node::clients::connection::context::Context;
 use crate::node::shared::Shared;
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Interval at which a session with unverified publishes checks whether the node is up to date.
 const CHECK_INTERVAL_MS: u64 = 20;
@@ -133,7 +133,7 @@ pub(super) async fn verify_transaction(context: &Context, version: u64) -> Resul
         if is_up_to_date || now_ms >= until_ms {
             let text = "cannot commit: this node was disconnected from the cluster and may have missed \
                         declarations; repeat the transaction";
-            return Err(precondition_failed(text.to_owned()));
+            return Err(precondition_failed(text));
         }
         tokio::time::sleep(Duration::from_millis(CHECK_INTERVAL_MS)).await;
     }
