@@ -18,7 +18,7 @@ use super::inputs::{
 use super::mailbox::Mailbox;
 use crate::broker::ids::{FIRST_NODE, MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
-use crate::broker::topology::{self, QueueEntry, Topology};
+use crate::broker::topology::{self, QueueEntry, RouteQuery, Topology};
 use crate::config::Config;
 use crate::node::admin::Admin;
 use crate::node::admin::events::topology::PendingEvents;
@@ -210,6 +210,25 @@ impl Shared {
     #[must_use]
     pub(crate) fn shard(&self, target: TargetQueue) -> &Arc<Mailbox<ShardInput>> {
         &self.shards[usize::from(target.shard)]
+    }
+
+    /// Returns a query with the node's limit for steps. It accepts internal exchanges, which clients must not use.
+    #[inline]
+    pub(crate) fn route_query<'a>(
+        &self,
+        vhost: &'a str,
+        exchange: &'a str,
+        keys: &'a [&'a str],
+    ) -> RouteQuery<'a> {
+        let steps_max = self.config.limits.routing_steps_max;
+        RouteQuery { vhost, exchange, keys, allow_internal: true, steps_max, ..RouteQuery::default() }
+    }
+
+    /// Returns the queues for a message of the node itself; none if it cannot be routed.
+    pub(crate) fn route_internal(&self, vhost: &str, exchange: &str, key: &str) -> Vec<TargetQueue> {
+        let mut targets = Vec::new();
+        let routed = self.topology().route(&self.route_query(vhost, exchange, &[key]), &mut targets);
+        if routed.is_ok() { targets } else { Vec::new() }
     }
 
     /// Counts a group of queues that lost or regained its majority. Notifies all clients when the last alarm has

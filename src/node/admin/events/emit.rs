@@ -7,7 +7,7 @@ use amq_protocol::types::AMQPValue;
 
 use crate::broker::batch::{Batch, Message};
 use crate::broker::ids::TargetQueue;
-use crate::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST, RouteQuery};
+use crate::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST};
 use crate::broker::trace;
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::ReplyTo;
@@ -76,17 +76,8 @@ impl Shared {
         properties: &Properties<'_>,
         body: &[u8],
     ) -> bool {
-        let mut targets = Vec::new();
-        let query = RouteQuery {
-            vhost: EVENT_VHOST,
-            exchange,
-            keys: &[key],
-            properties: None,
-            allow_internal: true,
-            is_delay_over: false,
-            steps_max: self.config.limits.routing_steps_max,
-        };
-        if self.topology().route(&query, &mut targets).is_err() || targets.is_empty() {
+        let mut targets = self.route_internal(EVENT_VHOST, exchange, key);
+        if targets.is_empty() {
             return true;
         }
         let header = encode_header(body.len() as u64, properties);

@@ -89,16 +89,10 @@ fn route(
     (exchange, key): (&str, &str),
     properties: &Properties<'_>,
 ) -> Result<Vec<TargetQueue>, String> {
-    let query = RouteQuery {
-        vhost,
-        exchange,
-        keys: &[key],
-        properties: Some(properties),
-        allow_internal: true,
-        // A requested delay has already passed.
-        is_delay_over: true,
-        steps_max: shared.config.limits.routing_steps_max,
-    };
+    let keys = [key];
+    let query = shared.route_query(vhost, exchange, &keys);
+    // A requested delay has already passed.
+    let query = RouteQuery { properties: Some(properties), is_delay_over: true, ..query };
     let mut targets = Vec::new();
     let routed = shared.topology().route(&query, &mut targets);
     let routed = routed.map_err(|error| match error {

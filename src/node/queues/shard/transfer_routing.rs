@@ -199,15 +199,6 @@ pub(super) fn route(
     let more_keys = lists.into_iter().flatten().flat_map(table::Field::strings);
     keys.extend(more_keys.filter_map(|key| std::str::from_utf8(key).ok()));
     remove_repeated_keys(&mut keys);
-    let properties = Some(&properties);
-    let query = RouteQuery {
-        vhost,
-        exchange,
-        keys: &keys,
-        properties,
-        allow_internal: true,
-        is_delay_over,
-        steps_max: shared.config.limits.routing_steps_max,
-    };
-    shared.topology().route(&query, targets)
+    let query = shared.route_query(vhost, exchange, &keys);
+    shared.topology().route(&RouteQuery { properties: Some(&properties), is_delay_over, ..query }, targets)
 }

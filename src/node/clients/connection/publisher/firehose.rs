@@ -10,7 +10,6 @@ use super::Publisher;
 use crate::broker::batch::{self, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::Delivery;
-use crate::broker::topology::RouteQuery;
 use crate::node::admin::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
 use crate::protocol::properties::{self, Properties, encode_header};
@@ -108,19 +107,8 @@ impl Publisher {
     ) {
         let end = (0..=key.len().min(KEY_BYTES_MAX)).rev().find(|end| key.is_char_boundary(*end));
         let key = key.get(..end.unwrap_or(0)).unwrap_or_default();
-        let mut targets = Vec::new();
-        let query = RouteQuery {
-            vhost: context.access.vhost(),
-            exchange: TRACE_EXCHANGE,
-            keys: &[key],
-            properties: None,
-            allow_internal: true,
-            is_delay_over: false,
-            steps_max: context.shared.config.limits.routing_steps_max,
-        };
-        let routed = context.shared.topology().route(&query, &mut targets);
-        let epoch = context.channels.get(number).map(|channel| channel.epoch);
-        let (Ok(_), Some(epoch)) = (routed, epoch) else { return };
+        let targets = context.shared.route_internal(context.access.vhost(), TRACE_EXCHANGE, key);
+        let Some(epoch) = context.channels.get(number).map(|channel| channel.epoch) else { return };
         if targets.is_empty() {
             return;
         }

@@ -169,15 +169,8 @@ impl Router {
         keys.extend(extra_keys.cc.iter().chain(&extra_keys.bcc));
         remove_repeated_keys(&mut keys);
         context.access.check_write(ObjectKind::Exchange, text(publish.exchange))?;
-        let query = RouteQuery {
-            vhost: context.access.vhost(),
-            exchange: text(publish.exchange),
-            keys: &keys,
-            properties: Some(properties),
-            allow_internal: false,
-            is_delay_over: false,
-            steps_max: context.shared.config.limits.routing_steps_max,
-        };
+        let query = context.shared.route_query(context.access.vhost(), text(publish.exchange), &keys);
+        let query = RouteQuery { properties: Some(properties), allow_internal: false, ..query };
         self.targets.clear();
         let routed = context.shared.topology().route(&query, &mut self.targets);
         self.steps += routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
