@@ -16,6 +16,7 @@ use super::inputs::{
     AppliedCommand, ClientInput, ClientLink, Commit, MetadataInput, ShardInput, TransactionInput,
 };
 use super::mailbox::Mailbox;
+use crate::broker::batch::Batch;
 use crate::broker::ids::{FIRST_NODE, MailboxLayout, NodeId, RunNumber, TargetQueue, connection_id_base};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
 use crate::broker::topology::{self, QueueEntry, RouteQuery, Topology};
@@ -26,7 +27,7 @@ use crate::node::admin::statistics::Statistics;
 use crate::node::clients::Clients;
 use crate::node::clients::auth::{Logins, Oauth};
 use crate::node::metadata::sync::MetadataSync;
-use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::Resources;
 use crate::node::shovels::supervisor::RunningShovels;
 use crate::protocol::error::{AmqpError, precondition_failed};
@@ -315,6 +316,20 @@ impl Shared {
     /// Sends a request whose result is not needed.
     pub(crate) fn send(&self, target: TargetQueue, request: QueueRequest) {
         self.shard(target).push(ShardInput::Request(target.id, request, ReplyTo::None));
+    }
+
+    /// Sends messages to a queue. Their size counts against the capacity of its mailbox.
+    #[inline]
+    pub(crate) fn send_batch(
+        &self,
+        target: TargetQueue,
+        batch: Batch,
+        source: PublishSource,
+        reply_to: ReplyTo,
+    ) {
+        let bytes = batch.records.len();
+        let request = QueueRequest::Publish { batch, source };
+        self.shard(target).push_counted(ShardInput::Request(target.id, request, reply_to), bytes);
     }
 
     /// Sends a request at once, also if the response is not awaited yet.

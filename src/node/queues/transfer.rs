@@ -22,7 +22,7 @@ use crate::broker::maps::Map;
 use crate::broker::queue::{DeathReason, SeqRange};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{Leadership, PublishSource, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
 use crate::node::shared::Shared;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
@@ -258,12 +258,7 @@ impl TransferBatch {
         let count = u32::try_from(self.tickets.len()).unwrap_or(u32::MAX);
         let mut batch = Batch::new(self.records, count, self.persistent);
         batch.records = self.shared_record.unwrap_or(batch.records);
-        let bytes = batch.records.len();
-        let request = QueueRequest::Publish { batch, source: self.source };
-        shared.shard(self.target).push_counted(
-            ShardInput::Request(self.target.id, request, ReplyTo::Tickets(self.tickets)),
-            bytes,
-        );
+        shared.send_batch(self.target, batch, self.source, ReplyTo::Tickets(self.tickets));
     }
 }
 

@@ -9,8 +9,7 @@ use crate::broker::batch::{Batch, Message};
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST};
 use crate::broker::trace;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::ReplyTo;
+use crate::node::queues::requests::{PublishSource, ReplyTo};
 use crate::node::shared::Shared;
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
@@ -95,9 +94,7 @@ impl Shared {
         for target in &targets {
             let mut record = Vec::with_capacity(message.length());
             message.encode(&mut record);
-            let bytes = record.len();
-            let input = ShardInput::publish(target.id, Batch::new(record, 1, 1), ReplyTo::None);
-            self.shard(*target).push_counted(input, bytes);
+            self.send_batch(*target, Batch::new(record, 1, 1), PublishSource::Publisher, ReplyTo::None);
         }
         targets.len() == target_count
     }

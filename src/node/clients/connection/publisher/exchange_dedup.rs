@@ -1,17 +1,15 @@
 //! Publishes to exchanges with deduplication. The exchange's internal queue checks each message before it is
 //! routed.
 
-use std::sync::Arc;
-
 use super::routing::UncachedRoute;
-use super::{Publisher, RoutedPublish, text};
+use super::{Publisher, RoutedPublish, reply_to, text};
 use crate::broker::batch::Batch;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::topology::DedupCheck;
 use crate::broker::versions;
 use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{DedupRequest, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{DedupRequest, QueueRequest};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties;
 
@@ -56,8 +54,7 @@ impl Publisher {
         } else {
             confirm.map(|confirm| PendingConfirms { channel: number, epoch, ranges: vec![(confirm, 1)] })
         };
-        let reply_to =
-            confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&context.link), confirm));
+        let reply_to = reply_to(context, confirm);
         let headers = properties::headers(message.header);
         let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
         let without_targets = (*message, &[][..]);

@@ -44,8 +44,7 @@ use crate::broker::trace::{Entry, Event};
 use crate::node::clients::replies::RemoteReply;
 use crate::node::clients::replies::ReplyRoute;
 use crate::node::cluster::peer::PeerMessage;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::ReplyTo;
+use crate::node::queues::requests::{PublishSource, ReplyTo};
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::frame_templates::FrameTemplate;
@@ -404,17 +403,16 @@ fn publisher_id(context: &Context) -> u32 {
 }
 
 /// Sends a batch to its shard, and notes the shard if it is full.
-fn send_batch(context: &Context, full: &mut FullReceivers, mut batch: ClosedBatch) {
-    let Context { shared, link, .. } = context;
-    batch.batch.publisher = publisher_id(context);
-    let shard = shared.shard(batch.target);
-    let reply_to = match batch.confirm {
-        Some(confirm) => ReplyTo::Publisher(Arc::clone(link), confirm),
-        None => ReplyTo::None,
-    };
-    let bytes = batch.batch.records.len();
-    shard.push_counted(ShardInput::publish(batch.target.id, batch.batch, reply_to), bytes);
-    full.note_sent(shared, batch.target, bytes);
+fn send_batch(context: &Context, full: &mut FullReceivers, closed: ClosedBatch) {
+    let ClosedBatch { target, mut batch, confirm } = closed;
+    batch.publisher = publisher_id(context);
+    let bytes = batch.records.len();
+    context.shared.send_batch(target, batch, PublishSource::Publisher, reply_to(context, confirm));
+    full.note_sent(&context.shared, target, bytes);
+}
+
+fn reply_to(context: &Context, confirm: Option<PendingConfirms>) -> ReplyTo {
+    confirm.map_or(ReplyTo::None, |confirm| ReplyTo::Publisher(Arc::clone(&context.link), confirm))
 }
 
 /// The protocol layer has validated that names are UTF-8.
