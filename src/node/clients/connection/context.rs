@@ -11,7 +11,7 @@ use crate::broker::batch::Message;
 use crate::broker::channel::Channel;
 use crate::broker::channel::channels::Channels;
 use crate::broker::channel::confirm::ConfirmReply;
-use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::queue::SeqRange;
 use crate::broker::topology::QueueEntry;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::inputs::ClientLink;
@@ -86,15 +86,13 @@ impl Context {
         found.queue.ok_or_else(|| queue_not_found(&name, self.access.vhost()))
     }
 
-    pub(super) fn on_confirmed(&mut self, confirm: &PendingConfirms, accepted: bool) {
-        let Some(channel) = self.channels.get_mut(confirm.channel) else { return };
-        if channel.epoch != confirm.epoch {
-            return;
+    /// Records one result for these publishes, unless the channel with this number and epoch was closed.
+    pub(super) fn on_confirmed(&mut self, (number, epoch): (u16, u32), ranges: &[SeqRange], accepted: bool) {
+        let channel = self.channels.get_mut(number).filter(|channel| channel.epoch == epoch);
+        if let Some(confirms) = channel.and_then(|channel| channel.confirms.as_mut()) {
+            confirms.complete(ranges, accepted);
+            self.write_confirms(number);
         }
-        if let Some(confirms) = &mut channel.confirms {
-            confirms.complete(&confirm.ranges, accepted);
-        }
-        self.write_confirms(confirm.channel);
     }
 
     /// Writes all confirms that are ready.

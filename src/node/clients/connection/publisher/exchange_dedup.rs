@@ -44,8 +44,7 @@ impl Publisher {
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1));
         if let (Some(confirm), Some(_)) = (confirm, self.unverified.version()) {
             // If the message had to be repeated later, it would be dropped as a duplicate.
-            channel.confirms.iter_mut().for_each(|confirms| confirms.complete(&[(confirm, 1)], false));
-            context.write_confirms(number);
+            context.on_confirmed((number, epoch), &[(confirm, 1)], false);
             return Ok(());
         }
         let is_returned = publish.mandatory && route.is_unroutable();

@@ -173,7 +173,7 @@ impl Publisher {
         if confirm.channel == REQUEST_CHANNEL {
             self.mandatory_requests.on_result(context, confirm, is_accepted);
         } else {
-            context.on_confirmed(confirm, is_accepted);
+            context.on_confirmed((confirm.channel, confirm.epoch), &confirm.ranges, is_accepted);
         }
     }
 

@@ -225,7 +225,7 @@ impl MandatoryRequests {
         if let Some(failure) = failure {
             context.output.return_message(confirm.channel, failure.reply_text(request.role), &request);
         }
-        context
-            .on_confirmed(&confirm, is_executed && (failure.is_none() || !request.role.is_transactional()));
+        let is_accepted = is_executed && (failure.is_none() || !request.role.is_transactional());
+        context.on_confirmed((confirm.channel, confirm.epoch), &confirm.ranges, is_accepted);
     }
 }

@@ -35,25 +35,6 @@ struct UnverifiedRange {
     count: u64,
 }
 
-impl UnverifiedPublishes {
-    pub(super) fn version(&self) -> Option<u64> {
-        self.version
-    }
-
-    /// Adds a publish if it was routed with possibly outdated declarations. Its confirm waits for one result more
-    /// than it has queues.
-    pub(super) fn add(&mut self, channel: (u16, u32), number: u64) {
-        let Some(version) = self.version else { return };
-        let continues = |last: &&mut UnverifiedRange| {
-            (last.channel, last.version, last.first + last.count) == (channel, version, number)
-        };
-        match self.ranges.last_mut().filter(continues) {
-            Some(last) => last.count += 1,
-            None => self.ranges.push(UnverifiedRange { channel, version, first: number, count: 1 }),
-        }
-    }
-}
-
 /// Counts as a group without a majority while it exists: publishers are blocked.
 struct MissingMajority(Arc<Shared>);
 
@@ -71,6 +52,23 @@ impl Drop for MissingMajority {
 }
 
 impl UnverifiedPublishes {
+    pub(super) fn version(&self) -> Option<u64> {
+        self.version
+    }
+
+    /// Adds a publish if it was routed with possibly outdated declarations. Its confirm waits for one result more
+    /// than it has queues.
+    pub(super) fn add(&mut self, channel: (u16, u32), number: u64) {
+        let Some(version) = self.version else { return };
+        let continues = |last: &&mut UnverifiedRange| {
+            (last.channel, last.version, last.first + last.count) == (channel, version, number)
+        };
+        match self.ranges.last_mut().filter(continues) {
+            Some(last) => last.count += 1,
+            None => self.ranges.push(UnverifiedRange { channel, version, first: number, count: 1 }),
+        }
+    }
+
     /// Checks whether this node knows all declarations that were confirmed before `now_ms`. Called after the clock
     /// was read, which must be after the messages were received, and before they are routed.
     pub(super) fn check_declarations(&mut self, context: &Context) {
@@ -100,12 +98,8 @@ impl UnverifiedPublishes {
         // Read after the check: declarations that made this node up to date are included.
         let version = is_up_to_date.then(|| context.shared.topology_version());
         for range in std::mem::take(&mut self.ranges) {
-            let (number, epoch) = range.channel;
-            let channel = context.channels.get_mut(number).filter(|channel| channel.epoch == epoch);
-            if let Some(confirms) = channel.and_then(|channel| channel.confirms.as_mut()) {
-                confirms.complete(&[(range.first, range.count)], version == Some(range.version));
-                context.write_confirms(number);
-            }
+            let is_verified = version == Some(range.version);
+            context.on_confirmed(range.channel, &[(range.first, range.count)], is_verified);
         }
         self.alarm = None;
         false
