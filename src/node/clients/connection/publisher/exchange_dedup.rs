@@ -57,7 +57,7 @@ impl Publisher {
         let headers = properties::headers(message.header);
         let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
         let without_targets = (*message, &[][..]);
-        let forms = [(*message, &*route.targets), (*delayed, &*route.delay_queues)];
+        let forms = [(*message, &*route.targets), (*delayed, &*route.info.delay_queues)];
         // A message that may be returned stays in memory until the response, so its size must count for back-pressure.
         let forms = forms
             .iter()
@@ -76,7 +76,7 @@ impl Publisher {
             bytes,
         );
         // The internal queue does not apply back-pressure for its targets, so the publisher must.
-        let receivers = route.targets.iter().chain(&route.delay_queues).chain([&queue]);
+        let receivers = route.targets.iter().chain(&route.info.delay_queues).chain([&queue]);
         receivers.for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
         Ok(())
     }

@@ -9,17 +9,11 @@ use crate::protocol::table;
 /// Headers that change the route, such as the keys in `CC` and `BCC` (RabbitMQ: Sender-selected Distribution).
 #[derive(Default)]
 pub(super) struct RoutingHeaders<'a> {
-    pub(super) cc: Vec<&'a str>,
-    pub(super) bcc: Vec<&'a str>,
+    /// The keys in `CC`, followed by those in `BCC`.
+    pub(super) keys: Vec<&'a str>,
     pub(super) has_bcc: bool,
     /// The publish may belong to a transactional message.
     pub(super) has_action: bool,
-}
-
-impl RoutingHeaders<'_> {
-    pub(super) fn has_keys(&self) -> bool {
-        !self.cc.is_empty() || !self.bcc.is_empty()
-    }
 }
 
 pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, AmqpError> {
@@ -31,8 +25,8 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
             name => has_action |= named::is_action(name),
         }
     }
-    let mut keys = RoutingHeaders { has_bcc: bcc.is_some(), has_action, ..RoutingHeaders::default() };
-    for (name, field, list) in [("CC", cc, &mut keys.cc), ("BCC", bcc, &mut keys.bcc)] {
+    let mut keys = Vec::new();
+    for (name, field) in [("CC", cc), ("BCC", bcc)] {
         let Some(field) = field else { continue };
         if field.kind != b'A' {
             let kind = field.to_value().map_or("void", |value| type_name(&value));
@@ -40,9 +34,9 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
                 "invalid message: {{unacceptable_type_in_header,\"{name}\",{kind}}}"
             )));
         }
-        list.extend(field.strings().filter_map(|key| std::str::from_utf8(key).ok()));
+        keys.extend(field.strings().filter_map(|key| std::str::from_utf8(key).ok()));
     }
-    Ok(keys)
+    Ok(RoutingHeaders { keys, has_bcc: bcc.is_some(), has_action })
 }
 
 /// Returns a changed header if necessary: without `BCC`, which receivers must not see, and with the generated

@@ -231,10 +231,11 @@ impl Publisher {
             role: Role::Message,
         };
         if let PublishRoute::Uncached(uncached) = &route
-            && uncached.is_traced
+            && uncached.info.is_traced
         {
             self.trace_published(context, &message);
         }
+        let routed = RoutedPublish { publish, message: &message, delayed: &message, route: &route };
         let prepared = if let Some(waiting) = route.waiting() {
             // The delay queue needs the BCC keys for routing after the delay.
             let delayed_header = rewrite_header(publish.header, &properties, false, reply_name.as_deref())?;
@@ -242,17 +243,9 @@ impl Publisher {
             let delayed = waiting.record(&Message { header, ..message });
             let header = waiting.routed_header(message.header);
             let message = Message { header: header.as_deref().unwrap_or(message.header), ..message };
-            self.send(
-                context,
-                RoutedPublish { publish, message: &message, delayed: &delayed, route: &route },
-                false,
-            )?
+            self.send(context, RoutedPublish { message: &message, delayed: &delayed, ..routed }, false)?
         } else {
-            self.send(
-                context,
-                RoutedPublish { publish, message: &message, delayed: &message, route: &route },
-                is_large,
-            )?
+            self.send(context, routed, is_large)?
         };
         let parts = route.parts(&context.channel(publish.channel)?.routes);
         let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
@@ -294,7 +287,7 @@ impl Publisher {
     ) -> Result<Option<Box<PreparedPublish>>, AmqpError> {
         let RoutedPublish { publish, message, delayed, route } = routed;
         if let PublishRoute::Uncached(uncached) = route
-            && let Some(check) = &uncached.dedup_check
+            && let Some(check) = &uncached.info.dedup_check
         {
             return self.publish_deduplicated(context, routed, uncached, check).map(|()| None);
         }

@@ -5,7 +5,7 @@ use super::named::{LastHalfQueue, Waiting};
 use super::text;
 use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
 use crate::broker::ids::TargetQueue;
-use crate::broker::topology::{self, DedupCheck, RouteError, RouteQuery, remove_repeated_keys};
+use crate::broker::topology::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::connection::context::Context;
 use crate::node::clients::connection::direct_reply::is_reply_name;
@@ -54,7 +54,7 @@ impl PublishRoute {
         match self {
             Self::Cached(_) => None,
             Self::Transactional(_, waiting) => Some(*waiting),
-            Self::Uncached(route) => (!route.delay_queues.is_empty()).then_some(route.waiting),
+            Self::Uncached(route) => (!route.info.delay_queues.is_empty()).then_some(route.waiting),
         }
     }
 
@@ -73,7 +73,7 @@ impl PublishRoute {
             Self::Uncached(route) => RouteParts {
                 targets: &route.targets,
                 replies: &route.replies,
-                delay_queues: &route.delay_queues,
+                delay_queues: &route.info.delay_queues,
                 is_unroutable: route.is_unroutable(),
             },
         }
@@ -93,23 +93,17 @@ pub(super) struct UncachedRoute {
     pub(super) targets: Route,
     /// Receivers, if the message is a direct reply.
     replies: Vec<ReplyRoute>,
-    /// Delay queues that hold the message until its delay has passed.
-    pub(super) delay_queues: Vec<TargetQueue>,
-    /// Number of targets that only keep the message as exchange history for future bindings.
-    history_queues: usize,
-    /// Deduplication check that the message must pass first.
-    pub(super) dedup_check: Option<DedupCheck>,
+    pub(super) info: RouteInfo,
     /// The meaning of the message for its delay queues.
     pub(super) waiting: Waiting,
-    pub(super) is_traced: bool,
 }
 
 impl UncachedRoute {
     /// Whether the message reaches no queue and no reply consumer.
     pub(super) fn is_unroutable(&self) -> bool {
-        self.targets.len() == self.history_queues
+        self.targets.len() == self.info.history_targets
             && self.replies.is_empty()
-            && (self.delay_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
+            && (self.info.delay_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
     }
 }
 
@@ -137,22 +131,22 @@ impl Router {
         may_cache: bool,
         publish: &Publish<'_>,
         properties: &Properties<'_>,
-        extra_keys: &RoutingHeaders<'_>,
+        headers: &RoutingHeaders<'_>,
     ) -> Result<PublishRoute, AmqpError> {
-        if extra_keys.has_keys() {
-            return self.find_route(context, false, publish, properties, extra_keys);
+        if !headers.keys.is_empty() {
+            return self.find_route(context, false, publish, properties, headers);
         }
         let version = context.shared.topology_version();
         let routes = &mut context.channel(publish.channel)?.routes;
         let Some(index) = routes.find(version, publish.exchange, publish.routing_key) else {
-            return self.find_route(context, may_cache, publish, properties, extra_keys);
+            return self.find_route(context, may_cache, publish, properties, headers);
         };
-        if !extra_keys.has_action {
+        if !headers.has_action {
             return Ok(PublishRoute::Cached(index));
         }
         let is_returned = publish.mandatory && routes.get(index).is_none_or(|route| route.is_empty());
         // The routes of delayed exchanges are never cached.
-        let routed = topology::RouteInfo::default();
+        let routed = RouteInfo::default();
         let waiting = Waiting::of(context, publish, properties, true, &routed, &mut self.half_queue)?;
         Ok(PublishRoute::instead_of(index, waiting, is_returned))
     }
@@ -163,10 +157,10 @@ impl Router {
         may_cache: bool,
         publish: &Publish<'_>,
         properties: &Properties<'_>,
-        extra_keys: &RoutingHeaders<'_>,
+        headers: &RoutingHeaders<'_>,
     ) -> Result<PublishRoute, AmqpError> {
         let mut keys = vec![text(publish.routing_key)];
-        keys.extend(extra_keys.cc.iter().chain(&extra_keys.bcc));
+        keys.extend(&headers.keys);
         remove_repeated_keys(&mut keys);
         context.access.check_write(ObjectKind::Exchange, text(publish.exchange))?;
         let query = context.shared.route_query(context.access.vhost(), text(publish.exchange), &keys);
@@ -175,8 +169,8 @@ impl Router {
         let routed = context.shared.topology().route(&query, &mut self.targets);
         self.steps += routed.as_ref().map_or(query.steps_max, |routed| routed.steps);
         let mut routed = routed.map_err(|error| route_error(context, error, query.exchange))?;
-        let (has_action, half_queue) = (extra_keys.has_action, &mut self.half_queue);
-        let waiting = Waiting::of(context, publish, properties, has_action, &routed, half_queue)?;
+        let waiting =
+            Waiting::of(context, publish, properties, headers.has_action, &routed, &mut self.half_queue)?;
         // A request needs no permission for its keys, but other publishes would use its cached route.
         let is_permitted =
             match keys.iter().try_for_each(|key| context.access.check_write_key(query.exchange, key)) {
@@ -185,7 +179,7 @@ impl Router {
             };
         let is_returned = publish.mandatory
             && self.targets.len() == routed.history_targets
-            && !self.would_be_routed(context, &query, &routed);
+            && (routed.delay_queues.is_empty() || !would_be_routed(context, query));
         // The reply consumer may disappear without a change of the topology.
         let is_reply = publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key));
         if may_cache && routed.is_cacheable && is_permitted && !is_reply {
@@ -193,32 +187,18 @@ impl Router {
             return Ok(PublishRoute::instead_of(index, waiting, is_returned));
         }
         waiting.redirect(&mut routed, &mut self.targets, publish.mandatory, is_returned);
-        let topology::RouteInfo { delay_queues, history_targets, dedup_check, is_traced, .. } = routed;
-        Ok(PublishRoute::Uncached(Box::new(UncachedRoute {
-            targets: Arc::from(self.targets.as_slice()),
-            replies: if is_reply { context.reply_routes(&keys) } else { Vec::new() },
-            delay_queues,
-            history_queues: history_targets,
-            dedup_check,
-            waiting,
-            is_traced,
-        })))
+        let targets = Arc::from(self.targets.as_slice());
+        let replies = if is_reply { context.reply_routes(&keys) } else { Vec::new() };
+        Ok(PublishRoute::Uncached(Box::new(UncachedRoute { targets, replies, info: routed, waiting })))
     }
+}
 
-    /// Whether a delayed mandatory message would reach a queue if it were routed now. The publisher cannot be
-    /// notified after the delay.
-    fn would_be_routed(
-        &self,
-        context: &Context,
-        query: &RouteQuery<'_>,
-        routed: &topology::RouteInfo,
-    ) -> bool {
-        let mut targets = Vec::new();
-        let query = RouteQuery { is_delay_over: true, ..*query };
-        let history_targets = |routed: topology::RouteInfo| routed.history_targets;
-        let found = context.shared.topology().route(&query, &mut targets).map(history_targets);
-        !routed.delay_queues.is_empty() && found.is_ok_and(|history_targets| targets.len() > history_targets)
-    }
+/// Whether a delayed mandatory message would reach a queue if it were routed now. The publisher cannot be notified
+/// after the delay.
+fn would_be_routed(context: &Context, query: RouteQuery<'_>) -> bool {
+    let mut targets = Vec::new();
+    let routed = context.shared.topology().route(&RouteQuery { is_delay_over: true, ..query }, &mut targets);
+    routed.is_ok_and(|routed| targets.len() > routed.history_targets)
 }
 
 fn route_error(context: &Context, error: RouteError, exchange: &str) -> AmqpError {
