@@ -313,6 +313,7 @@ impl Publisher {
                 self.unverified.add(channel_epoch, number);
             }
         }
+        let encode = |records: &mut Vec<u8>| message.encode(records);
         // If the header was changed, the record cannot be built in the receive buffer.
         let mut prepared = None;
         if is_large && message.header.as_ptr() == publish.header.as_ptr() {
@@ -331,17 +332,10 @@ impl Publisher {
                 });
             }
             if let Some(route) = route.route(&channel.routes) {
-                let encode = |records: &mut Vec<u8>| message.encode(records);
                 self.outgoing.append_to_all(channel_epoch, route, message.persistent, number, encode);
             }
         }
-        let full =
-            send_replies(&context.shared, context.access.vhost(), replies, message.enqueued_ms, |record| {
-                message.encode(record);
-            });
-        if let Some(full) = full {
-            self.full_receivers.add(full);
-        }
+        self.send_replies(&context.shared, context.access.vhost(), replies, message.enqueued_ms, encode);
         let is_stored = !targets.is_empty() || !delay_queues.is_empty();
         if is_unroutable && publish.mandatory {
             context.return_unroutable(publish.channel, message);
@@ -353,6 +347,41 @@ impl Publisher {
             self.send_batches(context);
         }
         Ok(prepared)
+    }
+
+    /// Sends a reply, encoded by `encode`, to its receivers. Notes one that is full, if any.
+    fn send_replies(
+        &mut self,
+        shared: &Shared,
+        vhost: &str,
+        routes: &[ReplyRoute],
+        now_ms: u64,
+        encode: impl Fn(&mut Vec<u8>),
+    ) {
+        let mut full_receiver = None;
+        for route in routes {
+            match route {
+                ReplyRoute::Local(requester) => {
+                    requester.reply(now_ms, &encode);
+                    if !requester.has_capacity() && requester.may_accept(now_ms) {
+                        full_receiver = Some(FullReceiver::Requester(
+                            Arc::clone(requester),
+                            requester.wait_until_ms(now_ms),
+                        ));
+                    }
+                }
+                ReplyRoute::Remote(node, name) => {
+                    let mut record = Vec::new();
+                    encode(&mut record);
+                    let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+                    let reply = RemoteReply { vhost: text(vhost), name: text(name), record: record.into() };
+                    if let Some(cluster) = &shared.cluster {
+                        cluster.peers.send(*node, PeerMessage::DirectReply(reply));
+                    }
+                }
+            }
+        }
+        full_receiver.into_iter().for_each(|full| self.full_receivers.add(full));
     }
 
     /// Sends the open batches to their shards.
@@ -411,38 +440,6 @@ fn reply_to(context: &Context, confirm: Option<PendingConfirms>) -> ReplyTo {
 /// The protocol layer has validated that names are UTF-8.
 fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap_or_default()
-}
-
-/// Sends a reply, encoded by `encode`, to its receivers. Returns a receiver that is full, if any.
-fn send_replies(
-    shared: &Shared,
-    vhost: &str,
-    routes: &[ReplyRoute],
-    now_ms: u64,
-    encode: impl Fn(&mut Vec<u8>),
-) -> Option<FullReceiver> {
-    let mut full_receiver = None;
-    for route in routes {
-        match route {
-            ReplyRoute::Local(requester) => {
-                requester.reply(now_ms, &encode);
-                if !requester.has_capacity() && requester.may_accept(now_ms) {
-                    full_receiver =
-                        Some(FullReceiver::Requester(Arc::clone(requester), requester.wait_until_ms(now_ms)));
-                }
-            }
-            ReplyRoute::Remote(node, name) => {
-                let mut record = Vec::new();
-                encode(&mut record);
-                let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-                let reply = RemoteReply { vhost: text(vhost), name: text(name), record: record.into() };
-                if let Some(cluster) = &shared.cluster {
-                    cluster.peers.send(*node, PeerMessage::DirectReply(reply));
-                }
-            }
-        }
-    }
-    full_receiver
 }
 
 fn check_user_id(context: &Context, properties: &Properties<'_>) -> Result<(), AmqpError> {

@@ -5,7 +5,7 @@ use amq_protocol::protocol::{AMQPClass, tx};
 
 use super::routing::RouteParts;
 use super::unverified::verify_transaction;
-use super::{Publisher, RoutedPublish, publisher_id, send_replies};
+use super::{Publisher, RoutedPublish, publisher_id};
 use crate::broker::batch;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::maps::Map;
@@ -131,13 +131,8 @@ impl Publisher {
             context.return_unroutable(number, &message);
         }
         for (record, route) in replies {
-            if let Some(full) =
-                send_replies(&context.shared, context.access.vhost(), &[route], now_ms, |out| {
-                    out.extend_from_slice(&record);
-                })
-            {
-                self.full_receivers.add(full);
-            }
+            let encode = |out: &mut Vec<u8>| out.extend_from_slice(&record);
+            self.send_replies(&context.shared, context.access.vhost(), &[route], now_ms, encode);
         }
         targets.iter().for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
         if !served.is_empty()
@@ -175,8 +170,8 @@ impl Publisher {
         number: u16,
     ) -> Result<Vec<PendingReply>, AmqpError> {
         let transaction = context.channel(number)?.transaction.as_deref();
-        let published = transaction.map(|transaction| transaction.bytes());
-        let published = published.ok_or_else(|| precondition_failed("channel is not transactional"))?;
+        let published =
+            transaction.ok_or_else(|| precondition_failed("channel is not transactional"))?.bytes();
         self.transactions.unverified_versions.remove(&number);
         let replies = self.transactions.replies.remove(&number).unwrap_or_default();
         let replied: usize = replies.iter().map(|(record, _)| record.len()).sum();
