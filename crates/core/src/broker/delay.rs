@@ -24,8 +24,10 @@ pub fn delay_message<'a>(message: &Message<'a>, delay_ms: u64) -> Message<'a> {
     Message { due_at_ms: Some(time_after(message.enqueued_ms, delay_ms)), persistent: true, ..*message }
 }
 
-/// Adds one millisecond because times are truncated, and the delay must not end early.
-fn time_after(ms: u64, delay_ms: u64) -> u64 {
+/// Returns the end of a delay. Adds one millisecond because times are truncated, and the delay must not end early.
+#[inline]
+#[must_use]
+pub fn time_after(ms: u64, delay_ms: u64) -> u64 {
     ms.saturating_add(delay_ms).saturating_add(u64::from(delay_ms > 0))
 }
 

@@ -1,7 +1,7 @@
 //! Headers and properties of a publish that the broker reads or changes.
 
 use crate::broker::arguments::type_name;
-use crate::broker::named;
+use crate::broker::{delay, named};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::{self, Edit, Properties};
 use crate::protocol::table;
@@ -56,14 +56,14 @@ pub(super) fn rewrite_header(
     properties::rewrite(header, &edit).map(Some).map_err(|error| error.to_amqp_error())
 }
 
-/// Returns the expiry time of the message. Adds a millisecond, because arrival times are rounded down. An
-/// expiration of zero expires the message immediately (RabbitMQ: Time-To-Live).
+/// Returns the expiry time of the message. An expiration of zero expires the message immediately (RabbitMQ:
+/// Time-To-Live).
 pub(super) fn due_at_ms(properties: &Properties<'_>, now_ms: u64) -> Result<Option<u64>, AmqpError> {
     let Some(expiration) = properties.expiration else { return Ok(None) };
     let text = String::from_utf8_lossy(expiration);
     let expiration_ms = parse_expiration(&text)
         .map_err(|reason| precondition_failed(format!("invalid expiration '{text}': {reason}")))?;
-    Ok(Some(now_ms.saturating_add(expiration_ms).saturating_add(u64::from(expiration_ms > 0))))
+    Ok(Some(delay::time_after(now_ms, expiration_ms)))
 }
 
 /// Parses an expiration. Errors use RabbitMQ's wording.
