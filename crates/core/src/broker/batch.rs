@@ -106,7 +106,7 @@ pub struct Message<'a> {
     /// Time at which the message expires, or at which its delay ends. Unix milliseconds.
     pub due_at_ms: Option<u64>,
     pub priority: Option<u8>,
-    /// Whether the delivery mode is 2, or [`make_persistent`] has set it.
+    /// Whether the delivery mode is 2, or [`Batch::into_persistent`] has set it.
     pub persistent: bool,
     /// A queue has sent this dead letter or delayed message again after a failure. Consumers get it as redelivered.
     pub may_be_duplicate: bool,
@@ -161,29 +161,28 @@ impl Message<'_> {
     }
 }
 
+/// Calls `change` with the bytes and the summary of each record.
+#[inline]
+fn change_records(mut records: &mut [u8], mut change: impl FnMut(&mut [u8], RecordSummary)) {
+    while let Some(summary) = summarize(records) {
+        // `summarize` has checked that the record is complete and has at least its fixed part.
+        let (record, rest) = records.split_at_mut(summary.length);
+        change(record, summary);
+        records = rest;
+    }
+}
+
 /// Sets the arrival time of all messages. Messages that expire keep their time to live.
 pub fn set_arrival_time(records: &mut [u8], now_ms: u64) {
-    let mut at = 0;
-    while let Some(record) = records.get_mut(at..)
-        && let Some(summary) = summarize(record)
-    {
-        if let Some(field) = record.get_mut(8..16) {
-            field.copy_from_slice(&now_ms.to_le_bytes());
-        }
+    change_records(records, |record, summary| {
+        record[8..16].copy_from_slice(&now_ms.to_le_bytes());
         if summary.has_due_time
-            && let Some((_, rest)) = record.split_first_chunk_mut::<FIXED_LENGTH>()
-            && let Some((due, _)) = rest.split_first_chunk_mut::<8>()
+            && let Some(due) = record[FIXED_LENGTH..].first_chunk_mut::<8>()
         {
             let ttl_ms = u64::from_le_bytes(*due).saturating_sub(summary.enqueued_ms);
             *due = now_ms.saturating_add(ttl_ms).to_le_bytes();
         }
-        at += summary.length;
-    }
-}
-
-/// Sets the persistent flag of all messages. The delivery mode in their content headers stays unchanged.
-pub fn make_persistent(records: &mut [u8]) {
-    set_flag(records, PERSISTENT);
+    });
 }
 
 /// Returns a copy of the records in which [`Message::may_be_duplicate`] is set.
@@ -195,15 +194,7 @@ pub fn mark_as_duplicates(records: &[u8]) -> Bytes {
 }
 
 fn set_flag(records: &mut [u8], flag: u16) {
-    let mut at = 0;
-    while let Some(record) = records.get_mut(at..)
-        && let Some(summary) = summarize(record)
-    {
-        if let Some(flags) = record.get_mut(16) {
-            *flags |= flag.to_le_bytes()[0];
-        }
-        at += summary.length;
-    }
+    change_records(records, |record, _| record[16] |= flag.to_le_bytes()[0]);
 }
 
 /// Returns the number of copies that dead-lettering has made of the message at the start of `bytes`: the product
@@ -323,7 +314,7 @@ pub fn messages(mut records: &[u8]) -> impl Iterator<Item = Message<'_>> + Clone
 pub struct RecordSummary {
     /// Length of the record in bytes.
     pub length: usize,
-    /// Whether the delivery mode is 2, or [`make_persistent`] has set it.
+    /// Whether the delivery mode is 2, or [`Batch::into_persistent`] has set it.
     pub persistent: bool,
     pub has_due_time: bool,
     pub priority: Option<u8>,
@@ -400,7 +391,7 @@ impl Batch {
             return self;
         }
         let mut records = Vec::from(self.records);
-        make_persistent(&mut records);
+        set_flag(&mut records, PERSISTENT);
         Self { publisher: self.publisher, ..Self::new(records, self.count, self.count) }
     }
 
@@ -408,16 +399,11 @@ impl Batch {
     #[must_use]
     pub fn into_arrived(self, now_ms: u64) -> Self {
         let mut records = Vec::from(self.records);
-        let mut at = 0;
-        while let Some(record) = records.get_mut(at..)
-            && let Some(summary) = summarize(record)
-            && let Some(head) = record.first_chunk_mut::<FIXED_LENGTH>()
-        {
-            head[8..16].copy_from_slice(&now_ms.to_le_bytes());
-            head[17] = Role::Message as u8;
-            set_copies(head, 0);
-            at += summary.length;
-        }
+        change_records(&mut records, |record, _| {
+            record[8..16].copy_from_slice(&now_ms.to_le_bytes());
+            record[17] = Role::Message as u8;
+            set_copies(record, 0);
+        });
         Self::new(records, self.count, self.persistent)
     }
 
@@ -577,16 +563,15 @@ mod tests {
     }
 
     #[test]
-    fn make_persistent_changes_all_records() {
+    fn into_persistent_changes_all_records() {
         let mut records = Vec::new();
         for (body, persistent) in [(&b"one"[..], false), (b"", true), (b"three", false)] {
             let message =
                 Message { header: b"header", body, due_at_ms: Some(7), persistent, ..Message::default() };
             message.encode(&mut records);
         }
-        let before = Batch::parse(records.clone().into()).unwrap();
-        make_persistent(&mut records);
-        let after = Batch::parse(records.into()).unwrap();
+        let before = Batch::parse(records.into()).unwrap();
+        let after = Batch::parse(before.clone().into_persistent().records).unwrap();
         assert_eq!((before.count, before.persistent, after.count, after.persistent), (3, 1, 3, 3));
         let (first, _) = read(&after.records).unwrap();
         assert_eq!((first.body, first.due_at_ms, first.header), (&b"one"[..], Some(7), &b"header"[..]));
