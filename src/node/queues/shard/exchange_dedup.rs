@@ -105,17 +105,12 @@ impl ExchangeDedup {
     pub(super) fn finish(
         &mut self,
         number: u64,
-    ) -> (Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>) {
-        let Some(PassedMessage { key, id_expires_at_ms, is_id_durable, publisher }) =
-            self.messages.remove(&number)
-        else {
-            return (None, None.into_iter().chain(Vec::new()));
-        };
+    ) -> Option<(Option<(QueueId, QueueCommand)>, impl Iterator<Item = ReplyTo> + use<>)> {
+        let PassedMessage { key, id_expires_at_ms, is_id_durable, publisher } =
+            self.messages.remove(&number)?;
         let duplicates = key.as_ref().and_then(|key| self.duplicates.remove(key)).unwrap_or_default();
-        let publishers = Some(publisher).into_iter().chain(duplicates);
-        (
-            key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable))),
-            publishers,
-        )
+        let record_id =
+            key.map(|(queue, id)| (queue, QueueCommand::RecordId(id, id_expires_at_ms, is_id_durable)));
+        Some((record_id, std::iter::once(publisher).chain(duplicates)))
     }
 }

@@ -340,7 +340,7 @@ impl Shard {
                 self.settle_transferred(id, (first..first + count).collect(), now_ms);
             }
             Origin::Deduplication(number) => {
-                let (record_id, publishers) = self.exchange_dedup.finish(number);
+                let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };
                 if outcome != TransferOutcome::Stored {
                     return publishers.for_each(|publisher| self.log.reject(publisher));
                 }

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use super::Shard;
 use super::inputs::send_reply;
+use super::log::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{DueMessages, QueueCommand};
 use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
@@ -32,7 +33,7 @@ pub(super) struct MemoryAccount {
     /// Largest batch since memory was last within the limit. Another batch of this size must fit.
     largest_batch_bytes: usize,
     /// Chunks to delete once the log is synced up to an index. Until then they may be the only copy.
-    chunks_to_delete: VecDeque<(u64, QueueId, u64)>,
+    chunks_to_delete: VecDeque<(u64, (QueueId, u64))>,
     /// Log index at which a queue with features last wrote to the cold store. Its chunks must not be ahead of the
     /// log: they may lack a replaced message, or have a message whose sequence number is only in the log.
     features_index: u64,
@@ -120,7 +121,7 @@ impl MemoryAccount {
     }
 
     pub(super) fn delete_chunk_later(&mut self, index: u64, id: QueueId, first: u64) {
-        self.chunks_to_delete.push_back((index, id, first));
+        self.chunks_to_delete.push_back((index, (id, first)));
     }
 
     /// Whether a checkpoint has queues left.
@@ -221,11 +222,7 @@ impl Shard {
         // Writes that wait for the log do not affect these chunks. If the deletions waited for them, the chunks
         // would still exist when a checkpoint releases the log records that settle them.
         self.send_cold_writes();
-        while let Some((index, id, first)) = self.memory.chunks_to_delete.front().copied() {
-            if index > self.log.synced_index() {
-                break;
-            }
-            self.memory.chunks_to_delete.pop_front();
+        for (id, first) in take_up_to(&mut self.memory.chunks_to_delete, self.log.synced_index()) {
             self.cold.delete_chunk(id, first);
         }
         self.cold.send();

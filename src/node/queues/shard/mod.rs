@@ -352,11 +352,9 @@ impl Shard {
 
     /// Records which messages were never delivered, so that a restart does not mark them as redelivered.
     pub(crate) fn log_clean_stop(&mut self) {
-        let marks: Vec<_> = self.slots.iter().map(|(id, slot)| (*id, slot.queue.delivered_below())).collect();
-        for (id, below) in marks {
-            if self.slots.get(&id).is_some_and(|slot| slot.entry.durable) {
-                self.log.append(record::DELIVERED, record::changes(id, &below), bytes::Bytes::new());
-            }
+        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable) {
+            let head = record::changes(*id, &slot.queue.delivered_below());
+            self.log.append(record::DELIVERED, head, bytes::Bytes::new());
         }
         self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
         self.log.flush();
