@@ -2,24 +2,20 @@
 
 use std::sync::Arc;
 
+use crate::broker::report_timer::ReportTimer;
 use crate::node::admin::events::log_lines::{LogLines, without_republishing};
 use crate::node::shared::Shared;
 
-/// Minimum interval between warnings about dropped lines.
-const WARNING_INTERVAL_MS: u64 = 60_000;
-
 /// Publishes log lines until the node stops.
 pub(crate) async fn run(shared: Arc<Shared>, lines: LogLines) {
-    let mut next_warning_ms = 0;
+    let mut warnings = ReportTimer::default();
     loop {
         tokio::select! {
             () = lines.filled() => {}
             () = shared.stopped() => return,
         }
         let dropped = lines.publish(&shared);
-        let now_ms = shared.clock.now_ms();
-        if dropped > 0 && now_ms >= next_warning_ms {
-            next_warning_ms = now_ms + WARNING_INTERVAL_MS;
+        if dropped > 0 && warnings.is_due(shared.clock.now_ms()) {
             without_republishing(|| {
                 tracing::warn!(
                     dropped,

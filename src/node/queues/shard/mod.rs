@@ -44,6 +44,7 @@ use super::cold::ColdLink;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
+use crate::broker::report_timer::ReportTimer;
 use crate::broker::topology::QueueEntry;
 use crate::node::inputs::{ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
@@ -79,7 +80,8 @@ struct Slot {
     written_row: Vec<u8>,
     /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
     is_stored: bool,
-    warnings: reports::Warnings,
+    /// For the warnings about a missing queue for checks or traces.
+    warnings: ReportTimer,
 }
 
 /// A shard.
@@ -165,7 +167,7 @@ impl Shard {
             hot_bytes: 0,
             id_bytes: 0,
             is_full: false,
-            warnings: reports::Warnings::default(),
+            warnings: ReportTimer::default(),
             pending_gets,
             written_row,
             is_stored: false,

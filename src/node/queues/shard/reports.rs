@@ -8,25 +8,6 @@ use crate::broker::trace::{self, Entry, Event};
 use crate::node::admin::events::emit::{EventFields, number, text};
 use crate::node::shared::Shared;
 
-const WARNING_INTERVAL_MS: u64 = 60_000;
-
-/// Limits the warnings about a missing queue for checks or traces.
-#[derive(Default)]
-pub(super) struct Warnings {
-    next_at_ms: u64,
-}
-
-impl Warnings {
-    /// Returns true at most once per interval.
-    pub(super) fn is_due(&mut self, now_ms: u64) -> bool {
-        let is_due = now_ms >= self.next_at_ms;
-        if is_due {
-            self.next_at_ms = now_ms + WARNING_INTERVAL_MS;
-        }
-        is_due
-    }
-}
-
 impl Slot {
     /// Writes the trace entries for the effects of a command. A trace must not stop its queue, so entries are dropped
     /// while the stream cannot take them.

@@ -13,17 +13,17 @@ use crate::broker::maps::Set;
 use crate::broker::named::{self, Failure};
 use crate::broker::queue::tables::Change;
 use crate::broker::queue::{Effect, Notice, OperationResult};
+use crate::broker::report_timer::ReportTimer;
 use crate::protocol::properties;
 
 /// Due time of messages in doubt.
 pub(super) const NEVER_MS: u64 = 1 << 62;
-const FAILURE_REPORT_INTERVAL_MS: u64 = 60_000;
 
 /// Publishers without confirms do not notice these failures, so they are logged.
 #[derive(Debug, Default)]
 pub(in crate::broker::queue) struct FailedResolutions {
     count: u64,
-    report_at_ms: u64,
+    reports: ReportTimer,
 }
 
 impl FailedResolutions {
@@ -92,8 +92,7 @@ impl NamedMessages<'_> {
     fn fail_resolution(&mut self, failure: Failure, now_ms: u64, effects: &mut Vec<Effect>) -> Refusal {
         let failed = self.failed_resolutions.get_or_insert_default();
         failed.count += 1;
-        if now_ms >= failed.report_at_ms {
-            failed.report_at_ms = now_ms + FAILURE_REPORT_INTERVAL_MS;
+        if failed.reports.is_due(now_ms) {
             effects.push(Effect::Notify(Box::new(Notice::FailedResolutions(failed.count))));
         }
         Refusal::Failed(failure)

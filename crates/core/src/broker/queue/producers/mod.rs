@@ -18,6 +18,7 @@ use super::tables::{Change, QueueTables};
 use super::{Effect, Notice, Options, SeqRange};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::{Map, Set};
+use crate::broker::report_timer::ReportTimer;
 use crate::protocol::{properties, table};
 
 /// A range is reported when it has been missing for this time.
@@ -27,7 +28,6 @@ const GAP_CHECK_INTERVAL_MS: u64 = 1000;
 const UNSEEN_MS_MIN: u64 = 24 * 3_600_000;
 /// Number of such producers that are searched at once.
 const UNSEEN_SEARCHED: usize = 4096;
-const REFUSAL_REPORT_INTERVAL_MS: u64 = 60_000;
 const TOO_MANY_PRODUCERS: &str = "the queue has reached x-max-producers";
 const TOO_MANY_GAPS: &str = "too many ranges of its numbers are missing";
 
@@ -45,7 +45,7 @@ pub(super) struct SequenceChecker {
     unseen: Vec<Vec<u8>>,
     /// There are no others before this time.
     search_at_ms: u64,
-    report_at_ms: u64,
+    refusal_reports: ReportTimer,
     /// A refusal for the log. It waits for the end of a command, because a reservation has no effects.
     refusal: Option<Notice>,
     stats: ProducerStats,
@@ -76,8 +76,7 @@ impl SequenceChecker {
     fn count_refusal(&mut self, name: &[u8], reason: &'static str, count: u64, now_ms: u64) {
         self.stats.refused += count;
         reason.clone_into(self.stats.refused_reason.get_or_insert_default());
-        if now_ms >= self.report_at_ms {
-            self.report_at_ms = now_ms + REFUSAL_REPORT_INTERVAL_MS;
+        if self.refusal_reports.is_due(now_ms) {
             self.refusal = Some(Notice::ProducerRefused(String::from_utf8_lossy(name).into_owned(), reason));
         }
     }
