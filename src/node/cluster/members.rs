@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::{FIRST_NODE, NODES_MAX, NodeId, RunNumber};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl ClusterMembers {
         let same = self.nodes.iter().find(|(_, known)| known.name == member.name).map(|(number, _)| *number);
         if let Some(number) = same.filter(|number| Some(*number) != replaces) {
             let text = format!("node '{}' is already a member with ID {number}", member.name);
-            return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
+            return Err(precondition_failed(text));
         }
         if self.next_node >= NODES_MAX {
             let text = format!("all node IDs up to {NODES_MAX} are used");
@@ -72,16 +72,13 @@ impl ClusterMembers {
         let others = self.nodes.keys().copied().filter(|number| *number != node);
         // Prefer a node that is up.
         let successor = others.min_by_key(|number| (!self.is_up(*number), *number));
-        let successor = successor.ok_or_else(|| {
-            AmqpError::channel(ReplyCode::PreconditionFailed, "the last node of a cluster cannot be removed")
-        })?;
+        let successor =
+            successor.ok_or_else(|| precondition_failed("the last node of a cluster cannot be removed"))?;
         self.nodes.remove(&node);
         Ok(successor)
     }
 
     pub(crate) fn get(&mut self, node: NodeId) -> Result<&mut MemberNode, AmqpError> {
-        self.nodes.get_mut(&node).ok_or_else(|| {
-            AmqpError::channel(ReplyCode::NotFound, format!("no node with ID {node} in this cluster"))
-        })
+        self.nodes.get_mut(&node).ok_or_else(|| not_found(format!("no node with ID {node} in this cluster")))
     }
 }

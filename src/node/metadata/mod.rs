@@ -47,7 +47,7 @@ use crate::node::queues::requests::{
 };
 use crate::node::queues::shard::record;
 use crate::node::shared::{METADATA_SHARD, Shared};
-use crate::protocol::error::AmqpError;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 use crate::storage::{Append, LogHandle};
 
@@ -265,7 +265,7 @@ impl AffectedConnections {
 }
 
 fn not_clustered_error() -> AmqpError {
-    AmqpError::channel(ReplyCode::PreconditionFailed, "this node is not clustered")
+    precondition_failed("this node is not clustered")
 }
 
 fn delete_error(reason: DeleteError, queue: &QueueEntry) -> AmqpError {
@@ -273,6 +273,5 @@ fn delete_error(reason: DeleteError, queue: &QueueEntry) -> AmqpError {
         DeleteError::InUse => "in use",
         DeleteError::NotEmpty => "not empty",
     };
-    let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
-    AmqpError::channel(ReplyCode::PreconditionFailed, text)
+    precondition_failed(format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost))
 }

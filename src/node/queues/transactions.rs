@@ -36,8 +36,7 @@ use crate::node::inputs::{
 };
 use crate::node::queues::requests::ReplyTo;
 use crate::node::shared::{Shared, TRANSACTIONS_SHARD};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
 
 type CommitReply = oneshot::Sender<Result<(), AmqpError>>;
@@ -208,7 +207,7 @@ impl Transactions {
         let (head, body) = record::transaction(&publishes, &settled);
         if head.len() + body.len() > PAYLOAD_BYTES_MAX {
             let text = format!("a transaction of {} bytes is too large", head.len() + body.len());
-            let error = AmqpError::channel(ReplyCode::PreconditionFailed, text);
+            let error = precondition_failed(text);
             return self.reject(parts, error, reply);
         }
         self.index += 1;

@@ -9,8 +9,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, GetReply};
 use crate::node::cluster::queue_requests::{Response, ResponseBatch};
 use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.
@@ -103,8 +102,7 @@ impl QueueClient {
             if has_producers { "is full or refuses a producer" } else { "is full and rejects publishes" };
         let queue =
             queue.map_or_else(String::new, |queue| describe_object("queue", &queue.name, &queue.vhost));
-        let text = format!("cannot commit: {queue} {reason}");
-        AmqpError::channel(ReplyCode::PreconditionFailed, text)
+        precondition_failed(format!("cannot commit: {queue} {reason}"))
     }
 
     fn handle_reply(&mut self, number: u64, response: QueueResponse) {

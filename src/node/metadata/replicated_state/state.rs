@@ -7,8 +7,7 @@ use crate::broker::codec::{self, DecodeError};
 use crate::broker::ids::{MailboxLayout, NodeId};
 use crate::broker::topology::{Change, Command, Outcome, RequestingNode, Row, Topology};
 use crate::node::cluster::members::{ClusterMembers, MemberNode};
-use crate::protocol::error::AmqpError;
-use crate::protocol::reply_code::ReplyCode;
+use crate::protocol::error::{AmqpError, precondition_failed};
 
 const SNAPSHOT_VERSION: u8 = 1;
 /// The log of a new cluster starts after this index; no entry has it.
@@ -200,8 +199,7 @@ impl MetadataState {
             MetadataCommand::NodeUp { node, run } => {
                 let known = self.members.get(*node)?;
                 if *run < known.run {
-                    let text = format!("run {run} of node {node} has ended");
-                    return Err(AmqpError::channel(ReplyCode::PreconditionFailed, text));
+                    return Err(precondition_failed(format!("run {run} of node {node} has ended")));
                 }
                 if (*run, true) != (known.run, known.is_up) {
                     self.node_up(NodeRun { node: *node, run: *run }, context);
