@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::reply_code::ReplyCode;
+use super::wire::truncate;
 
 /// Longest reply text in bytes: a short string (AMQP 0-9-1, section 4.2.5.3).
 const TEXT_BYTES_MAX: usize = 255;
@@ -49,11 +50,7 @@ impl AmqpError {
     pub fn reply_text(&self) -> String {
         let mut text = format!("{} - {}", self.code.name(), self.text);
         if text.len() > TEXT_BYTES_MAX {
-            let mut end = TEXT_BYTES_MAX - ELLIPSIS.len();
-            while !text.is_char_boundary(end) {
-                end -= 1;
-            }
-            text.truncate(end);
+            text.truncate(truncate(&text, TEXT_BYTES_MAX - ELLIPSIS.len()).len());
             text.push_str(ELLIPSIS);
         }
         text

@@ -132,6 +132,12 @@ pub fn strip_prefix<'a>(bytes: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     is_equal.then_some(rest)
 }
 
+/// Truncates a text to at most `bytes_max` bytes, at a character boundary.
+#[must_use]
+pub fn truncate(text: &str, bytes_max: usize) -> &str {
+    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

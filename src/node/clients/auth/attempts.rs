@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
 use crate::node::lock;
+use crate::protocol::wire::truncate;
 
 /// Failures with the minimum delay, to allow for typing errors.
 const FREE_FAILURES: u32 = 3;
@@ -212,8 +213,7 @@ impl AttemptEntry {
 
 /// Returns a user name without the part that no existing name can have.
 pub(crate) fn shorten_user_name(user: &str) -> &str {
-    let end = (0..=NAME_BYTES_MAX.min(user.len())).rev().find(|end| user.is_char_boundary(*end));
-    user.get(..end.unwrap_or(0)).unwrap_or_default()
+    truncate(user, NAME_BYTES_MAX)
 }
 
 /// Returns the network that counts as one source: one user usually controls a whole IPv6 /64 network.

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::codec;
 use crate::broker::ids::NodeId;
 use crate::broker::versions::{self, ClusterVersion};
+use crate::protocol::wire::truncate;
 
 /// Version of the derived content of a frame.
 const CONTENT_VERSION: u8 = 1;
@@ -263,12 +264,6 @@ fn encode_frame<T: Serialize>(version: ClusterVersion, kind: u8, content: &T) ->
 
 fn decode_frame<T: DeserializeOwned>(kind: u8, frame: &[u8]) -> Result<T, HandshakeError> {
     codec::decode(CONTENT_VERSION, frame_content(frame, kind)?).map_err(|_| unexpected_response())
-}
-
-/// Truncates a text to `bytes_max` bytes at a character boundary.
-fn truncate(text: &str, bytes_max: usize) -> &str {
-    let end = (0..=bytes_max.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    text.get(..end.unwrap_or(0)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::node::admin::events::tracing::TRACE_EXCHANGE;
 use crate::node::clients::connection::context::Context;
 use crate::protocol::properties::{self, Properties, encode_header};
 use crate::protocol::table;
+use crate::protocol::wire::truncate;
 
 /// A routing key is a short string.
 const KEY_BYTES_MAX: usize = 255;
@@ -49,7 +50,7 @@ impl Publisher {
         };
         let mut fields = trace_fields(context, number, message);
         fields.push(("routed_queues", AMQPValue::FieldArray(FieldArray::from(names))));
-        let suffix = String::from_utf8_lossy(message.exchange).into_owned();
+        let suffix = String::from_utf8_lossy(message.exchange);
         self.publish_trace(context, number, &format!("publish.{suffix}"), &fields, message.body);
     }
 
@@ -105,8 +106,7 @@ impl Publisher {
         fields: &[(&str, AMQPValue)],
         body: &[u8],
     ) {
-        let end = (0..=key.len().min(KEY_BYTES_MAX)).rev().find(|end| key.is_char_boundary(*end));
-        let key = key.get(..end.unwrap_or(0)).unwrap_or_default();
+        let key = truncate(key, KEY_BYTES_MAX);
         let targets = context.shared.route_internal(context.access.vhost(), TRACE_EXCHANGE, key);
         let Some(epoch) = context.channels.get(number).map(|channel| channel.epoch) else { return };
         if targets.is_empty() {
