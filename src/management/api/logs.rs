@@ -35,7 +35,9 @@ async fn put(State(api): State<Api>, caller: Administrator, body: Body) -> ApiRe
     filter.map_or(Ok(()), |text| logging.filter.set(text)).map_err(ApiError::bad_request)?;
     if let Some(Err(reason)) = exchange.map(|text| logging.exchange.set(text)) {
         // A refused request changes nothing. The previous filter was valid.
-        let _ = logging.filter.set(&before.0);
+        if filter.is_some() {
+            let _ = logging.filter.set(&before.0);
+        }
         return Err(ApiError::bad_request(reason));
     }
     let after = (logging.filter.text(), logging.exchange.text());

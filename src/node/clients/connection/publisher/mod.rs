@@ -381,7 +381,9 @@ impl Publisher {
                 }
             }
         }
-        full_receiver.into_iter().for_each(|full| self.full_receivers.add(full));
+        if let Some(full) = full_receiver {
+            self.full_receivers.add(full);
+        }
     }
 
     /// Sends the open batches to their shards.
