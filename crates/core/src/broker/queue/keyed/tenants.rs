@@ -375,7 +375,7 @@ pub(in crate::broker::queue) struct TenantShares<'q> {
 }
 
 impl TenantShares<'_> {
-    /// Counts the message at the start of `record`, unless its tenant has more than its share.
+    /// Counts a message, unless its tenant has more than its share.
     pub(in crate::broker::queue) fn take(&mut self, message: &Message<'_>) -> bool {
         let Self { states, tenants, .. } = *self;
         let count =

@@ -110,7 +110,7 @@ impl MessageStates {
     }
 
     /// Removes the longest run from the start of `rest` whose messages either all fit or all exceed a limit.
-    /// `has_share` is a further limit for the message at the start of its argument.
+    /// `has_share` is a further limit for each message.
     pub(in crate::broker::queue) fn split_fitting(
         &self,
         rest: &mut Batch,
