@@ -249,11 +249,13 @@ impl Queue {
     /// Reads what each command needs, so that it is in the processor's cache. Has no other effect.
     pub fn prefetch(&self) {
         let last = self.states.lanes().get(0).segments.back();
-        let last = last.map(|segment| (segment.span, segment.offsets.len(), segment.bytes().len()));
+        // These fields may be in different cache lines.
+        let last = last.map(|last| (last.first, last.span, last.offsets.len(), last.bytes().len()));
+        let timers = (self.due_loading.next_load_ms(&self.states), self.states.retries().len());
         let states = (self.states.ready(), self.states.withheld().len(), self.states.requeued().is_empty());
         let counts =
             (self.counters.messages.publish, self.hot_bytes(), self.id_bytes(), self.consumers.len());
-        std::hint::black_box((last, states, counts, self.has_features(), self.is_enforcing_limits));
+        std::hint::black_box((last, timers, states, counts, self.has_features(), self.is_enforcing_limits));
     }
 
     /// Returns the message counters since the queue was created or recovered.
