@@ -293,6 +293,26 @@ fn a_delay_starts_with_the_commit_and_keeps_its_id() {
 }
 
 #[test]
+fn a_committed_message_has_no_id_in_a_bound_delayed_exchange() {
+    let Some((_broker, conn, api)) = start(HOUR_MS, HOUR_MS) else { return };
+    let ch = confirming(&conn, 1);
+    let await_delayed = |count: u64| {
+        eventually("the delayed messages", || {
+            (api.get("/exchanges/%2F/later").1["messages_delayed"] == count).then_some(())
+        });
+    };
+    delayed_exchange(ch, "later").ok();
+    ch.exchange_bind("later", "shop", "key").ok();
+    acked(ch, delay(ch, "name", HOUR_MS, "own"));
+    let half = prepare(ch, "a", "bound").header("x-delay", HOUR_MS);
+    acked(ch, half.header("x-delay-id", "name").header("x-delay-replace", true));
+    acked(ch, resolve(ch, "commit", "a"));
+    await_delayed(2);
+    acked(ch, cancel(ch, "name").mandatory());
+    await_delayed(1);
+}
+
+#[test]
 fn tx_mode_allows_half_messages_but_no_resolutions() {
     let Some((broker, conn, api)) = start(HOUR_MS, HOUR_MS) else { return };
     let tx = conn.channel(1);

@@ -493,6 +493,10 @@ fn bytes_on_disk(slot: &Slot) -> u64 {
 
 /// Returns the queue options that follow from the declaration.
 pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
+    let mut features = entry.settings.features.clone();
+    if let Some(exchange) = &entry.delay_queue_of {
+        features.get_or_insert_default().exchange = Some(Arc::clone(exchange));
+    }
     Options {
         durable: entry.durable,
         replicated: matches!(entry.home, Home::Group(_)),
@@ -518,7 +522,7 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         deduplication: entry.settings.deduplication.clone(),
         id_cache_size: entry.settings.id_cache_size,
         paused: entry.paused,
-        features: entry.settings.features.clone(),
+        features,
         migration: match entry.migration {
             None => MigrationState::None,
             Some(migration) if migration.is_complete => MigrationState::Complete,

@@ -1,5 +1,7 @@
 //! Typed settings of a queue, read from its checked arguments and its policy.
 
+use std::sync::Arc;
+
 use amq_protocol::types::FieldTable;
 
 use crate::broker::deduplication::Deduplication;
@@ -65,6 +67,8 @@ pub struct Features {
     pub producers: Option<ProducerSettings>,
     /// Present if the queue stores the half messages of an exchange.
     pub transactions: Option<TransactionSettings>,
+    /// The exchange whose delayed or half messages the queue stores. Only set in the options of the state machine.
+    pub exchange: Option<Arc<str>>,
     /// The policy key `trace`.
     pub is_traced: bool,
 }
@@ -80,6 +84,7 @@ impl Features {
             tenants: None,
             producers: None,
             transactions: None,
+            exchange: None,
             is_traced: false,
         };
         features.unwrap_or(&NONE)
@@ -92,6 +97,7 @@ impl Features {
             tenants: keys::TENANTS.read(merged),
             producers: ProducerSettings::read(merged),
             transactions: None,
+            exchange: None,
             is_traced: flag(merged.policy, "trace"),
         };
         (features != Self::default()).then(|| Box::new(features))

@@ -147,10 +147,12 @@ impl NamedMessages<'_> {
         OperationResult::Done(count)
     }
 
-    /// Returns a committed message as a delayed one, which may have an `x-delay-id` and replace others.
+    /// Returns a committed message as a delayed one. In the exchange that it was published to, it may have an
+    /// `x-delay-id` and replace others. Its publisher may have no permission for other exchanges.
     pub(in crate::broker::queue) fn delay_committed(&mut self, mut message: Message<'_>) -> Batch {
         let role = named::delay_role(properties::headers(message.header));
-        message.role = role.ok().filter(|role| !role.is_request()).unwrap_or_default();
+        let is_own = self.options.settings().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
+        message.role = role.ok().filter(|role| is_own && !role.is_request()).unwrap_or_default();
         if let Some(hash) = NameHash::of(&message).filter(|_| message.role == Role::Replacement) {
             self.removable(hash).into_iter().flatten().for_each(|seq| self.remove_waiting(seq));
         }
