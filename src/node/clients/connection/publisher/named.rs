@@ -106,8 +106,11 @@ impl Waiting {
                 routed.history_targets = 0;
                 routed.delay_queues =
                     Vec::from_iter((self.is_only_request() || !is_returned).then_some(queue));
-                // The path through deduplication cannot report reasons.
-                routed.dedup_check.take_if(|_| is_mandatory && self.is_only_request());
+                // Transactions are deduplicated by their own IDs. The path through deduplication cannot report the
+                // reasons of a mandatory cancellation.
+                routed
+                    .dedup_check
+                    .take_if(|_| is_mandatory || !matches!(self, Self::Request(_, Role::Cancel)));
             }
         }
     }
