@@ -142,6 +142,26 @@ fn each_method_needs_only_its_own_permission() {
     ch.exchange_delete("d").ok();
 }
 
+// behaviour 77
+#[test]
+fn line_breaks_in_names_do_not_bypass_permissions() {
+    let Some(user) = TestUser::new([".*", ".*", "^(?!secret).*"]) else { return };
+    let conn = user.dial().open();
+    let ch = conn.channel(1);
+    ch.queue_declare("secret").ok();
+    let read = refused("read", "queue", "secret");
+    for name in ["se\ncret", "\rsecret"] {
+        ch.basic_get(name).expect_close(403, (60, 70), &read);
+        ch.open().ok();
+        ch.consume(name, "").expect_close(403, (60, 20), &read);
+        ch.open().ok();
+        ch.queue_purge(name).expect_close(403, (50, 30), &read);
+        ch.open().ok();
+    }
+    user.set_permissions(["", "", "^secret$"]);
+    ch.queue_purge("se\ncret").ok();
+}
+
 // behaviour 233
 #[test]
 fn a_passive_declare_needs_any_permission() {

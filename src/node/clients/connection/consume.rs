@@ -19,7 +19,6 @@ use crate::broker::delivery_count;
 use crate::broker::ids::{Home, TargetQueue};
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
-use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
 use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::protocol::error::{AmqpError, precondition_failed};
@@ -101,8 +100,7 @@ impl Session {
             self.has_reply_consumer = true;
             return Ok(());
         }
-        self.context.access.check_read(ObjectKind::Queue, &name)?;
-        let entry = self.context.find_queue(name)?;
+        let entry = self.context.find_readable_queue(name)?;
         let (bytes, bytes_max) = (consumer_bytes(&consume.arguments), self.context.shared.vhost_bytes_max());
         self.context.shared.clients.registry.check_consumer(&entry.vhost, bytes, bytes_max)?;
         let timeout_ms = consumer_timeout(&consume.arguments, &entry)?;
@@ -281,8 +279,7 @@ impl Session {
 
     async fn get(&mut self, number: u16, get: &basic::Get) -> Result<(), AmqpError> {
         let name = self.context.queue_name(number, get.queue.as_str())?;
-        self.context.access.check_read(ObjectKind::Queue, &name)?;
-        let entry = self.context.find_queue(name)?;
+        let entry = self.context.find_readable_queue(name)?;
         entry.check_not_stream("basic.get")?;
         check_get(&entry)?;
         let target = entry.target();

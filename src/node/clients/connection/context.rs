@@ -12,7 +12,8 @@ use crate::broker::channel::Channel;
 use crate::broker::channel::channels::Channels;
 use crate::broker::channel::confirm::ConfirmReply;
 use crate::broker::queue::SeqRange;
-use crate::broker::topology::QueueEntry;
+use crate::broker::topology::{QueueEntry, without_line_breaks};
+use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::inputs::ClientLink;
 use crate::node::mailbox::Mailbox;
@@ -80,8 +81,10 @@ impl Context {
         }
     }
 
-    /// Finds a queue that this connection may access.
-    pub(super) fn find_queue(&self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
+    /// Finds a queue that this connection may access and its user may read.
+    pub(super) fn find_readable_queue(&mut self, name: String) -> Result<Arc<QueueEntry>, AmqpError> {
+        // The lookup ignores line breaks, so the permission must ignore them too.
+        self.access.check_read(ObjectKind::Queue, &without_line_breaks(&name))?;
         let found = self.shared.topology().check_queue(self.access.vhost(), name.clone(), self.link.id)?;
         found.queue.ok_or_else(|| queue_not_found(&name, self.access.vhost()))
     }

@@ -198,8 +198,7 @@ impl Context {
 
     async fn purge(&mut self, number: u16, purge: &queue::Purge) -> Result<(), AmqpError> {
         let name = self.queue_name(number, purge.queue.as_str())?;
-        self.access.check_read(ObjectKind::Queue, &name)?;
-        let entry = self.find_queue(name)?;
+        let entry = self.find_readable_queue(name)?;
         entry.check_not_stream("queue.purge")?;
         let purged =
             self.shared.purge(&entry).await?.ok_or_else(|| queue_not_found(&entry.name, &entry.vhost))?;
