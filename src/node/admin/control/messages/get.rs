@@ -54,7 +54,8 @@ impl Messages {
     /// to `truncate` bytes.
     ///
     /// # Errors
-    /// Fails if the queue does not exist, or its leader does not respond.
+    /// Fails if the queue does not exist, or its leader does not respond. After the first message, this only
+    /// ends the list.
     pub async fn get(
         &self,
         (vhost, queue): (&str, &str),
@@ -106,8 +107,13 @@ impl Messages {
         };
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         while fetched.len() < count.min(GET_MESSAGES_MAX) && bytes < GET_BYTES_MAX && !requester.is_closed() {
-            let reply = self.shared.get(entry, no_ack).await.map_err(|error| control_error(&error))?;
-            let reply = reply.ok_or_else(|| no_queue(&entry.vhost, &entry.name))?;
+            let reply = match self.shared.get(entry, no_ack).await {
+                Ok(Some(reply)) => reply,
+                // The messages so far may have left the queue, so an error would lose them.
+                Ok(None) | Err(_) if !fetched.is_empty() => break,
+                Ok(None) => return Err(no_queue(&entry.vhost, &entry.name)),
+                Err(error) => return Err(control_error(&error)),
+            };
             let GetReply::Message { seq, record, redelivered, requeues, ready } = reply else { break };
             if !no_ack {
                 unsettled.seqs.push(seq);
@@ -162,6 +168,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::broker::batch::{Batch, Message};
     use crate::broker::ids::MailboxLayout;
     use crate::broker::topology::{self, Topology};
     use crate::config::Config;
@@ -206,5 +213,35 @@ mod tests {
                 if *id == entry.id && *ranges == [(7, 1)])
         };
         assert!(is_requeued(&requeue));
+    }
+
+    /// Removes up to ten messages from a queue that gives these responses.
+    async fn get_with(responses: Vec<QueueResponse>) -> FetchResult {
+        let (shared, entry) = node();
+        let messages = Control::new(Arc::clone(&shared)).messages();
+        let shard = async {
+            for response in responses {
+                let ShardInput::Request(_, QueueRequest::Get { no_ack: true }, reply) =
+                    next_input(&shared).await
+                else {
+                    panic!("no message was requested")
+                };
+                assert!(reply.respond(response), "the request was dropped");
+            }
+        };
+        tokio::join!(messages.get_detached(entry, 10, Settlement::Ack, None), shard).0
+    }
+
+    #[tokio::test]
+    async fn removed_messages_are_returned_if_a_later_fetch_fails() {
+        for failure in [QueueResponse::Unavailable, QueueResponse::Get(None)] {
+            let record =
+                Batch::of([Message { header: &[0; 14], body: b"first", ..Message::default() }]).records;
+            let message = GetReply::Message { seq: 7, record, redelivered: false, requeues: 0, ready: 9 };
+            let fetched = get_with(vec![QueueResponse::Get(Some(message)), failure.clone()]).await.unwrap();
+            assert_eq!(fetched.len(), 1);
+            assert_eq!(fetched[0].body, b"first");
+            get_with(vec![failure]).await.unwrap_err();
+        }
     }
 }
