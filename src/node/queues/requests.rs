@@ -143,7 +143,8 @@ pub(crate) enum PublishSource {
     Publisher,
     /// Dead letters of another queue.
     DeadLetters,
-    /// An operator's move or copy. Skips deduplication; if the queue is full, the source keeps the message.
+    /// An operator's move or copy. Skips deduplication; if the queue is full or deleted, the source keeps the
+    /// message.
     Transfer,
     /// Like [`Self::Publisher`], with [`Batch::publisher`]. Since cluster version 2.
     Connection(u32),

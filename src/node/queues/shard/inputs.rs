@@ -235,8 +235,13 @@ impl Shard {
             PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
             _ => QueueCommand::Enqueue(batch),
         };
-        // If the queue was deleted, its messages are gone; confirm anyway.
-        let Applied { log_index, rejected, committed } = self.apply(id, command, now_ms).unwrap_or_default();
+        let Applied { log_index, rejected, committed } = match self.apply(id, command, now_ms) {
+            Some(applied) => applied,
+            // The queue was deleted. Moved messages must stay in their source.
+            None if source == PublishSource::Transfer => return self.log.reject(reply_to),
+            // Others are gone, like the messages that the queue had; confirm anyway.
+            None => Applied::default(),
+        };
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);

@@ -13,8 +13,8 @@ use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
 use crate::node::queues::cold::{ColdThreads, SteppedColdThreads};
-use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest};
-use crate::node::queues::transfer::{Origin, Ticket};
+use crate::node::queues::requests::{DeleteCondition, Leadership, PublishSource, QueueRequest};
+use crate::node::queues::transfer::{Origin, Ticket, TransferOutcome};
 use crate::protocol::properties::{Properties, encode_header};
 use crate::protocol::table;
 use crate::storage::{ColdStore, Log, LogOptions, LogPosition};
@@ -150,6 +150,28 @@ fn a_deleted_queue_is_removed_from_the_cold_store_only_if_it_is_there() {
     delete(&mut test, large);
     test.write();
     assert!(test.store.chunks(large.0).next().is_none());
+}
+
+#[test]
+fn a_deleted_queue_refuses_moved_messages_and_confirms_others() {
+    let (mut test, id) = TestShard::new();
+    let delete = QueueRequest::Delete(DeleteCondition::default());
+    test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
+    for (source, expected) in [
+        (PublishSource::Transfer, TransferOutcome::Refused),
+        (PublishSource::Publisher, TransferOutcome::Stored),
+        (PublishSource::DeadLetters, TransferOutcome::Stored),
+    ] {
+        let reports = Arc::new(Mailbox::new(usize::MAX));
+        let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
+        let batch = Batch::of([Message { header: &[0; 14], ..Message::default() }]);
+        test.shard.handle(ShardInput::Request(id, QueueRequest::Publish { batch, source }, reply_to), NOW_MS);
+        test.round(NOW_MS);
+        let mut inputs = Vec::new();
+        reports.take(&mut inputs);
+        let [ShardInput::Transferred(_, outcome)] = &inputs[..] else { panic!("{inputs:?}") };
+        assert_eq!(*outcome, expected, "{source:?}");
+    }
 }
 
 /// The target is in the same shard as the source. A full shard must not wait for itself.
