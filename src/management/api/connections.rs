@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::extract::Path;
 use axum::routing::get;
-use hyper::HeaderMap;
+use hyper::{HeaderMap, StatusCode};
 use serde::{Serialize, Serializer};
 
 use super::channels::channel_rows;
@@ -141,10 +141,17 @@ async fn close(caller: Caller, Path(name): Path<String>, headers: HeaderMap) -> 
 }
 
 async fn close_of_user(caller: Caller, Path(user): Path<String>, headers: HeaderMap) -> ApiResult {
+    let mut errors = Vec::new();
     for row in rows(&caller, |details| details.user == user).await {
-        close_one(&caller, &row.connection.details, &headers).await?;
+        errors.extend(close_one(&caller, &row.connection.details, &headers).await.err());
     }
-    Ok(reply::no_content())
+    reply_after_closing(errors)
+}
+
+/// Reports the first error. A connection that has ended in the meantime is not an error.
+fn reply_after_closing(errors: Vec<ApiError>) -> ApiResult {
+    let error = errors.into_iter().find(|error| error.status != StatusCode::NOT_FOUND);
+    error.map_or_else(|| Ok(reply::no_content()), Err)
 }
 
 /// Closes a connection. Only administrators may close connections of other users.
@@ -156,5 +163,20 @@ async fn close_one(
     caller.require_user(&details.user)?;
     let reason = headers.get("x-reason").and_then(|reason| reason.to_str().ok()).unwrap_or(REASON);
     let existed = caller.control.statistics().close_connection(details.id, reason).await;
+    let existed =
+        existed.ok_or_else(|| ApiError::unavailable("the node of the connection does not respond"))?;
     if existed { Ok(()) } else { Err(ApiError::object_not_found()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_connections_that_may_still_be_open_are_reported() {
+        let ended = ApiError::object_not_found;
+        assert_eq!(reply_after_closing(vec![ended()]).unwrap().status(), StatusCode::NO_CONTENT);
+        let error = reply_after_closing(vec![ended(), ApiError::unavailable("no response")]).unwrap_err();
+        assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
+    }
 }

@@ -98,11 +98,16 @@ impl Cluster {
         self.layout.node
     }
 
-    /// Sends a request to all other nodes. Returns whether at least one confirms it.
-    pub(crate) async fn any_node_confirms(&self, request: AdminRequest) -> bool {
+    /// Sends a request to all other nodes. Returns the response of each, if there is one.
+    pub(crate) async fn request_all(&self, request: AdminRequest) -> Vec<(NodeId, Option<AdminResponse>)> {
         let (reply, responses) = oneshot::channel();
         self.manager.push(ManagerInput::RequestAll(request, reply));
-        let responses = responses.await.unwrap_or_default();
+        responses.await.unwrap_or_default()
+    }
+
+    /// Sends a request to all other nodes. Returns whether at least one confirms it.
+    pub(crate) async fn any_node_confirms(&self, request: AdminRequest) -> bool {
+        let responses = self.request_all(request).await;
         responses.into_iter().any(|(_, response)| matches!(response, Some(AdminResponse::Done(_))))
     }
 

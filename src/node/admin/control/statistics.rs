@@ -352,13 +352,16 @@ impl ClusterStatistics {
         statuses.map(|status| ((status.vhost.clone(), status.name.clone()), status)).collect()
     }
 
-    /// Closes a connection with a reason. Returns false if there is no such connection.
-    pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> bool {
+    /// Closes a connection with a reason. Returns whether it existed, or `None` if its node does not respond.
+    pub async fn close_connection(&self, id: ConnectionId, reason: &str) -> Option<bool> {
         let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| cluster.own_node() != node_of(id))
         else {
-            return close_own_connection(&self.shared, id, reason);
+            return Some(close_own_connection(&self.shared, id, reason));
         };
-        cluster.any_node_confirms(AdminRequest::CloseConnection { id, reason: reason.to_owned() }).await
+        let responses =
+            cluster.request_all(AdminRequest::CloseConnection { id, reason: reason.to_owned() }).await;
+        let (_, response) = responses.into_iter().find(|(node, _)| *node == node_of(id))?;
+        Some(matches!(response?, AdminResponse::Done(_)))
     }
 }
 
