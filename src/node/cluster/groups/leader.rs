@@ -53,6 +53,14 @@ pub(super) struct Leader {
 
 type SendReply = Box<dyn FnOnce() + Send>;
 
+// Results of the steps of a round. Each step takes the result of the previous one, which fixes their order.
+struct InputsProcessed;
+struct ResultsSent;
+struct SessionsLogged;
+struct RecordsComplete {
+    last_index: u64,
+}
+
 impl Leader {
     /// Takes over the queues of a replica.
     pub(super) fn new(
@@ -118,26 +126,52 @@ impl Leader {
             // The transfer has failed.
             self.delivers_from = self.shard.log().append(record::STARTED, Vec::new(), Bytes::new());
         }
+        let inputs_processed = self.process_inputs(metadata_index, now_ms);
+        let results_sent = self.send_results(inputs_processed);
+        let sessions_logged = self.log_sessions(results_sent);
+        let records = self.complete_records(sessions_logged, now_ms);
+        self.collect_responses(&records, out);
+        self.propose(group, metadata_index);
+    }
+
+    fn process_inputs(&mut self, metadata_index: u64, now_ms: u64) -> InputsProcessed {
         self.sessions.set_accepts_messages(!self.shard.is_paused() && self.backlog.is_empty());
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
         self.take_session_inputs(metadata_index, now_ms, &mut inputs);
         self.shard.process_inputs(&mut inputs.drain(..), usize::MAX, now_ms);
         self.inputs = inputs;
-        // Rejected publishes are part of the replicated session state, so report them before the session rows
-        // are logged.
+        InputsProcessed
+    }
+
+    /// Reports rejected publishes to the sessions. They are part of the replicated session state, so this comes
+    /// before the session rows are logged.
+    fn send_results(&mut self, _: InputsProcessed) -> ResultsSent {
         self.shard.log().send_results();
+        ResultsSent
+    }
+
+    fn log_sessions(&mut self, _: ResultsSent) -> SessionsLogged {
         if let Some(marks) = self.sessions.marks() {
             // Cannot fail, because the sessions have just encoded these rows.
             let _ = self.row.table.apply(&marks);
             self.shard.log().append(record::SESSION, marks, Bytes::new());
         }
+        SessionsLogged
+    }
+
+    /// Finishes the shard's round, which may add further records.
+    fn complete_records(&mut self, _: SessionsLogged, now_ms: u64) -> RecordsComplete {
         self.shard.finish_round(now_ms);
-        let index = self.shard.log().last_index();
-        self.sessions.logged(index);
+        RecordsComplete { last_index: self.shard.log().last_index() }
+    }
+
+    /// Takes the responses of the sessions. The requests of this round are durable with its last record.
+    fn collect_responses(&mut self, records: &RecordsComplete, out: &mut Vec<NodeResponses>) {
+        self.sessions.logged(records.last_index);
         let responses =
             self.sessions.take_responses(self.committed_index, self.pending_responses.has_lease());
-        self.pending_responses.add(index, responses, out);
+        self.pending_responses.add(records.last_index, responses, out);
         let last_seen = self.pending_operator_replies.back().map(|(index, _)| *index);
         if self
             .pending_responses
@@ -148,7 +182,6 @@ impl Leader {
             // Answers depend on buffered records, so log these now.
             self.shard.log().flush();
         }
-        self.propose(group, metadata_index);
     }
 
     fn take_session_inputs(&mut self, metadata_index: u64, now_ms: u64, inputs: &mut Vec<ShardInput>) {
