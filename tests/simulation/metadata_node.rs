@@ -216,8 +216,7 @@ impl MetadataNode {
         };
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         // Publishers are blocked without a majority.
-        if let Ok(publish) =
-            PendingPublish::start(&self.shared, peer, ("/", &Identity::named(USER)), &message)
+        if let Ok(publish) = PendingPublish::start(&self.shared, peer, "/", &Identity::named(USER), &message)
         {
             self.publishes.insert(*number, publish);
         }

@@ -50,8 +50,10 @@ impl ConnectionRegistry {
     pub(crate) fn register(
         &self,
         link: &Arc<ClientLink>,
-        (vhost, vhost_limits): (&str, VhostLimits),
-        (user, user_limits): (&str, UserLimits),
+        vhost: &str,
+        vhost_limits: VhostLimits,
+        user: &str,
+        user_limits: UserLimits,
     ) -> Result<(), AmqpError> {
         let mut state = lock(&self.0);
         let in_vhost = state.vhosts.get(vhost).map_or(0, |counts| counts.connections);
@@ -210,10 +212,10 @@ mod tests {
         let (any, one) =
             (VhostLimits::default(), UserLimits { max_connections: Some(1), max_channels: Some(2) });
         let unlimited = UserLimits::default();
-        registry.register(&link(1), ("/", two), ("u", unlimited)).unwrap();
-        registry.register(&link(2), ("/", two), ("v", one)).unwrap();
-        assert!(registry.register(&link(3), ("/", two), ("w", unlimited)).is_err());
-        assert!(registry.register(&link(3), ("other", any), ("v", one)).is_err());
+        registry.register(&link(1), "/", two, "u", unlimited).unwrap();
+        registry.register(&link(2), "/", two, "v", one).unwrap();
+        assert!(registry.register(&link(3), "/", two, "w", unlimited).is_err());
+        assert!(registry.register(&link(3), "other", any, "v", one).is_err());
         for _ in 0..2 {
             registry.open_channel(2, one).unwrap();
         }
@@ -222,7 +224,7 @@ mod tests {
         registry.open_channel(2, one).unwrap();
         registry.unregister(2);
         registry.unregister(2);
-        registry.register(&link(3), ("/", two), ("v", one)).unwrap();
+        registry.register(&link(3), "/", two, "v", one).unwrap();
         registry.open_channel(3, one).unwrap();
         registry.unregister(1);
         registry.unregister(3);

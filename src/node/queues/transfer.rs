@@ -189,7 +189,8 @@ impl TransferBatches {
     /// same outcome: they must be in the same batches, and their targets must not be able to refuse them.
     pub(crate) fn join_run(
         &self,
-        (id, seq): (QueueId, u64),
+        id: QueueId,
+        seq: u64,
         length: usize,
         targets: &[TargetQueue],
     ) -> Option<Arc<Ticket>> {

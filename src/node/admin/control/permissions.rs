@@ -45,7 +45,7 @@ impl Control {
         let topology = self.shared.topology();
         let access = VhostAccess::of(&self.identity, vhost, &topology);
         let exchange = without_line_breaks(exchange);
-        Ok(access.check_key(&topology, right, (vhost, &exchange), key, &self.identity.name)?)
+        Ok(access.check_key(&topology, right, vhost, &exchange, key, &self.identity.name)?)
     }
 
     /// Checks a right for the queue or exchange that has the messages.

@@ -46,7 +46,7 @@ pub(super) fn prepare_transfer(
         TransferDestination::Exchange(name, new_key) => {
             exchange.clone_from(name);
             new_key.iter().for_each(|new_key| key.clone_from(new_key));
-            route(shared, vhost, (&exchange, &key), &properties)?
+            route(shared, vhost, &exchange, &key, &properties)?
         }
         TransferDestination::FirstDeathQueue => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
@@ -56,7 +56,7 @@ pub(super) fn prepare_transfer(
         TransferDestination::FirstDeathExchange => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
             (exchange, key) = (death.exchange, death.key);
-            route(shared, vhost, (&exchange, &key), &properties)?
+            route(shared, vhost, &exchange, &key, &properties)?
         }
     };
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
@@ -86,7 +86,8 @@ fn queue(shared: &Shared, vhost: &str, name: &str) -> Result<Vec<TargetQueue>, S
 fn route(
     shared: &Shared,
     vhost: &str,
-    (exchange, key): (&str, &str),
+    exchange: &str,
+    key: &str,
     properties: &Properties<'_>,
 ) -> Result<Vec<TargetQueue>, String> {
     let keys = [key];

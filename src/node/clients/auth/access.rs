@@ -55,7 +55,8 @@ impl VhostAccess {
         &self,
         topology: &Topology,
         right: Right,
-        (vhost, exchange): (&str, &str),
+        vhost: &str,
+        exchange: &str,
         key: &str,
         user: &str,
     ) -> Result<(), AmqpError> {

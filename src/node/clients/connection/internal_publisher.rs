@@ -39,10 +39,11 @@ pub(crate) enum PublishOutcome {
 pub(crate) async fn publish(
     shared: &Arc<Shared>,
     peer: SocketAddr,
-    user: (&str, &Identity),
+    vhost: &str,
+    identity: &Identity,
     message: &Publish<'_>,
 ) -> Result<PublishOutcome, AmqpError> {
-    let mut publish = PendingPublish::start(shared, peer, user, message)?;
+    let mut publish = PendingPublish::start(shared, peer, vhost, identity, message)?;
     let outcome = async {
         loop {
             if let Some(outcome) = publish.outcome()? {
@@ -73,7 +74,8 @@ impl PendingPublish {
     pub(crate) fn start(
         shared: &Arc<Shared>,
         peer: SocketAddr,
-        (vhost, identity): (&str, &Identity),
+        vhost: &str,
+        identity: &Identity,
         message: &Publish<'_>,
     ) -> Result<Self, AmqpError> {
         if let Some(reason) = shared.resources.alarms.reason() {

@@ -176,7 +176,7 @@ impl Session {
     fn enter_vhost(&self, vhost: &str) -> Result<(), AmqpError> {
         let Context { shared, link, access, .. } = &self.context;
         let (vhost_limits, user_limits) = self.connection_limits(vhost)?;
-        shared.clients.registry.register(link, (vhost, vhost_limits), (access.user(), user_limits))?;
+        shared.clients.registry.register(link, vhost, vhost_limits, access.user(), user_limits)?;
         // A vhost or user is deleted before its connections are looked up. This second check finds a deletion
         // that missed this connection.
         self.connection_limits(vhost).map(drop)

@@ -78,7 +78,7 @@ impl UserAccess {
         let Some(access) = self.access.as_ref().filter(|access| access.has_topic_restrictions()) else {
             return Ok(());
         };
-        access.check_key(&self.shared.topology(), right, (&self.vhost, exchange), key, &self.identity.name)
+        access.check_key(&self.shared.topology(), right, &self.vhost, exchange, key, &self.identity.name)
     }
 
     fn is_granted(&mut self, right: Right, name: &str) -> bool {

@@ -276,7 +276,7 @@ impl Shard {
         let own_ticket = seq.map(|seq| {
             let may_join = copies.is_ok() && transfer.as_ref().is_some_and(Transfer::is_final);
             let run =
-                may_join.then(|| self.transfers.batches.join_run((source.id, seq), record.len(), &targets));
+                may_join.then(|| self.transfers.batches.join_run(source.id, seq, record.len(), &targets));
             run.flatten()
                 .unwrap_or_else(|| Ticket::new(&self.mailbox, Origin::Queue(source.id, (seq, 1), *reason)))
         });

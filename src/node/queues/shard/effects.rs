@@ -47,7 +47,8 @@ impl Shard {
                             &self.shared,
                             &mut self.transfers,
                             self.mailbox.has_capacity(),
-                            (&record, count),
+                            &record,
+                            count,
                             now_ms,
                         );
                     }

@@ -35,16 +35,16 @@ impl CommitConfirms {
 
 impl Slot {
     /// Publishes a check through the default exchange. It is not repeated if it is lost, because the next one follows.
-    /// `has_capacity` is about the shard; `check` is the half message and the number of its check.
+    /// `has_capacity` is about the shard; `record` is the half message and `count` the number of its check.
     pub(super) fn send_check(
         &mut self,
         shared: &Shared,
         transfers: &mut Transfers,
         has_capacity: bool,
-        check: (&[u8], u32),
+        record: &[u8],
+        count: u32,
         now_ms: u64,
     ) -> Option<()> {
-        let (record, count) = check;
         let settings = self.entry.settings.features().transactions.as_ref()?;
         let (vhost, exchange, name) =
             (&*self.entry.vhost, &*self.entry.name, settings.check_queue.as_deref()?);

@@ -53,7 +53,7 @@ impl Dispatcher<'_> {
             return false;
         };
         if span.count > 0 {
-            self.send_deliveries(at, span, (start, &served), effects);
+            self.send_deliveries(at, span, start, &served, effects);
         }
         served.clear();
         *self.served_slots = served;
@@ -67,7 +67,8 @@ impl Dispatcher<'_> {
         &mut self,
         at: SegmentPosition,
         span: DeliveredSpan,
-        (start, served): (u64, &[usize]),
+        start: u64,
+        served: &[usize],
         effects: &mut Vec<Effect>,
     ) {
         let Some(segment) = self.states.messages.get(at) else { return };

@@ -75,7 +75,7 @@ impl Messages {
         };
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let outcome =
-            internal_publisher::publish(&self.shared, peer, (vhost, &self.control.identity), &message).await;
+            internal_publisher::publish(&self.shared, peer, vhost, &self.control.identity, &message).await;
         match outcome.map_err(|error| control_error(&error))? {
             PublishOutcome::Routed => Ok(true),
             PublishOutcome::Unroutable => Ok(false),

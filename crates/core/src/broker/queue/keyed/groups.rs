@@ -198,7 +198,8 @@ impl Groups {
     pub(super) fn admit(
         &mut self,
         queue: &Dispatcher<'_>,
-        (at, seq): (SegmentPosition, u64),
+        at: SegmentPosition,
+        seq: u64,
         is_ready: bool,
         is_get: bool,
     ) -> Option<Admission> {

@@ -94,7 +94,7 @@ impl KeyedDelivery {
                 if !queue.states.messages.ensure_hot(at, effects) {
                     return false;
                 }
-                groups.admit(queue, (at, seq), false, false);
+                groups.admit(queue, at, seq, false, false);
             }
             self.recovered.pop_first();
         }
@@ -245,7 +245,7 @@ impl KeyedDelivery {
                     return Err(NoChoice::NotYet);
                 }
                 let admission = match &mut self.groups {
-                    Some(groups) => groups.admit(queue, (at, seq), is_ready, is_get),
+                    Some(groups) => groups.admit(queue, at, seq, is_ready, is_get),
                     None => Some(Admission::default()),
                 };
                 if let Some(admission) = admission {
