@@ -2,13 +2,11 @@
 //!
 //! - `load`: recovers the state from disk
 //! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
-//! - `disk_stalls`: notifies leaders when the disk does not respond
 //! - `tasks`: starts the node's tasks
 //! - `failure`: errors that prevent a start or stop the node
 
 mod cluster;
 mod cluster_creation;
-mod disk_stalls;
 mod failure;
 mod load;
 mod peer_setup;
@@ -21,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::clock::Clock;
-use super::inputs::ShardInput;
+use super::inputs::{MetadataInput, ShardInput};
 use super::shared::{METADATA_SHARD, Shared};
 use super::upgrade;
 use crate::broker::ids::MailboxLayout;
@@ -35,11 +33,12 @@ use crate::node::clients::bound_socket::BoundSocket;
 use crate::node::clients::tls::Tls;
 use crate::node::clients::{certificates, listener};
 use crate::node::cluster::formation::membership::Membership;
+use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::RecoveredState;
 use crate::node::resources::machine::FileLimits;
 use crate::node::shovels::supervisor;
-use crate::storage::{ColdOptions, DirectoryLock, LogHandle};
+use crate::storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 use cluster::{ClusterMember, RecoveredGroups};
 use failure::Failure;
 pub use failure::StartError;
@@ -153,7 +152,7 @@ impl Node {
         let failure = Failure::default();
         let log = start_log(log, &shared, &failure);
         shared.statistics.set_log_metrics(log.metrics());
-        disk_stalls::watch(&log, &shared)?;
+        watch_disk_stalls(&log, &shared)?;
         let cold = start_cold(cold, &shared, &failure)?;
         let mut node = Self {
             shared,
@@ -360,6 +359,24 @@ impl Node {
             tracing::warn!(connections = links.len(), "some clients did not close their connections in time");
         }
     }
+}
+
+/// Watches the log until it is closed. Notifies group leaders when the disk does not respond, so that other
+/// members can take over.
+fn watch_disk_stalls(log: &LogHandle, shared: &Arc<Shared>) -> Result<(), StorageError> {
+    let limit_ms = shared.config.storage.stall_timeout_ms;
+    let node = Arc::clone(shared);
+    log.watch_stalls(Duration::from_millis(limit_ms), move |is_stalled| {
+        if is_stalled {
+            tracing::error!(limit_ms, "disk stalled: no confirms until it responds");
+        } else {
+            tracing::warn!("disk responds again");
+        }
+        for group in node.cluster.iter().flat_map(|cluster| &cluster.groups) {
+            group.push(GroupInput::Control(GroupControl::DiskStalled(is_stalled)));
+        }
+        node.metadata.push(MetadataInput::Control(GroupControl::DiskStalled(is_stalled)));
+    })
 }
 
 /// Waits while `is_busy`. Returns false after [`SHUTDOWN_TIMEOUT`].
