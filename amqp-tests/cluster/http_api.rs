@@ -34,12 +34,15 @@ impl HttpApi {
         Self { base: self.base.clone(), authorization, agent: self.agent.clone() }
     }
 
-    /// Returns status and body; status 0 if the node does not respond.
+    /// Returns status and body; status 0 and the reason if the node does not respond.
     pub(super) fn request(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
         let request = Request::builder().method(method).uri(format!("{}{path}", self.base));
         let request = request.header("authorization", &self.authorization);
         let request = request.body(body.to_string()).expect("a request");
-        let Ok(mut answer) = self.agent.run(request) else { return (0, Value::Null) };
+        let mut answer = match self.agent.run(request) {
+            Ok(answer) => answer,
+            Err(error) => return (0, error.to_string().into()),
+        };
         let text = answer.body_mut().with_config().limit(1 << 30).read_to_string().unwrap_or_default();
         (answer.status().as_u16(), serde_json::from_str(&text).unwrap_or(Value::Null))
     }
