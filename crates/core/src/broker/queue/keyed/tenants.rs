@@ -4,6 +4,7 @@
 //! it was empty, so that its order holds after a restart.
 
 use std::cmp::Reverse;
+use std::hash::BuildHasher;
 use std::ops::{Range, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,7 @@ use crate::broker::arguments::KeySettings;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::Map;
 use crate::broker::queue::Options;
+use crate::broker::queue::bits::BitSet;
 use crate::broker::queue::lanes::{Lane, SegmentPosition, priority_of};
 use crate::broker::queue::operations::first_by_key;
 use crate::broker::queue::states::MessageStates;
@@ -20,9 +22,10 @@ use crate::broker::queue::tables::{Change, QueueTables};
 /// Their message numbers are higher than all that a queue has used before a policy gave it tenants. A replay relies
 /// on this, because it ignores numbers below those of the last checkpoint.
 pub(super) const LANES: RangeInclusive<u8> = 8..=127;
-/// Limits the memory for tenants with messages. Further ones share a lane and are not remembered.
+/// Limits the memory for tenants with messages. Further ones share a lane, and only a hash of their names is kept.
 const TENANTS_MAX: usize = 100_000;
 pub(in crate::broker::queue) const OVERFLOW_LANE: u8 = 7;
+const OVERFLOW_HASH_BITS: u32 = 20;
 /// Tenants without messages are forgotten when there are this many, or twice as many as after the last time.
 const CLEANUP_TENANTS_MIN: usize = 1024;
 const RATE_WINDOW_MS: u64 = 5000;
@@ -36,6 +39,8 @@ pub(super) fn is_tenant_lane(seq: u64) -> bool {
 pub(in crate::broker::queue) struct Tenants {
     settings: KeySettings,
     by_name: Map<Box<[u8]>, Tenant>,
+    /// Hashes of the tenants that have used the overflow lane since it was empty.
+    overflowed: BitSet,
     /// New tenants until the next cleanup.
     cleanup_in: usize,
     /// By the priority of the lane.
@@ -160,6 +165,7 @@ impl Tenants {
         Self {
             settings,
             by_name,
+            overflowed: BitSet::default(),
             cleanup_in: CLEANUP_TENANTS_MIN,
             usage: vec![LaneUsage::default(); 256],
             window_start_ms: now_ms,
@@ -212,7 +218,7 @@ impl Tenants {
             }
             None => {
                 self.clean_up(states);
-                if self.by_name.len() >= TENANTS_MAX {
+                if self.overflows(lanes, name) {
                     return (OVERFLOW_LANE, false);
                 }
                 self.by_name.entry(name.into()).or_insert_with(|| Tenant {
@@ -227,6 +233,23 @@ impl Tenants {
         (lane.load, lane.next_seq) = (lane.load + 1, lane.next_seq + 1);
         tenant.end = lane.next_seq;
         (tenant.lane, is_persistent && std::mem::take(&mut tenant.is_unrecorded))
+    }
+
+    /// Whether the next message of an unknown tenant goes to the overflow lane. A tenant stays there until the lane is
+    /// empty, because it would overtake its earlier messages in a lane of its own.
+    fn overflows(&mut self, lanes: &mut Distribution, name: &[u8]) -> bool {
+        let load = &mut lanes.0[usize::from(OVERFLOW_LANE)].load;
+        if *load == 0 {
+            self.overflowed = BitSet::default();
+        }
+        let hash = self.by_name.hasher().hash_one(name) >> (u64::BITS - OVERFLOW_HASH_BITS);
+        let bit = u32::try_from(hash).unwrap_or(0);
+        let overflows = self.by_name.len() >= TENANTS_MAX || self.overflowed.get(bit);
+        if overflows {
+            self.overflowed.set_range(bit, bit + 1);
+            *load += 1;
+        }
+        overflows
     }
 
     fn clean_up(&mut self, states: &MessageStates) {

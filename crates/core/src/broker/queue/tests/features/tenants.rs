@@ -79,6 +79,17 @@ fn a_paused_queue_delivers_nothing_and_reports_the_rates_and_ages_of_its_tenants
     assert_eq!(stored.drain().len(), 40);
 }
 
+#[test]
+fn a_tenant_in_the_overflow_lane_keeps_its_order_when_other_lanes_become_free() {
+    let mut stored = fair_queue();
+    stored.publish((0..100_000).map(|tenant| Numbered::new(0).with_text("tenant", tenant)));
+    stored.apply(QueueCommand::Purge);
+    // The queue forgets the other tenants after about 31,000 of these messages.
+    stored.publish((0..32_000).map(|number| Numbered::new(number).with_text("tenant", 100_000)));
+    stored.consume(1, 100, None);
+    assert!(stored.drain().into_iter().eq(0..32_000));
+}
+
 proptest! {
     #[test]
     fn each_tenant_keeps_its_order(
