@@ -59,14 +59,16 @@ impl Retention {
         }
         let mut deleted = 0;
         while deleted < SEGMENTS_PER_STEP
-            && let Some(oldest) =
-                queue.states.lanes().get(0).segments.front().filter(|oldest| oldest.end() < end)
+            && let lane = queue.states.lanes().get(0)
+            && let Some(oldest) = lane.segments.front()
         {
             let (bytes, last_ms) = oldest.extent();
             let is_too_large = settings.bytes_max.is_some_and(|max| self.bytes > max);
             let is_too_old =
                 settings.age_max_ms.is_some_and(|max_ms| now_ms.saturating_sub(last_ms) > max_ms);
-            if oldest.alive == 0 || !is_too_large && !is_too_old {
+            // Failed transactions and duplicates leave offsets without a message.
+            let is_newest = || lane.next_alive(oldest.end()).is_none_or(|(_, next)| next >= end);
+            if oldest.alive == 0 || !is_too_large && !is_too_old || is_newest() {
                 break;
             }
             queue.states.drop_ready(oldest.first, oldest.end());

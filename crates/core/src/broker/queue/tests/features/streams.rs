@@ -114,6 +114,17 @@ fn messages_on_disk_are_deleted_by_age_and_a_slow_consumer_is_reported() {
 }
 
 #[test]
+fn the_newest_chunk_stays_after_a_failed_transaction() {
+    let mut stored = stream(Some(60_000), None);
+    stored.publish([Numbered::new(1)]);
+    let (first, _) = stored.queue.reserve(&stored.batch([Numbered::new(2)]), 0).unwrap().remove(0);
+    stored.apply(QueueCommand::ReleaseReservation(first));
+    stored.wait(80_000);
+    stored.consume(1, 1, Some(named()));
+    assert_eq!(stored.drain(), [1]);
+}
+
+#[test]
 fn offsets_are_deleted_after_thirty_days_without_a_consumer() {
     let mut stored = stream(None, None);
     let has_offset_after = |stored: &mut StoredQueue, days| {
