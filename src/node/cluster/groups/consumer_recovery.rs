@@ -47,9 +47,13 @@ impl ConsumerRecovery {
         self.deliver_at_ms.is_some()
     }
 
-    /// Returns true once: when deliveries do not wait any longer although a node has not reported.
-    pub(super) fn must_deliver(&mut self, now_ms: u64) -> bool {
-        self.deliver_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some()
+    /// Lets deliveries start after their timeout, although a node has not reported. Returns the delayed purges then,
+    /// and otherwise `None`. They must not run after newer purges, whose clients rely on keeping later messages.
+    pub(super) fn start_deliveries(&mut self, now_ms: u64) -> Option<Vec<ShardInput>> {
+        self.deliver_at_ms.take_if(|at_ms| *at_ms <= now_ms)?;
+        let is_purge =
+            |input: &mut ShardInput| matches!(input, ShardInput::Request(_, QueueRequest::Purge, _));
+        Some(self.delayed.extract_if(.., is_purge).collect())
     }
 
     /// Handles a lost link: the node's consumers are not waited for.

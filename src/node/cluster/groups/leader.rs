@@ -201,9 +201,11 @@ impl Leader {
         sessions.take_requests(metadata_index, &mut hand_over);
         if let Some(recovery) = consumer_recovery.take_if(|recovery| recovery.is_complete(sessions, now_ms)) {
             inputs.extend(recovery.finish(shard.queue_ids()).map(adapt_input));
-        } else if consumer_recovery.as_mut().is_some_and(|recovery| recovery.must_deliver(now_ms)) {
+        } else if let Some(purges) =
+            consumer_recovery.as_mut().and_then(|recovery| recovery.start_deliveries(now_ms))
+        {
             let start = |queue| ShardInput::Command(queue, QueueCommand::DeliveriesRecovered);
-            inputs.extend(shard.queue_ids().into_iter().map(start));
+            inputs.extend(shard.queue_ids().into_iter().map(start).chain(purges));
         }
     }
 

@@ -72,6 +72,23 @@ fn waiting_for_missing_consumers_ends_after_a_timeout() {
 }
 
 #[test]
+fn a_delayed_purge_does_not_drop_messages_that_follow_a_newer_purge() {
+    let (mut cluster, queue, leader, _, mut new) = cluster_after_leader_loss();
+    new.request(&cluster, leader, queue, QueueRequest::Purge);
+    cluster.advance(1_000);
+    new.request(&cluster, leader, queue, QueueRequest::Purge);
+    new.request(&cluster, leader, queue, publish(&["a"]));
+    cluster.advance(100);
+    let purged = cluster.answers[&new.node].iter().filter_map(|answer| match answer {
+        Response::Reply(_, QueueResponse::Purge(count)) => *count,
+        _ => None,
+    });
+    assert_eq!(purged.collect::<Vec<_>>(), [0, 0]);
+    cluster.advance(5_000);
+    assert_eq!(cluster::delivered(&cluster.answers[&new.node]).len(), 1);
+}
+
+#[test]
 fn consumers_of_a_disconnected_node_are_not_waited_for() {
     let (mut cluster, _, leader, old, new) = cluster_after_leader_loss();
     if old.node == leader {
