@@ -244,7 +244,11 @@ pub(crate) struct ColdLink {
 }
 
 impl ColdLink {
-    pub(crate) fn store_chunk(&mut self, queue: QueueId, chunk: ChunkWrite, is_spilled: bool) {
+    pub(crate) fn store_spilled(&mut self, queue: QueueId, chunks: Vec<ChunkWrite>) {
+        chunks.into_iter().for_each(|chunk| self.store_chunk(queue, chunk, true));
+    }
+
+    fn store_chunk(&mut self, queue: QueueId, chunk: ChunkWrite, is_spilled: bool) {
         let first = chunk.first;
         chunk.parts.iter().for_each(|part| self.channels.deleted_space.part_stored(part.length()));
         if put_chunk(&mut self.batch, queue, chunk) {

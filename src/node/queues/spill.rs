@@ -1,12 +1,14 @@
-//! Moves queues to the cold store: messages when memory is short, and everything at a checkpoint. Used by shards and by
-//! the followers of a group.
+//! Moves queues to the cold store: messages when memory is short, and everything at a checkpoint.
+//!
+//! Shards and followers keep their queues in slots of their own. They decide when to spill, and when the
+//! writes may reach the cold store, because this depends on their log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, Deref, DerefMut};
 
 use super::cold::ColdLink;
 use crate::broker::ids::QueueId;
-use crate::broker::maps::Set;
+use crate::broker::maps::{Map, Set};
 use crate::broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_MIN};
 
 /// Queues with less than this in memory are spilled last, and only under high pressure.
@@ -16,9 +18,53 @@ const SPILL_CANDIDATES_MAX: usize = 256;
 /// Maximum number of bytes being spilled at a time, because spilling keeps more than one copy in memory.
 const SPILLING_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes written per checkpoint round, so that the task does not stall.
-pub(crate) const CHECKPOINT_ROUND_BYTES: usize = 4 * 1024 * 1024;
+const CHECKPOINT_ROUND_BYTES: usize = 4 * 1024 * 1024;
 /// Each queue counts as this number of bytes in addition to its data.
-pub(crate) const CHECKPOINT_QUEUE_BYTES: usize = 64;
+const CHECKPOINT_QUEUE_BYTES: usize = 64;
+
+/// A queue, with its state as last counted in [`QueueMemory`] and as last written by a [`CheckpointWriter`].
+pub(crate) struct TrackedQueue {
+    queue: Queue,
+    counted_bytes: usize,
+    written_row: Vec<u8>,
+}
+
+impl TrackedQueue {
+    pub(crate) fn new(queue: Queue) -> Self {
+        Self { queue, counted_bytes: 0, written_row: Vec::new() }
+    }
+
+    pub(crate) fn into_inner(self) -> Queue {
+        self.queue
+    }
+
+    /// Writes the queue with its current `row` and returns the size, unless nothing has changed.
+    fn write_changes(&mut self, id: QueueId, mut row: Vec<u8>, cold: &mut ColdLink) -> Option<usize> {
+        if row == self.written_row && !self.queue.needs_checkpoint() {
+            return None;
+        }
+        let chunks = self.queue.checkpoint();
+        self.written_row.clone_from(&row);
+        self.queue.append_ids(&mut row);
+        let bytes = row.len() + chunks.iter().map(ChunkWrite::length).sum::<usize>();
+        cold.store_queue(id, &row, chunks);
+        Some(bytes)
+    }
+}
+
+impl Deref for TrackedQueue {
+    type Target = Queue;
+
+    fn deref(&self) -> &Queue {
+        &self.queue
+    }
+}
+
+impl DerefMut for TrackedQueue {
+    fn deref_mut(&mut self) -> &mut Queue {
+        &mut self.queue
+    }
+}
 
 /// The memory that a set of queues uses for messages.
 #[derive(Default)]
@@ -56,7 +102,21 @@ impl QueueMemory {
         self.spilling
     }
 
-    pub(crate) fn queue_changed(&mut self, id: QueueId, before: usize, after: usize) {
+    /// Counts the memory of a queue after a change.
+    #[inline]
+    pub(crate) fn update(&mut self, id: QueueId, queue: &mut TrackedQueue) {
+        let hot_bytes = queue.hot_bytes();
+        if hot_bytes != queue.counted_bytes {
+            self.queue_changed(id, queue.counted_bytes, hot_bytes);
+            queue.counted_bytes = hot_bytes;
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: QueueId, queue: &TrackedQueue) {
+        self.queue_changed(id, queue.counted_bytes, 0);
+    }
+
+    fn queue_changed(&mut self, id: QueueId, before: usize, after: usize) {
         self.hot_bytes = self.hot_bytes + after - before;
         if is_small(after) && !is_small(before) {
             self.small.insert(id);
@@ -91,56 +151,89 @@ impl QueueMemory {
         if self.hot_bytes > self.limit_bytes / 2 * 3 { MemoryPressure::High } else { MemoryPressure::Normal }
     }
 
-    /// Returns the queues to spill next, and how many bytes each should free.
-    pub(crate) fn choose(
+    /// Frees memory, beginning with the queues that use most. Returns these queues with their chunks, if any. The
+    /// caller writes the chunks, and reports each to [`Self::chunk_stored`].
+    pub(crate) fn spill(
         &mut self,
-        pressure: MemoryPressure,
-        hot_bytes_of: impl Fn(QueueId) -> usize,
-    ) -> Vec<(QueueId, usize)> {
+        slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
+        pressure: fn(&Self) -> MemoryPressure,
+        now_ms: u64,
+    ) -> Vec<(QueueId, Vec<ChunkWrite>)> {
         let mut bytes_left = self.hot_bytes.saturating_sub(self.limit_bytes / 8 * 7).min(SPILLING_BYTES_MAX);
-        let mut chosen = Vec::new();
-        for id in self.spill_candidates(pressure) {
+        let mut spilled = Vec::new();
+        for id in self.spill_candidates(pressure(self)) {
             if bytes_left == 0 {
                 break;
             }
-            chosen.push((id, bytes_left));
-            let hot_bytes = hot_bytes_of(id);
-            bytes_left = bytes_left.saturating_sub(hot_bytes);
-            if is_small(hot_bytes) {
+            let Some(queue) = slots.get_mut(&id).map(AsMut::as_mut) else { continue };
+            let bytes_before = queue.counted_bytes;
+            if is_small(bytes_before) {
                 self.last_small_checked = id;
             }
+            let chunks = queue.spill(bytes_left, pressure(self), now_ms);
+            bytes_left = bytes_left.saturating_sub(bytes_before);
+            self.spilling += chunks.len();
+            self.update(id, queue);
+            spilled.push((id, chunks));
         }
-        chosen
+        spilled
     }
 
-    /// Writes the chunks from [`Queue::spill`].
-    pub(crate) fn spill(&mut self, cold: &mut ColdLink, id: QueueId, chunks: Vec<ChunkWrite>) {
-        self.spilling += chunks.len();
-        chunks.into_iter().for_each(|chunk| cold.store_chunk(id, chunk, true));
-    }
-
-    pub(crate) fn chunk_stored(&mut self, is_spilled: bool) {
+    /// Notes that the cold store has a chunk. A spilled one leaves memory. The queue may have been deleted.
+    pub(crate) fn chunk_stored(
+        &mut self,
+        slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
+        id: QueueId,
+        first: u64,
+        is_spilled: bool,
+        now_ms: u64,
+    ) {
         self.spilling = self.spilling.saturating_sub(usize::from(is_spilled));
+        if let Some(queue) = slots.get_mut(&id).map(AsMut::as_mut) {
+            queue.chunk_stored(first, is_spilled, now_ms);
+            self.update(id, queue);
+        }
     }
 }
 
-/// Writes a queue with its current `row` and returns the size, unless nothing has changed since `written_row`.
-pub(crate) fn checkpoint(
-    cold: &mut ColdLink,
-    id: QueueId,
-    queue: &mut Queue,
-    mut row: Vec<u8>,
-    written_row: &mut Vec<u8>,
-) -> Option<usize> {
-    if row == *written_row && !queue.needs_checkpoint() {
-        return None;
+/// Writes all queues that exist at the start of a checkpoint, in several rounds.
+pub(crate) struct CheckpointWriter {
+    remaining: Vec<QueueId>,
+}
+
+impl CheckpointWriter {
+    pub(crate) fn new<S>(slots: &Map<QueueId, S>) -> Self {
+        let mut remaining: Vec<_> = slots.keys().copied().collect();
+        remaining.sort_unstable();
+        Self { remaining }
     }
-    let chunks = queue.checkpoint();
-    written_row.clone_from(&row);
-    queue.append_ids(&mut row);
-    let bytes = row.len() + chunks.iter().map(ChunkWrite::length).sum::<usize>();
-    cold.store_queue(id, &row, chunks);
-    Some(bytes)
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
+    /// Adds the next changed queues to the writes of `cold`, and returns them. Queues without a row are skipped.
+    pub(crate) fn write_round<S: AsMut<TrackedQueue>>(
+        &mut self,
+        slots: &mut Map<QueueId, S>,
+        row_of: impl Fn(&S) -> Option<Vec<u8>>,
+        cold: &mut ColdLink,
+    ) -> Vec<QueueId> {
+        let (mut written, mut bytes) = (Vec::new(), 0);
+        while bytes < CHECKPOINT_ROUND_BYTES
+            && let Some(id) = self.remaining.pop()
+        {
+            bytes += CHECKPOINT_QUEUE_BYTES;
+            if let Some(slot) = slots.get_mut(&id)
+                && let Some(row) = row_of(slot)
+                && let Some(queue_bytes) = slot.as_mut().write_changes(id, row, cold)
+            {
+                bytes += queue_bytes;
+                written.push(id);
+            }
+        }
+        written
+    }
 }
 
 /// Returns the size class of a queue, or `None` if it is small.

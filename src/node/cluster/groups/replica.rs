@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::entry;
 use super::row::GroupRow;
 use crate::broker::ids::{GroupId, QueueId};
+use crate::broker::maps::Map;
 use crate::broker::queue::{MemoryPressure, Queue};
 use crate::broker::topology::QueueEntry;
 use crate::node::inputs::ShardInput;
@@ -13,7 +14,7 @@ use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::replay::{ReplayQueues, batches_in, replay};
 use crate::node::queues::shard::{RecordSink, ShardStart, queue_options, record};
-use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
+use crate::node::queues::spill::{CheckpointWriter, QueueMemory, TrackedQueue};
 use crate::node::shared::Shared;
 use crate::replication::{CommittedEntry, shard_of};
 use crate::storage::StorageError;
@@ -30,13 +31,12 @@ pub(super) struct Replica {
     pub(super) row: GroupRow,
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
     cold: ColdLink,
-    queues: BTreeMap<QueueId, ReplicaQueue>,
+    queues: Map<QueueId, Box<TrackedQueue>>,
     memory: QueueMemory,
-    next_spill_ms: u64,
+    spill_paused_until_ms: u64,
     /// Committed entries that have not been replayed.
     pending_entries: VecDeque<CommittedEntry>,
-    /// Queues that the running checkpoint has not written yet.
-    checkpoint: Option<Vec<QueueId>>,
+    checkpoint: Option<CheckpointWriter>,
     clean_stop: CleanStop,
 }
 
@@ -47,14 +47,6 @@ struct CleanStop {
     is_valid: bool,
     /// For each queue, the first message of each lane that was never delivered.
     delivered_below: BTreeMap<QueueId, Vec<u64>>,
-}
-
-#[derive(Default)]
-struct ReplicaQueue {
-    queue: Queue,
-    hot_bytes: usize,
-    /// The queue's row in the last checkpoint.
-    row: Vec<u8>,
 }
 
 impl Replica {
@@ -71,16 +63,17 @@ impl Replica {
             row,
             mailbox,
             cold,
-            queues: BTreeMap::new(),
+            queues: Map::default(),
             memory: QueueMemory::new(share_bytes, 0),
-            next_spill_ms: 0,
+            spill_paused_until_ms: 0,
             pending_entries: VecDeque::new(),
             checkpoint: None,
             clean_stop: CleanStop::default(),
         };
         for (id, queue) in queues {
-            replica.queues.insert(id, ReplicaQueue { queue, ..ReplicaQueue::default() });
-            replica.update_memory(id);
+            let mut queue = Box::new(TrackedQueue::new(queue));
+            replica.memory.update(id, &mut queue);
+            replica.queues.insert(id, queue);
         }
         replica
     }
@@ -108,8 +101,8 @@ impl Replica {
         let mut inputs = Vec::new();
         self.mailbox.take(&mut inputs);
         for input in inputs {
-            if let ShardInput::ChunkStored(id, first, spilling) = input {
-                self.chunk_stored(id, first, spilling, now_ms);
+            if let ShardInput::ChunkStored(id, first, is_spilled) = input {
+                self.memory.chunk_stored(&mut self.queues, id, first, is_spilled, now_ms);
             }
         }
         while !self.is_full() && self.replay_next(declared, metadata_index)? {
@@ -164,88 +157,64 @@ impl Replica {
         Some(())
     }
 
-    fn update_memory(&mut self, id: QueueId) {
-        if let Some(slot) = self.queues.get_mut(&id) {
-            let hot_bytes = slot.queue.hot_bytes();
-            self.memory.queue_changed(id, slot.hot_bytes, hot_bytes);
-            slot.hot_bytes = hot_bytes;
+    /// Changes a queue, and deletes the chunks that it no longer needs. Their settlements are committed.
+    fn change_queue(&mut self, id: QueueId, change: impl FnOnce(&mut Queue)) {
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        change(queue);
+        for first in queue.finish_replay_round() {
+            self.cold.delete_chunk(id, first);
         }
+        self.memory.update(id, queue);
     }
 
-    fn chunk_stored(&mut self, id: QueueId, first: u64, spilling: bool, now_ms: u64) {
-        self.memory.chunk_stored(spilling);
-        if let Some(slot) = self.queues.get_mut(&id) {
-            slot.queue.chunk_stored(first, spilling, now_ms);
-            self.update_memory(id);
-        }
+    fn next_spill_ms(&self) -> Option<u64> {
+        (self.memory.is_over_limit() && self.memory.spilling_chunks() == 0)
+            .then_some(self.spill_paused_until_ms)
     }
 
-    /// Writes messages to the cold store to free memory, beginning with the queues that use most.
     fn spill(&mut self, now_ms: u64) {
-        if !self.memory.is_over_limit() || self.memory.spilling_chunks() > 0 || now_ms < self.next_spill_ms {
+        if self.next_spill_ms().is_none_or(|spill_ms| now_ms < spill_ms) {
             return;
         }
-        self.next_spill_ms = now_ms + SPILL_RETRY_DELAY_MS;
+        self.spill_paused_until_ms = now_ms + SPILL_RETRY_DELAY_MS;
         // No consumer needs the messages of a follower.
-        let pressure = MemoryPressure::High;
-        for (id, bytes) in
-            self.memory.choose(pressure, |id| self.queues.get(&id).map_or(0, |slot| slot.hot_bytes))
-        {
-            let Some(slot) = self.queues.get_mut(&id) else { continue };
-            self.memory.spill(&mut self.cold, id, slot.queue.spill(bytes, pressure, now_ms));
-            self.update_memory(id);
+        for (id, chunks) in self.memory.spill(&mut self.queues, |_| MemoryPressure::High, now_ms) {
+            self.cold.store_spilled(id, chunks);
         }
     }
 
     /// Returns when the next round is due without inputs.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
-        let is_over = self.memory.is_over_limit() && self.memory.spilling_chunks() == 0;
-        if self.checkpoint.is_some() { Some(0) } else { is_over.then_some(self.next_spill_ms) }
+        if self.checkpoint.is_some() { Some(0) } else { self.next_spill_ms() }
     }
 
     /// Starts a checkpoint and returns the group's row for it.
     pub(super) fn start_checkpoint(&mut self) -> GroupRow {
-        self.checkpoint = Some(self.queues.keys().copied().collect());
+        self.checkpoint = Some(CheckpointWriter::new(&self.queues));
         self.row.clone()
     }
 
     /// Writes the next part of the checkpoint. Returns true once, when it is complete.
     pub(super) fn continue_checkpoint(&mut self) -> bool {
-        let Some(mut remaining) = self.checkpoint.take() else { return false };
-        let mut bytes = 0;
-        while bytes < CHECKPOINT_ROUND_BYTES
-            && let Some(id) = remaining.pop()
-        {
-            bytes += CHECKPOINT_QUEUE_BYTES + self.checkpoint_queue(id).unwrap_or(0);
+        let Some(writer) = &mut self.checkpoint else { return false };
+        for id in writer.write_round(&mut self.queues, |queue| Some(queue.follower_row()), &mut self.cold) {
+            self.change_queue(id, Queue::drop_empty);
         }
         self.cold.send();
-        self.checkpoint = (!remaining.is_empty()).then_some(remaining);
-        self.checkpoint.is_none()
-    }
-
-    fn checkpoint_queue(&mut self, id: QueueId) -> Option<usize> {
-        let slot = self.queues.get_mut(&id)?;
-        let row = slot.queue.follower_row();
-        let bytes = spill::checkpoint(&mut self.cold, id, &mut slot.queue, row, &mut slot.row)?;
-        slot.queue.drop_empty();
-        for first in slot.queue.finish_replay_round() {
-            self.cold.delete_chunk(id, first);
-        }
-        self.update_memory(id);
-        Some(bytes)
+        self.checkpoint.take_if(|writer| writer.is_complete()).is_some()
     }
 
     /// Applies changed queue settings.
     pub(super) fn reconfigure(&mut self, entry: &QueueEntry) {
-        if let Some(slot) = self.queues.get_mut(&entry.id) {
-            slot.queue.set_options(queue_options(entry));
+        if let Some(queue) = self.queues.get_mut(&entry.id) {
+            queue.set_options(queue_options(entry));
         }
     }
 
     pub(super) fn delete(&mut self, id: QueueId) {
-        if let Some(slot) = self.queues.remove(&id) {
-            self.memory.queue_changed(id, slot.hot_bytes, 0);
-            self.cold.count_deleted(slot.queue.sizes().persistent.1);
+        if let Some(queue) = self.queues.remove(&id) {
+            self.memory.remove(id, &queue);
+            self.cold.count_deleted(queue.sizes().persistent.1);
         }
         self.cold.delete_queue(id);
     }
@@ -260,7 +229,7 @@ impl Replica {
     ) -> ShardStart {
         let CleanStop { is_valid, delivered_below } = std::mem::take(&mut self.clean_stop);
         let queue_of = |(id, entry): (&QueueId, &Arc<QueueEntry>)| {
-            let queue = self.queues.remove(id).map(|slot| slot.queue);
+            let queue = self.queues.remove(id).map(|queue| queue.into_inner());
             let mut queue = queue.unwrap_or_else(|| Queue::new(queue_options(entry), now_ms));
             let delivered_below = delivered_below.get(id).filter(|_| is_valid);
             queue.finish_recovery(delivered_below.map(Vec::as_slice), now_ms);
@@ -285,9 +254,7 @@ impl Replica {
         &self,
         read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
     ) -> BTreeMap<QueueId, Option<crate::broker::queue::Digest>> {
-        let digest =
-            |(id, slot): (&QueueId, &ReplicaQueue)| (*id, slot.queue.digest(|first| read(*id, first)));
-        self.queues.iter().map(digest).collect()
+        self.queues.iter().map(|(id, queue)| (*id, queue.digest(|first| read(*id, first)))).collect()
     }
 }
 
@@ -301,14 +268,9 @@ impl ReplayQueues for DeclaredQueues<'_> {
     fn update_queue(&mut self, id: u64, change: impl FnOnce(&mut Queue)) -> Result<(), StorageError> {
         let id = QueueId(id);
         let Some(entry) = self.declared.get(&id) else { return Ok(()) };
-        let replica = &mut *self.replica;
-        let new = || ReplicaQueue { queue: Queue::new(queue_options(entry), 0), ..ReplicaQueue::default() };
-        let slot = replica.queues.entry(id).or_insert_with(new);
-        change(&mut slot.queue);
-        for first in slot.queue.finish_replay_round() {
-            replica.cold.delete_chunk(id, first);
-        }
-        replica.update_memory(id);
+        let new = || Box::new(TrackedQueue::new(Queue::new(queue_options(entry), 0)));
+        self.replica.queues.entry(id).or_insert_with(new);
+        self.replica.change_queue(id, change);
         Ok(())
     }
 }

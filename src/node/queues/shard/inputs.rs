@@ -85,7 +85,7 @@ impl Shard {
         let mut queues = [None; PREFETCHED_INPUTS];
         for (queue, input) in queues.iter_mut().zip(inputs) {
             if let ShardInput::Request(id, ..) = input {
-                *queue = self.slots.get(id).map(|slot| &slot.queue);
+                *queue = self.slots.get(id).map(|slot| &*slot.queue);
             }
         }
         queues.iter().flatten().for_each(|queue| queue.prefetch());
@@ -468,7 +468,7 @@ impl Shard {
         if let Some(tick_at_ms) = slot.tick_at_ms {
             self.timers.remove(&(tick_at_ms, id));
         }
-        self.memory.queues.queue_changed(id, slot.hot_bytes, 0);
+        self.memory.queues.remove(id, &slot.queue);
         if slot.is_full {
             self.shared.resources.full_queues.set_full(id, false);
         }

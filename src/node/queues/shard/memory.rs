@@ -9,8 +9,8 @@ use super::Shard;
 use super::inputs::send_reply;
 use super::log::take_up_to;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{DueMessages, QueueCommand};
-use crate::node::queues::spill::{self, CHECKPOINT_QUEUE_BYTES, CHECKPOINT_ROUND_BYTES, QueueMemory};
+use crate::broker::queue::{ChunkWrite, DueMessages, QueueCommand};
+use crate::node::queues::spill::{CheckpointWriter, QueueMemory};
 
 /// Publishers are paused when memory exceeds the limit by this amount (or by the limit, if that is smaller).
 const EXCESS_BYTES_MAX: usize = 24 * 1024 * 1024;
@@ -88,7 +88,7 @@ struct Checkpoint {
     /// The cold store may contain everything only when the log is synced up to this index. This
     /// is the index at which the last queue was written.
     safe_index: u64,
-    remaining: Vec<QueueId>,
+    writer: CheckpointWriter,
     reply: oneshot::Sender<u64>,
 }
 
@@ -126,7 +126,7 @@ impl MemoryAccount {
 
     /// Whether a checkpoint has queues left.
     pub(super) fn is_checkpointing(&self) -> bool {
-        self.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.remaining.is_empty())
+        self.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.writer.is_complete())
     }
 
     /// Above this, publishers wait for the disk.
@@ -149,9 +149,9 @@ impl Shard {
         let wait_for_consumers =
             is_over_limit && memory.consumer_speed.is_worth_waiting(now_ms, memory.queues.hot_bytes());
         if is_over_limit && !wait_for_consumers {
-            let hot_bytes_of = |id| self.slots.get(&id).map_or(0, |slot| slot.hot_bytes);
-            for (id, bytes) in memory.queues.choose(memory.queues.pressure(), hot_bytes_of) {
-                self.spill_queue(id, bytes, now_ms);
+            for (id, chunks) in memory.queues.spill(&mut self.slots, QueueMemory::pressure, now_ms) {
+                self.store_spilled(id, chunks);
+                self.update_slot(id);
             }
         }
         let memory = &self.memory;
@@ -162,28 +162,30 @@ impl Shard {
         self.mailbox.set_paused(wait_for_consumers || wait_for_disk || wait_for_log);
     }
 
-    pub(super) fn spill_queue(&mut self, id: QueueId, wanted_bytes: usize, now_ms: u64) {
-        let pressure = self.memory.queues.pressure();
-        let Some(slot) = self.slots.get_mut(&id) else { return };
-        let chunks = slot.queue.spill(wanted_bytes, pressure, now_ms);
-        slot.is_stored |= !chunks.is_empty();
-        if !chunks.is_empty() && !slot.entry.durable {
+    fn store_spilled(&mut self, id: QueueId, chunks: Vec<ChunkWrite>) {
+        if chunks.is_empty() {
+            return;
+        }
+        if let Some(slot) = self.slots.get(&id).filter(|slot| !slot.entry.durable) {
             // The row lets a restart find and delete the chunks of a transient queue.
             self.cold.batch().put_queue(id.0, &slot.queue.row());
         }
-        if !chunks.is_empty() && slot.queue.has_features() {
+        self.cold.store_spilled(id, chunks);
+        self.mark_as_stored(id);
+    }
+
+    /// Notes that the next writes to the cold store contain a part of this queue.
+    fn mark_as_stored(&mut self, id: QueueId) {
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        slot.is_stored = true;
+        if slot.queue.has_features() {
             self.memory.features_index = self.log.last_index();
         }
-        self.memory.queues.spill(&mut self.cold, id, chunks);
-        self.update_slot(id);
     }
 
     pub(super) fn chunk_stored(&mut self, id: QueueId, first: u64, is_spilled: bool, now_ms: u64) {
-        self.memory.queues.chunk_stored(is_spilled);
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.queue.chunk_stored(first, is_spilled, now_ms);
-            self.update_slot(id);
-        }
+        self.memory.queues.chunk_stored(&mut self.slots, id, first, is_spilled, now_ms);
+        self.update_slot(id);
     }
 
     pub(super) fn chunk_loaded(&mut self, id: QueueId, first: u64, chunk: Option<Bytes>, now_ms: u64) {
@@ -238,42 +240,33 @@ impl Shard {
     }
 
     pub(super) fn begin_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
-        let mut remaining: Vec<_> = self.slots.keys().copied().collect();
-        remaining.sort_unstable();
+        let writer = CheckpointWriter::new(&self.slots);
         let index = self.log.last_index();
-        self.memory.checkpoint = Some(Checkpoint { index, safe_index: index, remaining, reply });
+        self.memory.checkpoint = Some(Checkpoint { index, safe_index: index, writer, reply });
     }
 
     /// Writes one round of the checkpoint.
     pub(super) fn work_on_checkpoint(&mut self) {
         let Some(mut checkpoint) = self.memory.checkpoint.take() else { return };
-        let mut bytes = 0;
-        while bytes < CHECKPOINT_ROUND_BYTES {
-            let Some(id) = checkpoint.remaining.pop() else { break };
-            bytes += CHECKPOINT_QUEUE_BYTES + self.checkpoint_queue(id).unwrap_or(0);
-        }
-        if bytes > 0 {
+        if !checkpoint.writer.is_complete() {
+            let written = checkpoint.writer.write_round(
+                &mut self.slots,
+                |slot| slot.entry.durable.then(|| slot.queue.row()),
+                &mut self.cold,
+            );
+            for id in written {
+                self.mark_as_stored(id);
+                self.update_slot(id);
+            }
             checkpoint.safe_index = self.log.last_index();
         }
         self.log.hurry_up_to(checkpoint.safe_index);
-        if checkpoint.remaining.is_empty() && self.log.synced_index() >= checkpoint.safe_index {
+        if checkpoint.writer.is_complete() && self.log.synced_index() >= checkpoint.safe_index {
             // Delete the chunks before the log forgets their settlement.
             self.delete_settled_chunks();
             self.send_cold_writes();
             return send_reply(checkpoint.reply, checkpoint.index);
         }
         self.memory.checkpoint = Some(checkpoint);
-    }
-
-    fn checkpoint_queue(&mut self, id: QueueId) -> Option<usize> {
-        let slot = self.slots.get_mut(&id).filter(|slot| slot.entry.durable)?;
-        let row = slot.queue.row();
-        let bytes = spill::checkpoint(&mut self.cold, id, &mut slot.queue, row, &mut slot.written_row)?;
-        slot.is_stored = true;
-        if slot.queue.has_features() {
-            self.memory.features_index = self.log.last_index();
-        }
-        self.update_slot(id);
-        Some(bytes)
     }
 }

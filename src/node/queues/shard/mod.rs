@@ -41,6 +41,7 @@ use std::vec::Drain;
 use tokio::sync::oneshot;
 
 use super::cold::ColdLink;
+use super::spill::TrackedQueue;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
@@ -68,20 +69,23 @@ const ROUND_MESSAGES_MAX: usize = 32 * 1024;
 /// A queue and the shard's data about it.
 struct Slot {
     entry: Arc<QueueEntry>,
-    queue: Queue,
+    queue: TrackedQueue,
     /// Next time at which the queue needs a tick, as registered in the shard's timers.
     tick_at_ms: Option<u64>,
-    hot_bytes: usize,
     id_bytes: usize,
     /// Publishers wait for the queue.
     is_full: bool,
     pending_gets: VecDeque<ReplyTo>,
-    /// The queue's row as last written to the cold store.
-    written_row: Vec<u8>,
     /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
     is_stored: bool,
     /// For the warnings about a missing queue for checks or traces.
     warnings: ReportTimer,
+}
+
+impl AsMut<TrackedQueue> for Box<Slot> {
+    fn as_mut(&mut self) -> &mut TrackedQueue {
+        &mut self.queue
+    }
 }
 
 /// A shard.
@@ -159,17 +163,14 @@ impl Shard {
 
     fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
         let id = entry.id;
-        let (pending_gets, written_row) = (VecDeque::new(), Vec::new());
         let slot = Slot {
             entry,
-            queue,
+            queue: TrackedQueue::new(queue),
             tick_at_ms: None,
-            hot_bytes: 0,
             id_bytes: 0,
             is_full: false,
             warnings: ReportTimer::default(),
-            pending_gets,
-            written_row,
+            pending_gets: VecDeque::new(),
             is_stored: false,
         };
         self.slots.insert(id, Box::new(slot));
@@ -284,11 +285,7 @@ impl Shard {
             self.timers.extend(tick_at_ms.map(|at_ms| (at_ms, id)));
             slot.tick_at_ms = tick_at_ms;
         }
-        let hot_bytes = slot.queue.hot_bytes();
-        if hot_bytes != slot.hot_bytes {
-            self.memory.queues.queue_changed(id, slot.hot_bytes, hot_bytes);
-            slot.hot_bytes = hot_bytes;
-        }
+        self.memory.queues.update(id, &mut slot.queue);
         let id_bytes = slot.queue.id_bytes();
         if id_bytes != slot.id_bytes {
             self.message_ids.queue_changed(slot.id_bytes, id_bytes);

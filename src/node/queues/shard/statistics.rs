@@ -33,7 +33,7 @@ pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: Que
 
 impl Slot {
     fn stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
-        let Self { entry, queue, hot_bytes, .. } = self;
+        let Self { entry, queue, .. } = self;
         let (counts, sizes) = (queue.counts(), queue.sizes());
         QueueStats {
             id: entry.id.0,
@@ -46,7 +46,7 @@ impl Slot {
             in_memory_bytes: sizes.in_memory.1,
             persistent: sizes.persistent.0,
             persistent_bytes: sizes.persistent.1,
-            memory_bytes: (hot_bytes + size_of::<Self>()) as u64,
+            memory_bytes: (queue.hot_bytes() + size_of::<Self>()) as u64,
             consumers: QueueConsumers {
                 count: counts.consumers,
                 ids: if with_consumers { queue.consumer_ids() } else { Vec::new() },
