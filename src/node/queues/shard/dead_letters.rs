@@ -190,11 +190,11 @@ impl Shard {
     }
 
     /// When blocked transfers are retried.
-    pub(super) fn transfer_retry_ms(&self) -> Option<u64> {
+    pub(super) fn transfer_retry_ms(&self, now_ms: u64) -> Option<u64> {
         let is_waiting = !self.transfers.blocked.is_empty()
             || !self.transfers.sent_while_full.is_empty()
             || !self.transfers.paused_checks.is_empty();
-        is_waiting.then_some(self.now_ms + RETRY_DELAY_MS)
+        is_waiting.then_some(now_ms + RETRY_DELAY_MS)
     }
 
     /// Resumes the dead letters of queues whose targets have capacity again.
@@ -344,7 +344,7 @@ impl Shard {
     }
 
     /// Sends the batches. A group waits until their causes are committed, and needs the leader lease.
-    pub(super) fn send_transfers(&mut self) {
+    pub(super) fn send_transfers(&mut self, now_ms: u64) {
         let Transfers { batches, uncommitted, lease, .. } = &mut self.transfers;
         if batches.is_empty() && uncommitted.is_empty() {
             return;
@@ -352,7 +352,7 @@ impl Shard {
         let mut ready = batches.take();
         if self.log.is_group() {
             uncommitted.extend(ready.drain(..).map(|batch| (self.log.last_index(), batch)));
-            if let Some((leadership, _)) = lease.filter(|(_, until_ms)| self.now_ms < *until_ms) {
+            if let Some((leadership, _)) = lease.filter(|(_, until_ms)| now_ms < *until_ms) {
                 ready.extend(take_up_to(uncommitted, self.log.synced_index()));
                 if !ready.is_empty() && self.shared.topology().cluster_version() >= versions::NAMED_LEADERS {
                     ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));

@@ -99,7 +99,7 @@ impl Shard {
                 }
                 Effect::HistoryReplayDone(number) => {
                     // Messages that are published after the response follow the history.
-                    self.send_transfers();
+                    self.send_transfers(now_ms);
                     self.history_replays.finish(number);
                 }
                 Effect::LoadChunk(first) => self.cold.load_chunk(id, first),

@@ -94,8 +94,6 @@ pub(crate) struct Shard {
     mailbox: Arc<Mailbox<ShardInput>>,
     log: ShardLog,
     cold: ColdLink,
-    /// Start time of the current round.
-    now_ms: u64,
     /// Boxed, because a slot is large: the map has spare capacity, and copies its entries when it grows.
     slots: Map<QueueId, Box<Slot>>,
     consumers: Map<ConsumerId, Arc<ClientLink>>,
@@ -138,7 +136,6 @@ impl Shard {
             mailbox: start.mailbox,
             cold: start.cold,
             log: ShardLog::new(start.log_shard, start.record_sink, start.index),
-            now_ms: 0,
             slots: Map::default(),
             consumers: Map::default(),
             timers: BTreeSet::new(),
@@ -210,7 +207,6 @@ impl Shard {
         messages_max: usize,
         now_ms: u64,
     ) {
-        self.now_ms = now_ms;
         self.handle_all(inputs, messages_max, now_ms);
         self.reconfigure(now_ms);
         self.retry_blocked_transfers(now_ms);
@@ -224,7 +220,7 @@ impl Shard {
     /// now.
     pub(crate) fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
         let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
-        let is_behind = timer_ms.is_some_and(|tick_at_ms| tick_at_ms <= self.now_ms);
+        let is_behind = timer_ms.is_some_and(|tick_at_ms| tick_at_ms <= now_ms);
         let has_more_work = is_behind
             || !self.reconfigurations.is_empty()
             || !self.transfers.pending.is_empty()
@@ -234,7 +230,7 @@ impl Shard {
         }
         let memory_ms = self.memory.next_check_ms(now_ms);
         let appends_ms = self.log.due_at_ms();
-        timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms()).min()
+        timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms(now_ms)).min()
     }
 
     async fn wait(&mut self) {
@@ -303,7 +299,7 @@ impl Shard {
     /// Second part of a round: writes the log, and sends replies and confirms.
     pub(crate) fn finish_round(&mut self, now_ms: u64) {
         self.transfer_pending(now_ms);
-        self.send_transfers();
+        self.send_transfers(now_ms);
         self.commit_confirms.release(&self.slots, &mut self.log);
         self.log.flush_if_due(now_ms);
 
