@@ -346,10 +346,10 @@ impl Leader {
         out.extend(self.sessions.resign());
     }
 
-    /// Returns when the next round is due without inputs, in Unix milliseconds; 0 means at once.
+    /// Returns when the next round is due without inputs, in Unix milliseconds. It may be in the past.
     pub(super) fn next_due_ms(&mut self, now_ms: u64) -> Option<u64> {
         if self.sessions.wants_round() {
-            return Some(0);
+            return Some(now_ms);
         }
         let recovery = self.consumer_recovery.as_ref().map(ConsumerRecovery::deadline_ms);
         self.shard

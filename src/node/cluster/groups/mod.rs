@@ -194,8 +194,9 @@ impl GroupTask {
     }
 
     async fn wait(&mut self, timer: &mut Timer) {
-        let due_ms = self.next_due_ms(self.shared.clock.now_ms());
-        if due_ms == Some(0) {
+        let now_ms = self.shared.clock.now_ms();
+        let due_ms = self.next_due_ms(now_ms);
+        if due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             return tokio::task::yield_now().await;
         }
         let due = due_ms.map(|due_ms| self.shared.clock.instant_of(due_ms));
@@ -330,14 +331,14 @@ impl GroupTask {
         }
     }
 
-    /// Returns when the next round is due without inputs, in Unix milliseconds; 0 means at once.
+    /// Returns when the next round is due without inputs, in Unix milliseconds. It may be in the past.
     pub(crate) fn next_due_ms(&mut self, now_ms: u64) -> Option<u64> {
         if self.raft.has_failed() {
             return None;
         }
         let stage = match &mut self.stage {
             Stage::AwaitsMetadata(_) | Stage::Loading => None,
-            Stage::Replica(replica) => replica.next_due_ms(),
+            Stage::Replica(replica) => replica.next_due_ms(now_ms),
             Stage::Leader(leader) => leader.next_due_ms(now_ms),
         };
         // Aligned, so that all groups send their messages together.
@@ -352,8 +353,7 @@ impl GroupTask {
         // Groups are not notified of metadata changes that do not concern them.
         let next_poll = is_behind.then_some(now_ms + METADATA_POLL_INTERVAL_MS);
         let all = [stage, tick, next_poll, self.stop_requests.first().map(|(deadline_ms, _)| *deadline_ms)];
-        let due_ms = all.into_iter().flatten().min();
-        due_ms.map(|due_ms| if due_ms <= now_ms { 0 } else { due_ms })
+        all.into_iter().flatten().min()
     }
 
     /// Returns digests of all queues, or `None` if they are not loaded. `read` loads chunks that are only in

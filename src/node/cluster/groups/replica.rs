@@ -184,8 +184,8 @@ impl Replica {
     }
 
     /// Returns when the next round is due without inputs.
-    pub(super) fn next_due_ms(&self) -> Option<u64> {
-        if self.checkpoint.is_some() { Some(0) } else { self.next_spill_ms() }
+    pub(super) fn next_due_ms(&self, now_ms: u64) -> Option<u64> {
+        if self.checkpoint.is_some() { Some(now_ms) } else { self.next_spill_ms() }
     }
 
     /// Starts a checkpoint and returns the group's row for it.

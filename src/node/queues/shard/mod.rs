@@ -216,26 +216,24 @@ impl Shard {
         }
     }
 
-    /// Returns the time of the next round if no input arrives, in Unix milliseconds; 0 if there is more work
-    /// now.
+    /// Returns the time of the next round if no input arrives, in Unix milliseconds. It may be in the past.
     pub(crate) fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
-        let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
-        let is_behind = timer_ms.is_some_and(|tick_at_ms| tick_at_ms <= now_ms);
-        let has_more_work = is_behind
-            || !self.reconfigurations.is_empty()
+        let has_more_work = !self.reconfigurations.is_empty()
             || !self.transfers.pending.is_empty()
             || self.memory.is_checkpointing();
         if has_more_work {
-            return Some(0);
+            return Some(now_ms);
         }
+        let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
         let memory_ms = self.memory.next_check_ms(now_ms);
         let appends_ms = self.log.due_at_ms();
         timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms(now_ms)).min()
     }
 
     async fn wait(&mut self) {
-        let round_ms = self.next_round_ms(self.shared.clock.now_ms());
-        if round_ms == Some(0) {
+        let now_ms = self.shared.clock.now_ms();
+        let round_ms = self.next_round_ms(now_ms);
+        if round_ms.is_some_and(|round_ms| round_ms <= now_ms) {
             return tokio::task::yield_now().await;
         }
         let Self { shared, mailbox, timer, .. } = self;

@@ -244,7 +244,7 @@ fn queues_with_many_dead_letters_take_turns() {
         }
     }
     assert!(lengths.contains(&1) && lengths.iter().sum::<usize>() < 2 * MIB, "{lengths:?} in one round");
-    assert_eq!(test.shard.next_round_ms(due_at_ms), Some(0), "the next round follows at once");
+    assert_eq!(test.shard.next_round_ms(due_at_ms), Some(due_at_ms), "the next round follows at once");
 }
 
 impl TestShard {

@@ -314,7 +314,10 @@ impl TestCluster {
 
     fn is_idle(&mut self) -> bool {
         let now_ms = self.now_ms;
-        let is_idle = self.nodes.values_mut().all(|node| node.task.next_due_ms(now_ms) != Some(0));
+        let is_idle = self
+            .nodes
+            .values_mut()
+            .all(|node| node.task.next_due_ms(now_ms).is_none_or(|due_ms| due_ms > now_ms));
         is_idle && self.wire.lock().unwrap().is_empty()
     }
 
