@@ -41,9 +41,9 @@ pub(super) struct Leader {
     /// Index up to which the shard's records are committed.
     committed_index: u64,
     pending_responses: PendingResponses,
-    /// Index of the shard record that must be committed before anything is delivered; `u64::MAX` while another
+    /// Index of the shard record that must be committed before anything is delivered; `None` while another
     /// member is about to take over.
-    delivers_from: u64,
+    delivers_from: Option<u64>,
     /// Replies to operators, with the index of the shard record that must be committed first.
     pending_operator_replies: VecDeque<(u64, SendReply)>,
     inputs: Vec<ShardInput>,
@@ -73,7 +73,7 @@ impl Leader {
         let mailbox = Arc::clone(&start.mailbox);
         let mut shard = Shard::new(start);
         // The next leader must not rely on what the previous one has recorded at its end.
-        let delivers_from = shard.log().append(record::STARTED, Vec::new(), Bytes::new());
+        let delivers_from = Some(shard.log().append(record::STARTED, Vec::new(), Bytes::new()));
         Self {
             group,
             term,
@@ -122,9 +122,9 @@ impl Leader {
         if now_ms >= lease_until_ms {
             self.pending_responses.set_lease(false);
         }
-        if self.delivers_from == u64::MAX && !group.is_transferring() {
+        if self.delivers_from.is_none() && !group.is_transferring() {
             // The transfer has failed.
-            self.delivers_from = self.shard.log().append(record::STARTED, Vec::new(), Bytes::new());
+            self.delivers_from = Some(self.shard.log().append(record::STARTED, Vec::new(), Bytes::new()));
         }
         let inputs_processed = self.process_inputs(metadata_index, now_ms);
         let results_sent = self.send_results(inputs_processed);
@@ -225,9 +225,10 @@ impl Leader {
     /// Sends committed responses while the lease is valid.
     pub(super) fn release(&mut self, lease_until_ms: u64, now_ms: u64, out: &mut Vec<NodeResponses>) {
         self.serve_until(lease_until_ms);
-        let lease_until_ms = if self.committed_index < self.delivers_from { 0 } else { lease_until_ms };
-        self.pending_responses.set_lease(now_ms < lease_until_ms);
-        if now_ms < lease_until_ms {
+        let may_deliver =
+            now_ms < lease_until_ms && self.delivers_from.is_some_and(|index| index <= self.committed_index);
+        self.pending_responses.set_lease(may_deliver);
+        if may_deliver {
             self.pending_responses.release(self.committed_index, out);
             take_up_to(&mut self.pending_operator_replies, self.committed_index).for_each(|send| send());
         }
@@ -333,8 +334,7 @@ impl Leader {
     /// Prepares the transfer of the leadership: records which messages were never delivered, so that the next
     /// leader does not mark them as redelivered. Nothing is delivered after that.
     pub(super) fn prepare_transfer(&mut self, group: &mut Group, metadata_index: u64) {
-        if self.delivers_from < u64::MAX {
-            self.delivers_from = u64::MAX;
+        if self.delivers_from.take().is_some() {
             self.shard.log_clean_stop();
             self.propose(group, metadata_index);
         }

@@ -11,8 +11,8 @@ use crate::node::queues::requests::QueueResponse;
 /// The results of a command for the sender of its messages.
 #[derive(Default)]
 pub(super) struct Applied {
-    /// The messages are durable when the log is synced up to this index.
-    pub(super) log_index: u64,
+    /// The messages are durable when the log is synced up to this index; `None` if nothing was logged.
+    pub(super) log_index: Option<u64>,
     /// Rejected messages: their position in the batch and their number, and their records.
     pub(super) rejected: Vec<((u32, u32), bytes::Bytes)>,
     /// Numbers of the half messages that were committed.
@@ -62,18 +62,19 @@ impl Shard {
                 Effect::Trace(..) => {}
                 Effect::ReplyToGet(reply) => self.answer_get(id, reply),
                 Effect::LogEnqueue { first, records, ids, .. } if ids.is_empty() => {
-                    applied.log_index = self.log.append(record::ENQUEUE, record::enqueue(id, first), records);
+                    applied.log_index =
+                        Some(self.log.append(record::ENQUEUE, record::enqueue(id, first), records));
                 }
                 Effect::LogEnqueue { first, records, ids, .. } => {
                     let head = record::enqueue_with_ids(id, first, &ids);
-                    applied.log_index = self.log.append(record::ENQUEUE_WITH_IDS, head, records);
+                    applied.log_index = Some(self.log.append(record::ENQUEUE_WITH_IDS, head, records));
                 }
                 Effect::LogIds(ids) => {
                     applied.log_index =
-                        self.log.append(record::IDS, record::ids(id, &ids), bytes::Bytes::new());
+                        Some(self.log.append(record::IDS, record::ids(id, &ids), bytes::Bytes::new()));
                 }
                 // The original message's record is among those logged so far.
-                Effect::DuplicatesDropped => applied.log_index = self.log.last_index(),
+                Effect::DuplicatesDropped => applied.log_index = Some(self.log.last_index()),
                 Effect::LogSettle(ranges) => {
                     self.log.append(record::SETTLE, record::settle(id, &ranges), bytes::Bytes::new());
                 }

@@ -60,7 +60,7 @@ impl ExchangeDedup {
         let key = request.id.as_deref().map(|id| (queue, Id::from(id)));
         if let Some(key) = &key {
             if has_seen(&key.1) {
-                log.confirm_at(log.last_index(), publisher);
+                log.confirm_at(Some(log.last_index()), publisher);
                 return None;
             }
             if let Some(publishers) = self.duplicates.get_mut(key) {
@@ -88,7 +88,7 @@ impl ExchangeDedup {
         let target_count = forms.iter().map(|(_, targets)| targets.len()).sum();
         if target_count == 0 {
             // The ID is not recorded, so that the message can be sent again when a queue is bound.
-            return log.confirm_at(0, passed.publisher);
+            return log.confirm_at(None, passed.publisher);
         }
         self.last_number += 1;
         let ticket = Ticket::new(shard, Origin::Deduplication(self.last_number));

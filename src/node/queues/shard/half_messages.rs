@@ -12,10 +12,16 @@ use crate::node::shared::Shared;
 
 /// Confirms that wait until committed messages have left their exchange, with the log indexes of their outcomes.
 #[derive(Default)]
-pub(super) struct CommitConfirms(Vec<(QueueId, Vec<u64>, u64, ReplyTo)>);
+pub(super) struct CommitConfirms(Vec<(QueueId, Vec<u64>, Option<u64>, ReplyTo)>);
 
 impl CommitConfirms {
-    pub(super) fn hold(&mut self, id: QueueId, committed: Vec<u64>, log_index: u64, reply_to: ReplyTo) {
+    pub(super) fn hold(
+        &mut self,
+        id: QueueId,
+        committed: Vec<u64>,
+        log_index: Option<u64>,
+        reply_to: ReplyTo,
+    ) {
         if !matches!(reply_to, ReplyTo::None) {
             self.0.push((id, committed, log_index, reply_to));
         }

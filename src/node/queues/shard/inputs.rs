@@ -246,8 +246,11 @@ impl Shard {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             self.refuse(id, records, source, reply_to.split_off(count, &positions), now_ms);
         }
-        if source != PublishSource::DeadLetters && matches!(reply_to, ReplyTo::Tickets(_)) {
-            self.log.hurry_up_to(log_index);
+        if source != PublishSource::DeadLetters
+            && matches!(reply_to, ReplyTo::Tickets(_))
+            && let Some(index) = log_index
+        {
+            self.log.hurry_up_to(index);
         }
         if committed.is_empty() {
             self.log.confirm_at(log_index, reply_to);
@@ -350,7 +353,7 @@ impl Shard {
                     return publishers.for_each(|publisher| self.log.reject(publisher));
                 }
                 let recorded = record_id.and_then(|(id, command)| self.apply(id, command, now_ms));
-                let index = recorded.unwrap_or_default().log_index;
+                let index = recorded.and_then(|applied| applied.log_index);
                 publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
             }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),

@@ -36,8 +36,8 @@ pub(crate) struct ShardLog {
     delayed_bytes: usize,
     delayed_since_ms: Option<u64>,
     is_urgent: bool,
-    /// The last record that the log has got without a request to write it, or 0. It is still delayed.
-    ordered_index: u64,
+    /// The last record that the log has got without a request to write it. It is still delayed.
+    ordered_index: Option<u64>,
     /// Passed to the sink and not synced: (index, bytes).
     unsynced: VecDeque<(u64, usize)>,
     unsynced_bytes: usize,
@@ -61,7 +61,7 @@ impl ShardLog {
             delayed_bytes: 0,
             delayed_since_ms: None,
             is_urgent: false,
-            ordered_index: 0,
+            ordered_index: None,
             unsynced: VecDeque::new(),
             unsynced_bytes: 0,
             unconfirmed: VecDeque::new(),
@@ -126,7 +126,7 @@ impl ShardLog {
     }
 
     fn has_delayed(&self) -> bool {
-        !self.delayed.is_empty() || self.ordered_index > self.synced
+        !self.delayed.is_empty() || self.ordered_index.is_some_and(|index| index > self.synced)
     }
 
     /// Ensures that changes of tables precede the later records of all shards. They are written with the next of these.
@@ -137,7 +137,7 @@ impl ShardLog {
             && self.delayed.iter().any(has_changes)
         {
             log.append_without_write(std::mem::take(&mut self.delayed));
-            self.ordered_index = self.index;
+            self.ordered_index = Some(self.index);
             self.count_as_unsynced();
             return true;
         }
@@ -162,7 +162,7 @@ impl ShardLog {
             return;
         }
         self.count_as_unsynced();
-        (self.is_urgent, self.delayed_since_ms, self.ordered_index) = (false, None, 0);
+        (self.is_urgent, self.delayed_since_ms, self.ordered_index) = (false, None, None);
         match &mut self.sink {
             RecordSink::Log(log) => log.append(std::mem::take(&mut self.delayed)),
             RecordSink::Group(records) => records.append(&mut self.delayed),
@@ -182,12 +182,13 @@ impl ShardLog {
         !self.delayed.is_empty() || matches!(&self.sink, RecordSink::Group(records) if !records.is_empty())
     }
 
-    /// Confirms messages when the log is synced up to `index`. Only publishers make the sync urgent.
-    pub(super) fn confirm_at(&mut self, index: u64, reply_to: ReplyTo) {
-        match reply_to {
-            ReplyTo::None => {}
-            reply_to if index <= self.synced => self.results.push((reply_to, true)),
-            reply_to => {
+    /// Confirms messages when the log is synced up to `index`, or at once without one. Only publishers make the sync
+    /// urgent.
+    pub(super) fn confirm_at(&mut self, index: Option<u64>, reply_to: ReplyTo) {
+        match (reply_to, index.filter(|index| *index > self.synced)) {
+            (ReplyTo::None, _) => {}
+            (reply_to, None) => self.results.push((reply_to, true)),
+            (reply_to, Some(index)) => {
                 self.is_urgent |= matches!(reply_to, ReplyTo::Publisher(..));
                 self.unconfirmed.push_back((index, reply_to));
             }

@@ -48,10 +48,10 @@ struct ConsumerSpeed {
     since_ms: u64,
     is_fast: bool,
     /// Memory in use at the last evaluation.
-    evaluated_bytes: usize,
+    evaluated_bytes: Option<usize>,
     evaluated_ms: u64,
     /// Pausing publishers did not help; do not try again before this time.
-    retry_at_ms: u64,
+    retry_at_ms: Option<u64>,
 }
 
 impl ConsumerSpeed {
@@ -65,20 +65,20 @@ impl ConsumerSpeed {
         }
         if now_ms.saturating_sub(self.evaluated_ms) >= EVALUATION_INTERVAL_MS {
             // Consumers may be fast, but on queues other than those that use the memory.
-            if self.evaluated_bytes > 0 && hot_bytes >= self.evaluated_bytes {
-                self.retry_at_ms = now_ms + RETRY_DELAY_MS;
+            if self.evaluated_bytes.is_some_and(|bytes| hot_bytes >= bytes) {
+                self.retry_at_ms = Some(now_ms + RETRY_DELAY_MS);
             }
-            self.evaluated_bytes = hot_bytes;
+            self.evaluated_bytes = Some(hot_bytes);
             self.evaluated_ms = now_ms;
         }
-        self.is_fast && now_ms >= self.retry_at_ms
+        self.is_fast && self.retry_at_ms.is_none_or(|retry_at_ms| now_ms >= retry_at_ms)
     }
 
     /// Memory is within its limit again.
     fn reset(&mut self, now_ms: u64) {
-        self.evaluated_bytes = 0;
+        self.evaluated_bytes = None;
         self.evaluated_ms = now_ms;
-        self.retry_at_ms = 0;
+        self.retry_at_ms = None;
     }
 }
 

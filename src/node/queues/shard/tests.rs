@@ -263,7 +263,7 @@ impl TestShard {
     }
 
     /// Returns the log index for which the confirm waits.
-    fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> u64 {
+    fn request(&mut self, id: QueueId, role: Role, body: &[u8], now_ms: u64) -> Option<u64> {
         self.shard
             .apply(id, QueueCommand::Enqueue(request(role, "id", body, now_ms)), now_ms)
             .unwrap()
@@ -397,7 +397,7 @@ fn transaction_checks_wait_for_the_log() {
 fn a_leader_needs_a_majority_to_answer_that_an_id_is_unknown() {
     let (mut test, _) = TestShard::new();
     let id = test.add_half_queue();
-    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > test.shard.log.synced_index());
+    assert!(test.request(id, Role::Cancel, b"", NOW_MS) > Some(test.shard.log.synced_index()));
 }
 
 #[test]
