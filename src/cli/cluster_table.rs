@@ -14,7 +14,7 @@ const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "group", "leader", "in sync"
 /// Returns the status as text or as tab-separated lines, without a line break at the end. Tables fit `width`.
 pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<usize>) -> String {
     let up = status.nodes.iter().filter(|node| node.is_up).count();
-    let is_leaderless = status.groups.iter().any(|group| group.leader == 0);
+    let is_leaderless = status.groups.iter().any(|group| !group.has_leader());
     let mut lines = Vec::new();
     if output == Output::Text {
         let cluster = if status.cluster.is_empty() {
@@ -100,7 +100,7 @@ fn group_cells(status: &ClusterStatus, group: &GroupOverview) -> [String; 7] {
         found.map_or_else(|| node.to_string(), |known| known.name.clone())
     };
     let number = if group.group == 0 { "0 (metadata)".to_owned() } else { group.group.to_string() };
-    if group.leader == 0 {
+    if !group.has_leader() {
         return [&number, "none", "-", "-", "-", "-", "-"].map(str::to_owned);
     }
     let member = |member: &GroupMember| match member {

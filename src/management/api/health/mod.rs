@@ -173,7 +173,7 @@ async fn node_is_quorum_critical(caller: Caller) -> ApiResult {
             .filter(|member| member.node != status.reporting_node && is_up(member.node))
             .count();
         // The members of a group without a leader are unknown.
-        group.leader == 0 || is_member && group.members.len() > 1 && others < group.members.len() / 2 + 1
+        !group.has_leader() || is_member && group.members.len() > 1 && others < group.members.len() / 2 + 1
     };
     let groups: Vec<_> = status.groups.iter().filter(|group| is_critical(group)).collect();
     if groups.is_empty() {
@@ -210,7 +210,7 @@ async fn leaderless(control: &Control, vhost: Option<&str>, pattern: Option<&str
     let pattern = NamePattern::new(pattern.unwrap_or(""))?;
     let status = control.cluster().status(true).await?;
     let has_leader =
-        |group| status.groups.iter().any(|overview| overview.group == group && overview.leader != 0);
+        |group| status.groups.iter().any(|overview| overview.group == group && overview.has_leader());
     let is_leaderless =
         |queue: &&QueueOverview| !has_leader(queue.group) && vhost.is_none_or(|vhost| *queue.vhost == *vhost);
     let mut queues: Vec<_> = status.queues.iter().filter(is_leaderless).collect();
@@ -222,7 +222,7 @@ async fn leaderless(control: &Control, vhost: Option<&str>, pattern: Option<&str
 /// A running node has loaded its metadata. In a cluster, the metadata group must also have a leader.
 async fn metadata_store(caller: Caller) -> ApiResult {
     let status = caller.control.cluster().status(false).await?;
-    if status.groups.iter().all(|overview| overview.group != 0 || overview.leader != 0) {
+    if status.groups.iter().all(|overview| overview.group != 0 || overview.has_leader()) {
         return Ok(ok());
     }
     Ok(failed("Metadata store has not been initialized", json!({})))

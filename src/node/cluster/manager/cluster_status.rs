@@ -120,13 +120,23 @@ impl ClusterStatus {
             let voters = group.members.iter().filter(|member| member.is_voter).count();
             let are_in = group.group == METADATA_GROUP || voters == group.members.len();
             let has_copies = voters >= usize::from(self.replicas);
-            group.leader != 0 && are_in && has_copies && group.members.iter().all(|member| member.is_in_sync)
+            group.has_leader() && are_in && has_copies && group.members.iter().all(|member| member.is_in_sync)
         };
         self.nodes.iter().all(|node| node.is_up) && self.groups.iter().all(is_complete)
     }
 }
 
 impl GroupOverview {
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        self.leader != 0
+    }
+
+    /// Returns whether the members are known and no change is in progress.
+    pub(crate) fn has_stable_members(&self) -> bool {
+        self.members_version != 0
+    }
+
     /// Returns the members that are in sync.
     pub fn in_sync(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members.iter().filter(|member| member.is_in_sync).map(|member| member.node)
@@ -167,7 +177,7 @@ pub(crate) fn merge_groups<'a>(
         // Two nodes may claim leadership; the higher term is right.
         for seen in report.groups.iter().filter(|seen| seen.leader == report.node) {
             let best = groups.entry(seen.group).or_insert_with(|| unknown(seen.group));
-            if best.leader == 0 || best.term < seen.term {
+            if !best.has_leader() || best.term < seen.term {
                 *best = seen.clone();
             }
         }

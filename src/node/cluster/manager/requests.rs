@@ -139,7 +139,7 @@ impl<E: Environment> Manager<E> {
                 self.local.own.groups
             ));
         };
-        if status.leader == 0 {
+        if !status.has_leader() {
             return AdminResponse::retry_later(format!(
                 "group {group} has no leader: a majority of its members must be up"
             ));

@@ -19,7 +19,7 @@ impl Planner {
         let mut busy = view.led_groups().filter(|group| self.is_busy(group)).count();
         for group in view.led_groups() {
             // The state is ambiguous during a change.
-            if self.changes.contains_key(&group.group) || group.members_version == 0 {
+            if self.changes.contains_key(&group.group) || !group.has_stable_members() {
                 continue;
             }
             let target = self.target_members(group, view, &load);
@@ -124,7 +124,7 @@ impl Planner {
         let Some(idle) = able.min_by_key(replicas_of) else { return };
         let from_load = |group: &&GroupOverview| {
             let members = GroupMembers::of(group);
-            let changes = group.members_version == 0 || !members.learners.is_empty();
+            let changes = !group.has_stable_members() || !members.learners.is_empty();
             if is_metadata_group(group.group) || members.voters.contains(&idle) || changes {
                 return None;
             }

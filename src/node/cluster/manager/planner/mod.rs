@@ -234,7 +234,7 @@ impl Planner {
 /// Returns leaving nodes that are in no group any more. Returns none while the status of a group is unknown
 /// or its members change.
 fn removals(view: &ClusterView) -> Vec<PlanStep> {
-    let settled = view.led_groups().filter(|group| group.members_version != 0);
+    let settled = view.led_groups().filter(|group| group.has_stable_members());
     if view.groups.is_empty() || settled.count() != view.groups.len() {
         return Vec::new();
     }
