@@ -171,9 +171,12 @@ impl QueueMemory {
                 self.last_small_checked = id;
             }
             let chunks = queue.spill(bytes_left, pressure(self), now_ms);
-            bytes_left = bytes_left.saturating_sub(bytes_before);
             self.spilling += chunks.len();
             self.update(id, queue);
+            // A large queue may have nothing left to spill. It must not keep all smaller ones in memory.
+            if self.spilling > 0 || queue.counted_bytes < bytes_before {
+                bytes_left = bytes_left.saturating_sub(bytes_before);
+            }
             spilled.push((id, chunks));
         }
         spilled

@@ -129,6 +129,21 @@ fn many_small_queues_are_spilled_under_memory_pressure() {
 }
 
 #[test]
+fn a_large_queue_with_nothing_to_spill_does_not_keep_smaller_ones_in_memory() {
+    let (mut test, _) = TestShard::new();
+    let (large, smaller) = (test.add_source("large"), test.add_source("smaller"));
+    // The next messages of a queue stay in memory.
+    (0..3).for_each(|_| test.enqueue(large, 900 * 1024, NOW_MS + 3_600_000));
+    (0..28).for_each(|_| test.enqueue(smaller, 64 * 1024, NOW_MS + 3_600_000));
+    assert!(test.hot_bytes() > 4 * MIB);
+    for _ in 0..10 {
+        test.round(NOW_MS);
+        test.write();
+    }
+    assert!(test.hot_bytes() <= 4 * MIB, "{} bytes are in memory", test.hot_bytes());
+}
+
+#[test]
 fn a_deleted_queue_is_removed_from_the_cold_store_only_if_it_is_there() {
     let (mut test, _) = TestShard::new();
     let (small, large) = (test.add_source("small"), test.add_source("large"));
