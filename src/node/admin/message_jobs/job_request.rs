@@ -63,7 +63,7 @@ pub struct MessageSearch {
     pub filter: MessageFilter,
     /// First message ID to check.
     pub from: u64,
-    /// Number of matching messages to skip.
+    /// Number of messages to skip without checking them.
     pub offset: u64,
     /// Maximum number of messages to return.
     pub limit: usize,

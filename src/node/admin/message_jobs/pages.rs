@@ -146,7 +146,11 @@ impl MessagePages {
             Some(next) => self.request.from = *next,
             None => self.is_over = true,
         }
-        self.queue.request(|reply| ShardInput::BrowseMessages(queue, page_ids, reply)).await
+        let mut found =
+            self.queue.request(|reply| ShardInput::BrowseMessages(queue, page_ids, reply)).await?;
+        let skipped = found.len().min(usize::try_from(self.request.skip).unwrap_or(usize::MAX));
+        self.request.skip -= skipped as u64;
+        Ok(found.split_off(skipped))
     }
 
     /// Returns a message's record, or `None` if the message is gone.

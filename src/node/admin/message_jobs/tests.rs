@@ -201,6 +201,20 @@ async fn page_size_is_limited_by_bytes_read_from_disk() {
     }
 }
 
+#[tokio::test]
+async fn pages_by_id_skip_only_existing_messages_with_these_ids() {
+    let mut queues = TestQueues::new();
+    queues.fill(0..9, 8);
+    // The first message leaves the queue.
+    queues.queue(FROM).apply(QueueCommand::Get { no_ack: true }, 0, &mut Vec::new());
+    let request = BrowseRequest { skip: 2, messages_max: 2, ..FIRST_PAGE };
+    let (mut pages, mut seen) = (MessagePages::new(queues.access(), request), Vec::new());
+    while let Some(page) = queues.serve(pages.next(Some(&[0, 3, 5, 6, 8]))).await.unwrap() {
+        seen.extend(page.iter().map(|message| message.seq));
+    }
+    assert_eq!(seen, [6, 8]);
+}
+
 fn move_all() -> JobAction {
     JobAction::Move(TransferDestination::Queue(TO.to_owned()))
 }
