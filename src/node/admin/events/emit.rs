@@ -94,7 +94,8 @@ impl Shared {
         for target in &targets {
             let mut record = Vec::with_capacity(message.length());
             message.encode(&mut record);
-            self.send_batch(*target, Batch::new(record, 1, 1), PublishSource::Publisher, ReplyTo::None);
+            let batch = Batch::new(record, 1, u32::from(message.persistent));
+            self.send_batch(*target, batch, PublishSource::Publisher, ReplyTo::None);
         }
         targets.len() == target_count
     }

@@ -141,6 +141,8 @@ mod tests {
     use crate::broker::topology::{Command, Destination, EVENT_VHOST, Topology};
     use crate::config::Config;
     use crate::node::clock::Clock;
+    use crate::node::inputs::ShardInput;
+    use crate::node::queues::requests::QueueRequest;
 
     /// Returns a node with a queue that receives all log lines.
     fn node_with_log_queue() -> Shared {
@@ -173,6 +175,19 @@ mod tests {
         let mut published = Vec::new();
         shared.shards[0].take(&mut published);
         assert_eq!(published.len(), 1);
+    }
+
+    #[test]
+    fn lines_are_not_counted_as_persistent() {
+        let (shared, lines) = (node_with_log_queue(), LogLines::new(false));
+        lines.push("info", b"one");
+        assert_eq!(lines.publish(&shared), 0);
+        let mut published = Vec::new();
+        shared.shards[0].take(&mut published);
+        let [ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _)] = &published[..] else {
+            panic!("{published:?}");
+        };
+        assert_eq!((batch.count, batch.persistent), (1, 0));
     }
 
     #[test]
