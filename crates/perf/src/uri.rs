@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use percent_encoding::percent_decode_str;
+
 /// The address of a broker, the login and the virtual host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Uri {
@@ -62,15 +64,13 @@ fn host_and_port(address: &str) -> Result<(&str, u16), String> {
 }
 
 /// Decodes percent-encoded characters.
-fn decoded(text: &str) -> Result<String, String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2).ok_or("expected two hexadecimal digits after %")?;
-        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| format!("'%{digits}' is not hexadecimal"))?);
-        bytes.extend_from_slice(rest.as_bytes());
+fn decoded(text: &str) -> Result<String, &'static str> {
+    // The decoder would keep an invalid sequence as it is.
+    let is_valid = |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_valid) {
+        return Err("expected two hexadecimal digits after %");
     }
-    String::from_utf8(bytes).map_err(|_| "the URI is not valid UTF-8".to_owned())
+    percent_decode_str(text).decode_utf8().map(String::from).map_err(|_| "the URI is not valid UTF-8")
 }
 
 #[cfg(test)]
@@ -88,7 +88,9 @@ mod tests {
 
     #[test]
     fn invalid_uris_are_rejected() {
-        for text in ["127.0.0.1", "amqp://h:port", "amqp://guest@h", "amqp://h/%2", "amqp://h/%zz"] {
+        for text in
+            ["127.0.0.1", "amqp://h:port", "amqp://guest@h", "amqp://h/%2", "amqp://h/%zz", "amqp://h/%+5"]
+        {
             assert!(text.parse::<Uri>().is_err(), "{text}");
         }
     }
