@@ -53,7 +53,7 @@ where
 fn reloadable_filter<S: 'static>(text: &str) -> Result<(reload::Layer<EnvFilter, S>, LogFilter), String> {
     let (filter, handle) = reload::Layer::new(parse(text)?);
     let set = move |text: &str| handle.reload(parse(text)?).map_err(|error| error.to_string());
-    Ok((filter, LogFilter::new(text, set)))
+    Ok((filter, LogFilter::new(text, |text| parse(text).map(drop), set)))
 }
 
 /// Parses a filter. `EnvFilter` reads an unknown level as a module name and then logs nothing else, so

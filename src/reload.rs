@@ -29,16 +29,11 @@ impl Reload {
         let mut current = EffectiveConfig::clone(&self.effective.load());
         let changes = current.changes(&effective);
         tracing::info!(changes = changes.len(), "SIGHUP: configuration reloaded");
-        let filters = [
-            ("logging.filter", &self.logging.filter, &config.logging.filter),
-            ("logging.exchange", &self.logging.exchange, &config.logging.exchange),
-        ];
-        for (key, filter, text) in filters {
-            if changes.iter().any(|change| change.key == key)
-                && let Err(reason) = filter.set(text)
-            {
-                return tracing::error!(reason, "SIGHUP: invalid configuration, keeping the old one");
-            }
+        let is_changed = |key: &str| changes.iter().any(|change| change.key == key);
+        let filter = is_changed("logging.filter").then_some(config.logging.filter.as_str());
+        let exchange = is_changed("logging.exchange").then_some(config.logging.exchange.as_str());
+        if let Err(reason) = self.logging.set_filters(filter, exchange) {
+            return tracing::error!(reason, "SIGHUP: invalid configuration, keeping the old one");
         }
         for change in &changes {
             let (key, from_to) = (&change.key, &change.from_to);

@@ -32,14 +32,7 @@ async fn put(State(api): State<Api>, caller: Administrator, body: Body) -> ApiRe
         return Err(ApiError::bad_request("'filter' or 'exchange' is required, for example \"info\""));
     }
     let before = (logging.filter.text(), logging.exchange.text());
-    filter.map_or(Ok(()), |text| logging.filter.set(text)).map_err(ApiError::bad_request)?;
-    if let Some(Err(reason)) = exchange.map(|text| logging.exchange.set(text)) {
-        // A refused request changes nothing. The previous filter was valid.
-        if filter.is_some() {
-            let _ = logging.filter.set(&before.0);
-        }
-        return Err(ApiError::bad_request(reason));
-    }
+    logging.set_filters(filter, exchange).map_err(ApiError::bad_request)?;
     let after = (logging.filter.text(), logging.exchange.text());
     tracing::warn!(user = caller.name(), ?before, ?after, "log filters changed over HTTP");
     Ok(response(&api, logging))

@@ -22,18 +22,24 @@ pub use fields::TextFields;
 pub use output::{LogOutput, OutputLine};
 pub use recent::RecentLine;
 
+type CheckFilter = fn(&str) -> Result<(), String>;
 type SetFilter = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
 /// A log filter that can be changed at runtime.
 pub struct LogFilter {
     text: Mutex<String>,
+    check: CheckFilter,
     set: SetFilter,
 }
 
 impl LogFilter {
-    /// Creates a filter with its current text and a function that applies a new one.
-    pub fn new(text: &str, set: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) -> Self {
-        Self { text: Mutex::new(text.to_owned()), set: Box::new(set) }
+    /// Creates a filter with its current text and functions that check and apply a new one.
+    pub fn new(
+        text: &str,
+        check: CheckFilter,
+        set: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { text: Mutex::new(text.to_owned()), check, set: Box::new(set) }
     }
 
     /// Returns the current filter in the syntax of `tracing`.
@@ -42,11 +48,7 @@ impl LogFilter {
         lock(&self.text).clone()
     }
 
-    /// Applies a new filter.
-    ///
-    /// # Errors
-    /// If the filter is invalid. The current one stays active.
-    pub fn set(&self, text: &str) -> Result<(), String> {
+    fn set(&self, text: &str) -> Result<(), String> {
         let mut current = lock(&self.text);
         (self.set)(text)?;
         text.clone_into(&mut current);
@@ -73,6 +75,19 @@ pub struct Logging {
     pub output: LogOutput,
 }
 
+impl Logging {
+    /// Changes the given filters.
+    ///
+    /// # Errors
+    /// If one of them is invalid. Then neither changes.
+    pub fn set_filters(&self, filter: Option<&str>, exchange: Option<&str>) -> Result<(), String> {
+        filter.map_or(Ok(()), self.filter.check)?;
+        exchange.map_or(Ok(()), self.exchange.check)?;
+        filter.map_or(Ok(()), |text| self.filter.set(text))?;
+        exchange.map_or(Ok(()), |text| self.exchange.set(text))
+    }
+}
+
 /// Returns RabbitMQ's name for a level.
 pub(super) fn level_name(level: Level) -> &'static str {
     match level {
@@ -80,5 +95,20 @@ pub(super) fn level_name(level: Level) -> &'static str {
         Level::WARN => "warning",
         Level::INFO => "info",
         _ => "debug",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_filter_is_applied_if_one_is_invalid() {
+        let check: CheckFilter = |text| if text == "debug" { Ok(()) } else { Err(text.to_owned()) };
+        let filter = || LogFilter::new("warn", check, |text| panic!("'{text}' was applied"));
+        let output = LogOutput::start(std::io::sink(), false).unwrap();
+        let logging = Logging { filter: filter(), exchange: filter(), lines: LogLines::new(false), output };
+        assert_eq!(logging.set_filters(Some("debug"), Some("verbose")), Err("verbose".to_owned()));
+        assert_eq!(logging.set_filters(Some("verbose"), Some("debug")), Err("verbose".to_owned()));
     }
 }
