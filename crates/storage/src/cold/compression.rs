@@ -29,6 +29,10 @@ pub(super) fn compress(front: &[u8], records: &[u8], buffer: &mut Vec<u8>) -> Op
     Some([&MAGIC[..], &encode(front)?, &encode(records)?, front, &buffer[..length]].concat())
 }
 
+pub(super) fn is_compressed(stored: &[u8]) -> bool {
+    stored.starts_with(&MAGIC)
+}
+
 /// Returns the original of a stored chunk, which need not be compressed, or `None` if it is damaged.
 pub(super) fn decompress(stored: Vec<u8>) -> Option<Vec<u8>> {
     let Some(rest) = stored.strip_prefix(&MAGIC) else { return Some(stored) };
