@@ -84,7 +84,8 @@ impl KeyedDelivery {
     }
 
     /// Reads the groups of all recovered deliveries, because a ready message of any lane may belong to one of them.
-    /// Returns false while a chunk is being loaded.
+    /// Returns false while a chunk is being loaded. If it is damaged, the group stays unknown, so no message is safe to
+    /// deliver until the consumer settles this one.
     #[cold]
     fn block_recovered_groups(&mut self, queue: &mut Dispatcher<'_>, effects: &mut Vec<Effect>) -> bool {
         while let Some(seq) = self.recovered.first().copied() {
