@@ -47,7 +47,7 @@ fn follower_api(nodes: &Nodes, queue: &str) -> (HttpApi, usize) {
     })
 }
 
-fn await_job(api: &HttpApi, job: &Value) -> Value {
+pub(super) fn await_job(api: &HttpApi, job: &Value) -> Value {
     let id = job["id"].as_str().expect("an id").to_owned();
     eventually("the job to end", || {
         let (_, job) = api.get(&format!("/jobs/{id}"));
