@@ -333,7 +333,10 @@ impl PendingResponse {
         self.get().map_or(Poll::Pending, Poll::Ready)
     }
 
-    pub(crate) async fn wait(mut self) -> QueueResponse {
-        std::future::poll_fn(|cx| self.poll(cx)).await
+    pub(crate) async fn wait(self) -> QueueResponse {
+        match self {
+            Self::Waiting(receiver) => receiver.await.unwrap_or(QueueResponse::Unavailable),
+            Self::Ready(response) => response,
+        }
     }
 }
