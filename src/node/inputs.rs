@@ -14,9 +14,7 @@ use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
-use crate::broker::queue::{
-    self, BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, Delivery, DueMessages,
-};
+use crate::broker::queue::{self, ConsumerId, Delivery, DueMessages};
 use crate::broker::topology::{self, Outcome, QueueEntry};
 use crate::node::admin::statistics::{QueueStats, TotalsByType};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
@@ -79,7 +77,7 @@ pub(crate) enum QueueStatsReplyTo {
     Totals(oneshot::Sender<(TotalsByType, Vec<QueueStats>)>),
 }
 
-/// Inputs of a shard. A reply of `None` means that the queue no longer exists.
+/// Inputs of a shard.
 #[derive(Debug)]
 pub(crate) enum ShardInput {
     /// The only input that also reaches queues on other nodes, alone or in [`Self::Apply`].
@@ -98,20 +96,6 @@ pub(crate) enum ShardInput {
     /// Replies when all earlier [`Self::Reconfigure`] inputs were applied.
     ReconfigureBarrier(oneshot::Sender<()>),
     Statistics(Box<QueueStatsRequest>),
-    /// Reads messages without changing the queue.
-    Browse(QueueId, BrowseRequest, oneshot::Sender<Option<BrowsePage>>),
-    /// Reads messages by sequence number.
-    BrowseMessages(QueueId, Vec<u64>, oneshot::Sender<Option<Vec<BrowsedMessage>>>),
-    /// Claims ready messages for an operator's job. Replies with the claimed sequence numbers.
-    Claim(QueueId, Vec<u64>, oneshot::Sender<Option<Vec<u64>>>),
-    /// Executes an operator's request, with the records that it needs. Replies when its effects are durable.
-    Operate(
-        QueueId,
-        Box<(queue::Operation, Vec<(u64, Bytes)>)>,
-        oneshot::Sender<Option<queue::OperationResult>>,
-    ),
-    /// Reads a chunk for another task. Also replies `None` if the chunk is no longer in the cold store.
-    ReadChunk(QueueId, u64, oneshot::Sender<Option<Bytes>>),
     /// The log is synced up to this index of the shard.
     LogSynced(u64),
     /// A chunk was written; `true` if its memory must be released.

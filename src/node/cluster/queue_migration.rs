@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::broker::batch;
@@ -28,9 +28,9 @@ use crate::broker::topology::{Command, QueueEntry};
 use crate::broker::versions;
 use crate::node::admin::events::topology::INTERNAL_USER;
 use crate::node::cluster::handle::Cluster;
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::inputs::{ClientInput, ClientLink};
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse};
+use crate::node::queues::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse};
 use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
 use crate::node::shared::Shared;
 
@@ -227,11 +227,11 @@ impl Migration {
     async fn transfer_ids(&self) -> Option<bool> {
         // Publishes that are still in flight would be rejected.
         sleep_unless_stopped(&self.shared, IDLE_BEFORE_COMPLETE).await?;
-        let (reply, result) = oneshot::channel();
-        let seal = ShardInput::Operate(self.predecessor.id, Box::new((Operation::Seal, Vec::new())), reply);
-        self.shared.shard(self.predecessor.target()).push(seal);
+        let seal = OperatorRequest::Operate { operation: Operation::Seal, records: Vec::new() };
+        let response = self.shared.request(self.predecessor.target(), seal.into());
         // The reply waits for the log, so a crash cannot lose the persistent messages whose IDs it contains.
-        let OperationResult::Sealed(records) = result.await.ok()?? else { return Some(false) };
+        let QueueResponse::Operate(result) = response.wait().await else { return None };
+        let OperationResult::Sealed(records) = result? else { return Some(false) };
         let targets = [self.successor_entry()?.target()];
         let mut items = batch::messages(&records).peekable();
         while items.peek().is_some() {

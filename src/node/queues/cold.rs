@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::requests::{QueueResponse, ReplyTo};
 use super::shard::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
@@ -77,7 +78,7 @@ enum ReadRequest {
     Chunk(Arc<Mailbox<ShardInput>>, QueueId, u64),
     DueMessages(Arc<Mailbox<ShardInput>>, QueueId, DueRequest),
     /// Reads a chunk for browsing.
-    Browse(QueueId, u64, oneshot::Sender<Option<Bytes>>),
+    Browse(QueueId, u64, ReplyTo),
     Stop,
 }
 
@@ -352,8 +353,8 @@ impl ColdLink {
     }
 
     /// Reads a chunk for a requester other than its queue.
-    pub(crate) fn read_chunk(&self, queue: QueueId, first: u64, reply: oneshot::Sender<Option<Bytes>>) {
-        let _ = self.channels.read.send(ReadRequest::Browse(queue, first, reply));
+    pub(crate) fn read_chunk(&self, queue: QueueId, first: u64, reply_to: ReplyTo) {
+        let _ = self.channels.read.send(ReadRequest::Browse(queue, first, reply_to));
     }
 
     pub(crate) fn load_due_messages(&self, queue: QueueId, request: DueRequest) {
@@ -442,9 +443,8 @@ fn execute_read(store: &ColdStore, read: ReadRequest) -> Result<bool, StorageErr
             let messages = request.load(|part| read_part(store, queue, part))?;
             shard.push(ShardInput::DueMessagesLoaded(queue, Box::new(messages)));
         }
-        ReadRequest::Browse(queue, first, reply) => {
-            // The requester may be gone.
-            let _ = reply.send(read_chunk(store, queue, first)?);
+        ReadRequest::Browse(queue, first, reply_to) => {
+            reply_to.respond(QueueResponse::ReadChunk(read_chunk(store, queue, first)?));
         }
         ReadRequest::Stop => return Ok(false),
     }

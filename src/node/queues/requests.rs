@@ -1,12 +1,13 @@
 //! Requests to a queue and their responses. They are the same wherever the queue is: a shard executes them, and a
 //! queue client forwards them to the shard of another node or of a group's leader.
 //!
-//! The order of variants and fields is part of the format between nodes.
+//! The order of variants and fields is part of the format between nodes. Variants that are never sent come last.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
@@ -16,7 +17,10 @@ use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::named::Failure;
-use crate::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts, SeqRange};
+use crate::broker::queue::{
+    BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, GetReply, Operation,
+    OperationResult, QueueCounts, SeqRange,
+};
 use crate::broker::topology::ReplayTarget;
 use crate::node::inputs::{ClientInput, ClientLink, CommitPart};
 use crate::node::queues::transfer::Ticket;
@@ -75,6 +79,8 @@ pub(crate) enum QueueRequest {
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
+    #[serde(skip)]
+    Operator(Box<OperatorRequest>),
 }
 
 impl QueueRequest {
@@ -107,7 +113,10 @@ impl QueueRequest {
     /// Whether the requester gets a [`QueueResponse`].
     pub(crate) fn has_response(&self) -> bool {
         self.affects_deliveries()
-            || matches!(self, Self::Purge | Self::Delete(_) | Self::Counts | Self::ReplayHistory { .. })
+            || matches!(
+                self,
+                Self::Purge | Self::Delete(_) | Self::Counts | Self::ReplayHistory { .. } | Self::Operator(_)
+            )
     }
 
     /// Whether the request begins or ends deliveries. Its response matters even if the requester has gone.
@@ -121,6 +130,32 @@ impl QueueRequest {
             Self::Consume(consumer) => Some(consumer.id),
             _ => None,
         }
+    }
+}
+
+/// Requests of operators. Only the node that leads the queue makes them, so queue clients do not forward them.
+#[derive(Clone, Debug)]
+pub(crate) enum OperatorRequest {
+    /// Reads messages without changing the queue.
+    Browse(BrowseRequest),
+    /// Reads messages by sequence number.
+    BrowseMessages(Vec<u64>),
+    /// Reads the chunk that begins with this sequence number, without loading it into the queue.
+    ReadChunk(u64),
+    /// Claims ready messages for a job, which must settle or release them.
+    Claim(Vec<u64>),
+    SettleClaimed(Vec<u64>),
+    ReleaseClaims(Vec<u64>),
+    /// Executes an operation with the records that it needs. The response waits until its effects are durable.
+    Operate {
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
+    },
+}
+
+impl From<OperatorRequest> for QueueRequest {
+    fn from(request: OperatorRequest) -> Self {
+        Self::Operator(Box::new(request))
     }
 }
 
@@ -188,6 +223,18 @@ pub(crate) enum QueueResponse {
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,
+    #[serde(skip)]
+    Browse(Option<Box<BrowsePage>>),
+    #[serde(skip)]
+    BrowseMessages(Option<Vec<BrowsedMessage>>),
+    /// Also `None` if the chunk is no longer in the cold store.
+    #[serde(skip)]
+    ReadChunk(Option<Bytes>),
+    /// The sequence numbers of the claimed messages.
+    #[serde(skip)]
+    Claim(Option<Vec<u64>>),
+    #[serde(skip)]
+    Operate(Option<OperationResult>),
 }
 
 /// Conditions for deleting a queue.

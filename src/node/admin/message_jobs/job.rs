@@ -13,16 +13,13 @@ use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
 use super::queue_access::QueueAccess;
 use super::transfers::prepare_transfer;
 use super::{Yielding, read_message};
-use crate::broker::queue::{
-    BrowseRequest, MessageState, Operation, OperationResult, QueueCommand, is_before_ends,
-};
+use crate::broker::queue::{BrowseRequest, MessageState, Operation, OperationResult, is_before_ends};
 use crate::broker::{batch, delay};
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobSpec, JobState, JobStatus, TransferDestination,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::PublishSource;
+use crate::node::queues::requests::{OperatorRequest, PublishSource, ReplyTo};
 use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
 use crate::node::shared::Shared;
 
@@ -292,8 +289,7 @@ impl JobRun<'_> {
     }
 
     async fn claim(&self, seqs: Vec<u64>) -> Result<ClaimedMessages, String> {
-        let queue = self.queue.id;
-        let mut seqs = self.queue.request(|reply| ShardInput::Claim(queue, seqs, reply)).await?;
+        let mut seqs = self.queue.claim(seqs).await?;
         seqs.sort_unstable();
         Ok(ClaimedMessages { queue: self.queue.clone(), seqs })
     }
@@ -308,16 +304,12 @@ struct ClaimedMessages {
 impl ClaimedMessages {
     fn settle(mut self) {
         let seqs = std::mem::take(&mut self.seqs);
-        self.command(QueueCommand::SettleClaimed(seqs));
+        self.queue.send(OperatorRequest::SettleClaimed(seqs), ReplyTo::None);
     }
 
     fn settle_some(&mut self, seqs: &[u64]) {
         self.seqs.retain(|seq| !seqs.contains(seq));
-        self.command(QueueCommand::SettleClaimed(seqs.to_vec()));
-    }
-
-    fn command(&self, command: QueueCommand) {
-        self.queue.push(ShardInput::Command(self.queue.id, command));
+        self.queue.send(OperatorRequest::SettleClaimed(seqs.to_vec()), ReplyTo::None);
     }
 }
 
@@ -325,7 +317,7 @@ impl Drop for ClaimedMessages {
     fn drop(&mut self) {
         if !self.seqs.is_empty() {
             let seqs = std::mem::take(&mut self.seqs);
-            self.command(QueueCommand::ReleaseClaims(seqs));
+            self.queue.send(OperatorRequest::ReleaseClaims(seqs), ReplyTo::None);
         }
     }
 }

@@ -11,7 +11,6 @@ use crate::broker::queue::{
     BrowseRequest, BrowsedMessage, MessageState, Operation, OperationResult, RecordLocation, records_in_chunk,
 };
 use crate::node::clock::Clock;
-use crate::node::inputs::ShardInput;
 
 /// A full page from the beginning of a queue. A shard returns one in well under a millisecond.
 pub(super) const FIRST_PAGE: BrowseRequest =
@@ -119,8 +118,7 @@ impl MessagePages {
     }
 
     async fn next_in_order(&mut self) -> Result<Vec<BrowsedMessage>, String> {
-        let (queue, request) = (self.queue.id, self.request);
-        let result = self.queue.request(|reply| ShardInput::Browse(queue, request, reply)).await?;
+        let result = self.queue.browse(self.request).await?;
         self.end_seqs.get_or_insert(result.ends);
         self.request.skip = 0;
         match result.next {
@@ -131,11 +129,10 @@ impl MessagePages {
     }
 
     async fn next_by_id(&mut self, ids: &[u64]) -> Result<Vec<BrowsedMessage>, String> {
-        let (queue, from) = (self.queue.id, self.request.from);
+        let from = self.request.from;
         if self.end_seqs.is_none() {
             let request = BrowseRequest { messages_max: 0, ..self.request };
-            self.end_seqs =
-                Some(self.queue.request(|reply| ShardInput::Browse(queue, request, reply)).await?.ends);
+            self.end_seqs = Some(self.queue.browse(request).await?.ends);
         }
         let remaining_ids = self
             .remaining_ids
@@ -146,8 +143,7 @@ impl MessagePages {
             Some(next) => self.request.from = *next,
             None => self.is_over = true,
         }
-        let mut found =
-            self.queue.request(|reply| ShardInput::BrowseMessages(queue, page_ids, reply)).await?;
+        let mut found = self.queue.browse_messages(page_ids).await?;
         let skipped = found.len().min(usize::try_from(self.request.skip).unwrap_or(usize::MAX));
         self.request.skip -= skipped as u64;
         Ok(found.split_off(skipped))
@@ -163,9 +159,8 @@ impl MessagePages {
             RecordLocation::InChunk(first, position) => (*first, *position),
         };
         if self.chunk.as_ref().is_none_or(|(loaded, _)| *loaded != first) {
-            let queue = self.queue.id;
             self.chunk = None;
-            let chunk = self.queue.request(|reply| ShardInput::ReadChunk(queue, first, reply)).await.ok();
+            let chunk = self.queue.read_chunk(first).await;
             self.bytes += chunk.as_ref().map_or(0, Bytes::len);
             let records = chunk.as_ref().and_then(records_in_chunk);
             self.chunk = Some((first, records.unwrap_or_default()));
@@ -179,9 +174,8 @@ impl MessagePages {
         }
         // The chunk was deleted or rewritten after the first request. A message that still exists is in
         // memory now.
-        let (queue, seq) = (self.queue.id, message.seq);
-        let messages =
-            self.queue.request(|reply| ShardInput::BrowseMessages(queue, vec![seq], reply)).await?;
+        let (queue, seq) = (self.queue.entry.id, message.seq);
+        let messages = self.queue.browse_messages(vec![seq]).await?;
         match messages.into_iter().next().map(|message| message.record) {
             Some(RecordLocation::InMemory(record)) => Ok(Some(record)),
             Some(RecordLocation::InChunk(first, _)) => {

@@ -5,22 +5,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::broker::ids::{Home, NodeId, QueueId};
-use crate::broker::queue::{Operation, OperationResult, QueueCounts};
+use crate::broker::ids::{Home, NodeId};
+use crate::broker::queue::{
+    BrowsePage, BrowseRequest, BrowsedMessage, Operation, OperationResult, QueueCounts,
+};
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
 
 const DELETED: &str = "the queue was deleted";
 const MOVED: &str = "the queue is led by another node now";
 
-/// Access to a queue on this node.
+/// Access to a queue on this node. Requests fail when the queue was deleted or is led by another node now.
 #[derive(Clone)]
 pub(crate) struct QueueAccess {
-    pub(crate) id: QueueId,
     pub(crate) entry: Arc<QueueEntry>,
     mailbox: QueueMailbox,
 }
@@ -42,14 +43,38 @@ impl QueueAccess {
             Some(group) => QueueMailbox::Group(Arc::clone(group)),
             None => QueueMailbox::Shard(Arc::clone(shared.shard(entry.target()))),
         };
-        Self { id: entry.id, entry, mailbox }
+        Self { entry, mailbox }
     }
 
     pub(super) async fn counts(&self) -> Result<QueueCounts, String> {
-        let (reply_to, response) = ReplyTo::requester();
-        self.push(ShardInput::Request(self.id, QueueRequest::Counts, reply_to));
-        let QueueResponse::Counts(counts) = response.wait().await else { return Err(MOVED.to_owned()) };
+        let response = self.request(QueueRequest::Counts).await;
+        let QueueResponse::Counts(counts) = response else { return Err(MOVED.to_owned()) };
         counts.ok_or_else(|| DELETED.to_owned())
+    }
+
+    pub(super) async fn browse(&self, request: BrowseRequest) -> Result<Box<BrowsePage>, String> {
+        let response = self.request(OperatorRequest::Browse(request)).await;
+        let QueueResponse::Browse(page) = response else { return Err(MOVED.to_owned()) };
+        page.ok_or_else(|| DELETED.to_owned())
+    }
+
+    pub(super) async fn browse_messages(&self, seqs: Vec<u64>) -> Result<Vec<BrowsedMessage>, String> {
+        let response = self.request(OperatorRequest::BrowseMessages(seqs)).await;
+        let QueueResponse::BrowseMessages(messages) = response else { return Err(MOVED.to_owned()) };
+        messages.ok_or_else(|| DELETED.to_owned())
+    }
+
+    /// Returns `None` if the chunk or its queue is gone.
+    pub(super) async fn read_chunk(&self, first: u64) -> Option<Bytes> {
+        let response = self.request(OperatorRequest::ReadChunk(first)).await;
+        let QueueResponse::ReadChunk(chunk) = response else { return None };
+        chunk
+    }
+
+    pub(super) async fn claim(&self, seqs: Vec<u64>) -> Result<Vec<u64>, String> {
+        let response = self.request(OperatorRequest::Claim(seqs)).await;
+        let QueueResponse::Claim(claimed) = response else { return Err(MOVED.to_owned()) };
+        claimed.ok_or_else(|| DELETED.to_owned())
     }
 
     /// Executes an operation with the records that it needs.
@@ -58,28 +83,24 @@ impl QueueAccess {
         operation: Operation,
         records: Vec<(u64, Bytes)>,
     ) -> Result<OperationResult, String> {
-        self.request(|reply| ShardInput::Operate(self.id, Box::new((operation, records)), reply)).await
+        let response = self.request(OperatorRequest::Operate { operation, records }).await;
+        let QueueResponse::Operate(result) = response else { return Err(MOVED.to_owned()) };
+        result.ok_or_else(|| DELETED.to_owned())
     }
 
-    /// Sends an input to the queue's shard. A group that this node no longer leads drops it.
-    pub(crate) fn push(&self, input: ShardInput) {
+    async fn request(&self, request: impl Into<QueueRequest>) -> QueueResponse {
+        let (reply_to, response) = ReplyTo::requester();
+        self.send(request, reply_to);
+        response.wait().await
+    }
+
+    /// Sends a request to the queue's shard. A group that this node no longer leads drops it.
+    pub(super) fn send(&self, request: impl Into<QueueRequest>, reply_to: ReplyTo) {
+        let input = ShardInput::Request(self.entry.id, request.into(), reply_to);
         match &self.mailbox {
             QueueMailbox::Shard(mailbox) => mailbox.push(input),
             QueueMailbox::Group(mailbox) => mailbox.push(GroupInput::Inspect(Box::new(input))),
         }
-    }
-
-    /// Sends a request to the queue's shard.
-    ///
-    /// # Errors
-    /// When the queue was deleted or is led by another node now.
-    pub(crate) async fn request<T>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<Option<T>>) -> ShardInput,
-    ) -> Result<T, String> {
-        let (reply, answer) = oneshot::channel();
-        self.push(request(reply));
-        answer.await.map_err(|_| MOVED)?.ok_or_else(|| DELETED.to_owned())
     }
 }
 

@@ -22,7 +22,7 @@ use crate::node::admin::message_jobs::job_request::{JobAction, JobSpec, QueueNam
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
 use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::resource_alarm::Resource;
 use crate::node::shared::Shared;
 
@@ -148,35 +148,41 @@ impl TestQueues {
     }
 
     fn answer(&mut self, input: ShardInput) {
-        match input {
-            ShardInput::Browse(id, request, reply) => {
-                reply.send(Some(self.queues[&id].browse(request))).unwrap();
+        let ShardInput::Request(id, request, reply_to) = input else { panic!("{input:?}") };
+        match request {
+            QueueRequest::Counts => {
+                reply_to.respond(QueueResponse::Counts(Some(self.queues[&id].counts())));
             }
-            ShardInput::BrowseMessages(id, seqs, reply) => {
-                reply.send(Some(self.queues[&id].find_messages(&seqs))).unwrap();
-            }
-            ShardInput::Request(id, QueueRequest::Counts, reply) => {
-                reply.respond(QueueResponse::Counts(Some(self.queues[&id].counts())));
-            }
-            ShardInput::Claim(id, seqs, reply) => {
-                for _ in 0..std::mem::take(&mut self.taken_by_consumers) {
-                    self.apply(id, QueueCommand::Get { no_ack: true });
-                }
-                reply.send(Some(self.queues.get_mut(&id).unwrap().claim(&seqs))).unwrap();
-            }
-            ShardInput::Command(id, command) => self.apply(id, command),
-            ShardInput::Request(
-                id,
-                QueueRequest::Publish { batch, source: PublishSource::Transfer },
-                reply_to,
-            ) => {
+            QueueRequest::Publish { batch, source: PublishSource::Transfer } => {
                 self.apply(id, QueueCommand::EnqueueMoved(batch));
                 self.unconfirmed.push(reply_to);
                 self.on_publish.take().into_iter().for_each(|callback| callback());
             }
-            ShardInput::ReadChunk(_, first, reply) => reply.send(self.chunks.get(&first).cloned()).unwrap(),
+            QueueRequest::Operator(request) => self.answer_operator(id, *request, reply_to),
             other => panic!("{other:?}"),
         }
+    }
+
+    fn answer_operator(&mut self, id: QueueId, request: OperatorRequest, reply_to: ReplyTo) {
+        let response = match request {
+            OperatorRequest::Browse(request) => {
+                QueueResponse::Browse(Some(Box::new(self.queues[&id].browse(request))))
+            }
+            OperatorRequest::BrowseMessages(seqs) => {
+                QueueResponse::BrowseMessages(Some(self.queues[&id].find_messages(&seqs)))
+            }
+            OperatorRequest::ReadChunk(first) => QueueResponse::ReadChunk(self.chunks.get(&first).cloned()),
+            OperatorRequest::Claim(seqs) => {
+                for _ in 0..std::mem::take(&mut self.taken_by_consumers) {
+                    self.apply(id, QueueCommand::Get { no_ack: true });
+                }
+                QueueResponse::Claim(Some(self.queues.get_mut(&id).unwrap().claim(&seqs)))
+            }
+            OperatorRequest::SettleClaimed(seqs) => return self.apply(id, QueueCommand::SettleClaimed(seqs)),
+            OperatorRequest::ReleaseClaims(seqs) => return self.apply(id, QueueCommand::ReleaseClaims(seqs)),
+            OperatorRequest::Operate { operation, .. } => panic!("{operation:?}"),
+        };
+        assert!(reply_to.respond(response), "the request was dropped");
     }
 
     fn apply(&mut self, id: QueueId, command: QueueCommand) {

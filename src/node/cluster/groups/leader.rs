@@ -18,7 +18,9 @@ use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{DeleteCondition, Leadership, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{
+    DeleteCondition, Leadership, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
+};
 use crate::node::queues::shard::{Shard, ShardStart, record, take_up_to};
 use crate::replication::Group;
 
@@ -45,13 +47,16 @@ pub(super) struct Leader {
     /// member is about to take over.
     delivers_from: Option<u64>,
     /// Replies to operators, with the index of the shard record that must be committed first.
-    pending_operator_replies: VecDeque<(u64, SendReply)>,
+    pending_operator_replies: VecDeque<(u64, OperatorReply)>,
     inputs: Vec<ShardInput>,
     /// Gets a reply when the running checkpoint is complete.
     checkpoint: Option<oneshot::Receiver<u64>>,
 }
 
-type SendReply = Box<dyn FnOnce() + Send>;
+struct OperatorReply {
+    reply_to: ReplyTo,
+    response: QueueResponse,
+}
 
 // Results of the steps of a round. Each step takes the result of the previous one, which fixes their order.
 struct InputsProcessed;
@@ -230,7 +235,9 @@ impl Leader {
         self.pending_responses.set_lease(may_deliver);
         if may_deliver {
             self.pending_responses.release(self.committed_index, out);
-            take_up_to(&mut self.pending_operator_replies, self.committed_index).for_each(|send| send());
+            for reply in take_up_to(&mut self.pending_operator_replies, self.committed_index) {
+                reply.reply_to.respond(reply.response);
+            }
         }
     }
 
@@ -302,32 +309,20 @@ impl Leader {
     /// Handles an operator's request for statistics, or to browse, claim or settle messages.
     pub(super) fn inspect(&mut self, input: ShardInput, now_ms: u64) {
         match input {
-            ShardInput::Browse(id, request, reply) => {
-                self.reply_when_committed(reply, |reply| ShardInput::Browse(id, request, reply), now_ms);
-            }
-            ShardInput::BrowseMessages(id, seqs, reply) => {
-                self.reply_when_committed(reply, |reply| ShardInput::BrowseMessages(id, seqs, reply), now_ms);
-            }
-            ShardInput::Claim(id, seqs, reply) => {
-                self.reply_when_committed(reply, |reply| ShardInput::Claim(id, seqs, reply), now_ms);
+            ShardInput::Request(id, QueueRequest::Operator(request), reply_to)
+                if shows_messages(&request) =>
+            {
+                // Processed at once, but answered only after the result is committed, like a delivery.
+                let (early, mut answer) = oneshot::channel();
+                let input =
+                    ShardInput::Request(id, QueueRequest::Operator(request), ReplyTo::Requester(early));
+                self.shard.handle(input, now_ms);
+                if let Ok(response) = answer.try_recv() {
+                    let index = self.shard.log().last_index();
+                    self.pending_operator_replies.push_back((index, OperatorReply { reply_to, response }));
+                }
             }
             input => self.shard.handle(input, now_ms),
-        }
-    }
-
-    /// Processes a request at once, but replies only after its result is committed, like a delivery.
-    fn reply_when_committed<T: Send + 'static>(
-        &mut self,
-        reply: oneshot::Sender<T>,
-        make_input: impl FnOnce(oneshot::Sender<T>) -> ShardInput,
-        now_ms: u64,
-    ) {
-        let (early, mut answer) = oneshot::channel();
-        self.shard.handle(make_input(early), now_ms);
-        if let Ok(answer) = answer.try_recv() {
-            // The caller may have disappeared.
-            let send = move || drop(reply.send(answer));
-            self.pending_operator_replies.push_back((self.shard.log().last_index(), Box::new(send)));
         }
     }
 
@@ -378,6 +373,14 @@ impl Leader {
     ) -> std::collections::BTreeMap<QueueId, Option<crate::broker::queue::Digest>> {
         self.shard.digests(read)
     }
+}
+
+/// Whether the response may show messages that are not committed yet.
+fn shows_messages(request: &OperatorRequest) -> bool {
+    matches!(
+        request,
+        OperatorRequest::Browse(_) | OperatorRequest::BrowseMessages(_) | OperatorRequest::Claim(_)
+    )
 }
 
 /// Adapts a session's input to replicated queues. Queues are only deleted through the metadata group, so a

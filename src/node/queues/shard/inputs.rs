@@ -23,7 +23,8 @@ use crate::broker::versions;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
 use crate::node::queues::requests::{
-    ConsumeError, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse, ReplyTo,
+    ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
+    ReplyTo,
 };
 use crate::node::queues::transfer::{Origin, TransferOutcome};
 use crate::protocol::error::{AmqpError, precondition_failed};
@@ -122,22 +123,6 @@ impl Shard {
                 self.reconfigurations.push_back(Reconfiguration::Notify(reply));
             }
             ShardInput::Statistics(request) => statistics::reply(&self.slots, &self.shared.clock, *request),
-            ShardInput::Browse(id, request, reply) => {
-                send_reply(reply, self.slots.get(&id).map(|slot| slot.queue.browse(request)));
-            }
-            ShardInput::BrowseMessages(id, seqs, reply) => {
-                send_reply(reply, self.slots.get(&id).map(|slot| slot.queue.find_messages(&seqs)));
-            }
-            ShardInput::Claim(id, seqs, reply) => {
-                send_reply(reply, self.slots.get_mut(&id).map(|slot| slot.queue.claim(&seqs)));
-                self.update_slot(id);
-            }
-            ShardInput::Operate(id, request, reply) => {
-                let result = self.operate(id, *request, now_ms);
-                self.log.hurry();
-                self.log.when_synced(move || send_reply(reply, result));
-            }
-            ShardInput::ReadChunk(id, first, reply) => self.cold.read_chunk(id, first, reply),
             ShardInput::LogSynced(index) => self.log.synced(index),
             ShardInput::ChunkStored(id, first, is_spilled) => {
                 self.chunk_stored(id, first, is_spilled, now_ms);
@@ -208,7 +193,50 @@ impl Shard {
                 self.apply(id, QueueCommand::ReplayHistory(number), now_ms);
                 return;
             }
+            QueueRequest::Operator(request) => {
+                return self.execute_for_operator(id, *request, reply_to, now_ms);
+            }
             QueueRequest::Noop | QueueRequest::ConsumeStream(..) => return,
+        };
+        reply_to.respond(response);
+    }
+
+    fn execute_for_operator(
+        &mut self,
+        id: QueueId,
+        request: OperatorRequest,
+        reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let queue = self.slots.get_mut(&id).map(|slot| &mut slot.queue);
+        let response = match request {
+            OperatorRequest::Browse(request) => {
+                QueueResponse::Browse(queue.map(|queue| Box::new(queue.browse(request))))
+            }
+            OperatorRequest::BrowseMessages(seqs) => {
+                QueueResponse::BrowseMessages(queue.map(|queue| queue.find_messages(&seqs)))
+            }
+            OperatorRequest::ReadChunk(first) => return self.cold.read_chunk(id, first, reply_to),
+            OperatorRequest::Claim(seqs) => {
+                let claimed = queue.map(|queue| queue.claim(&seqs));
+                self.update_slot(id);
+                QueueResponse::Claim(claimed)
+            }
+            OperatorRequest::SettleClaimed(seqs) => {
+                self.apply(id, QueueCommand::SettleClaimed(seqs), now_ms);
+                QueueResponse::Done
+            }
+            OperatorRequest::ReleaseClaims(seqs) => {
+                self.apply(id, QueueCommand::ReleaseClaims(seqs), now_ms);
+                QueueResponse::Done
+            }
+            OperatorRequest::Operate { operation, records } => {
+                let response = QueueResponse::Operate(self.operate(id, operation, records, now_ms));
+                self.log.hurry();
+                return self.log.when_synced(move || {
+                    reply_to.respond(response);
+                });
+            }
         };
         reply_to.respond(response);
     }
@@ -369,13 +397,15 @@ impl Shard {
     fn operate(
         &mut self,
         id: QueueId,
-        request: (Operation, Vec<(u64, bytes::Bytes)>),
+        operation: Operation,
+        records: Vec<(u64, bytes::Bytes)>,
         now_ms: u64,
     ) -> Option<OperationResult> {
         self.apply(id, QueueCommand::Tick, now_ms)?;
         let mut effects = Vec::new();
         let to_unix_ms = |at_ms| self.shared.clock.to_unix_ms(at_ms);
-        let result = self.slots.get_mut(&id)?.queue.operate(request, now_ms, &to_unix_ms, &mut effects);
+        let result =
+            self.slots.get_mut(&id)?.queue.operate(operation, records, now_ms, &to_unix_ms, &mut effects);
         self.execute_effects(id, &mut effects, now_ms);
         self.apply(id, QueueCommand::Tick, now_ms)?;
         Some(result)

@@ -225,7 +225,8 @@ impl Queue {
     /// `to_unix_ms` converts the times in the result. The caller sends [`QueueCommand::Tick`] before and after it.
     pub fn operate(
         &mut self,
-        (operation, records): (Operation, Vec<(u64, Bytes)>),
+        operation: Operation,
+        records: Vec<(u64, Bytes)>,
         now_ms: u64,
         to_unix_ms: &dyn Fn(u64) -> u64,
         effects: &mut Vec<Effect>,

@@ -1,30 +1,26 @@
 //! Operators browse and claim messages of replicated queues.
 
-use tokio::sync::oneshot;
-use tokio::sync::oneshot::Receiver;
-use tokio::sync::oneshot::error::TryRecvError;
-
 use super::cluster::{NODES, Session, TestCluster, publish};
 use crate::broker::ids::{NodeId, QueueId};
-use crate::broker::queue::{BrowsePage, BrowseRequest, QueueCommand};
+use crate::broker::queue::BrowseRequest;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::inputs::ShardInput;
+use crate::node::queues::requests::{OperatorRequest, PendingResponse, QueueResponse, ReplyTo};
 
-fn inspect(cluster: &TestCluster, node: NodeId, input: ShardInput) {
+fn inspect(cluster: &TestCluster, node: NodeId, queue: QueueId, request: OperatorRequest) -> PendingResponse {
+    let (reply_to, response) = ReplyTo::requester();
+    let input = ShardInput::Request(queue, request.into(), reply_to);
     cluster.send_input(node, GroupInput::Inspect(Box::new(input)));
+    response
 }
 
-fn browse(cluster: &TestCluster, node: NodeId, queue: QueueId) -> Receiver<Option<BrowsePage>> {
-    let (reply, browsed) = oneshot::channel();
+fn browse(cluster: &TestCluster, node: NodeId, queue: QueueId) -> PendingResponse {
     let all = BrowseRequest { from: 0, skip: 0, messages_max: usize::MAX, bytes_max: usize::MAX };
-    inspect(cluster, node, ShardInput::Browse(queue, all, reply));
-    browsed
+    inspect(cluster, node, queue, OperatorRequest::Browse(all))
 }
 
-fn claim(cluster: &TestCluster, node: NodeId, queue: QueueId, seq: u64) -> Receiver<Option<Vec<u64>>> {
-    let (reply, claimed) = oneshot::channel();
-    inspect(cluster, node, ShardInput::Claim(queue, vec![seq], reply));
-    claimed
+fn claim(cluster: &TestCluster, node: NodeId, queue: QueueId, seq: u64) -> PendingResponse {
+    inspect(cluster, node, queue, OperatorRequest::Claim(vec![seq]))
 }
 
 #[test]
@@ -38,13 +34,13 @@ fn operators_only_see_committed_messages() {
     cluster.advance(100);
     let mut browsed = browse(&cluster, leader, queue);
     cluster.advance(100);
-    let browsed = browsed.try_recv().unwrap().unwrap().messages;
-    assert_eq!(browsed.len(), 1);
-    let seq = browsed[0].seq;
+    let Some(QueueResponse::Browse(Some(page))) = browsed.get() else { panic!("{browsed:?}") };
+    assert_eq!(page.messages.len(), 1);
+    let seq = page.messages[0].seq;
     let mut claimed = claim(&cluster, leader, queue, seq);
     cluster.advance(100);
-    assert_eq!(claimed.try_recv().unwrap(), Some(vec![seq]));
-    inspect(&cluster, leader, ShardInput::Command(queue, QueueCommand::ReleaseClaims(vec![seq])));
+    assert!(matches!(claimed.get(), Some(QueueResponse::Claim(Some(seqs))) if seqs == [seq]));
+    inspect(&cluster, leader, queue, OperatorRequest::ReleaseClaims(vec![seq]));
 
     // An isolated leader accepts messages but cannot commit them.
     cluster.cut_links.extend(NODES.iter().filter(|node| **node != leader).map(|other| (leader, *other)));
@@ -52,10 +48,10 @@ fn operators_only_see_committed_messages() {
     cluster.advance(10);
     let (mut browsed, mut claimed) = (browse(&cluster, leader, queue), claim(&cluster, leader, queue, seq));
     cluster.advance(100);
-    assert!(matches!(browsed.try_recv(), Err(TryRecvError::Empty)));
-    assert!(matches!(claimed.try_recv(), Err(TryRecvError::Empty)));
+    assert!(browsed.get().is_none());
+    assert!(claimed.get().is_none());
     cluster.leader_except(&[leader]);
     cluster.advance(1500);
-    assert!(matches!(browsed.try_recv(), Err(TryRecvError::Closed)), "another node leads");
-    assert!(matches!(claimed.try_recv(), Err(TryRecvError::Closed)));
+    assert!(matches!(browsed.get(), Some(QueueResponse::Unavailable)), "another node leads");
+    assert!(matches!(claimed.get(), Some(QueueResponse::Unavailable)));
 }

@@ -149,7 +149,7 @@ impl StoredQueue {
 
     pub(super) fn inspect(&mut self, operation: Operation) -> OperationResult {
         let mut effects = Vec::new();
-        let result = self.queue.operate((operation, Vec::new()), self.now_ms, &|at_ms| at_ms, &mut effects);
+        let result = self.queue.operate(operation, Vec::new(), self.now_ms, &|at_ms| at_ms, &mut effects);
         effects.into_iter().for_each(|effect| self.carry_out(effect));
         result
     }
