@@ -287,7 +287,7 @@ async fn aliveness(caller: Caller, Path(vhost): Path<String>) -> ApiResult {
         body: b"test_message".to_vec(),
     };
     caller.control.messages().publish(&publication).await?;
-    let messages = caller.control.messages().get((&vhost, queue), 1, Settlement::Ack, None).await?;
+    let messages = caller.control.messages().get(&vhost, queue, 1, Settlement::Ack, None).await?;
     if messages.is_empty() {
         return Ok(failed("the test message was not received", json!({})));
     }

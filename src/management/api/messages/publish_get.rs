@@ -47,7 +47,7 @@ pub(super) async fn get(caller: Caller, Path((vhost, queue)): ObjectPath, body: 
     // Reserve memory before messages are removed from the queue: a request that waits may be cancelled.
     let bytes = truncate.map_or(GET_BYTES_MAX, |truncate| count.saturating_mul(truncate).min(GET_BYTES_MAX));
     caller.reserve_memory(bytes).await;
-    let messages = caller.control.messages().get((&vhost, &queue), count, mode, truncate).await?;
+    let messages = caller.control.messages().get(&vhost, &queue, count, mode, truncate).await?;
     Ok(reply::json(&JsonMessages(&messages, |message| show(message, encoding))))
 }
 

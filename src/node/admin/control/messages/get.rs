@@ -58,7 +58,8 @@ impl Messages {
     /// ends the list.
     pub async fn get(
         &self,
-        (vhost, queue): (&str, &str),
+        vhost: &str,
+        queue: &str,
         count: usize,
         mode: Settlement,
         truncate: Option<usize>,
