@@ -149,7 +149,6 @@ fn jobs_on_delayed_messages_through_a_follower_hold_when_the_leader_is_killed() 
         let job = await_job(&api, &job);
         assert_eq!((&job["state"], &job["done"]), (&json!("finished"), &json!(1)), "{job}");
     }
-    // A job does not wait until its removals are committed. This confirm follows them in the log.
     let sent = Instant::now();
     acked(ch, delay(ch, "a", DELAY_MS, "due"));
     let api = kill_leader(&mut nodes);

@@ -146,6 +146,8 @@ pub(crate) enum OperatorRequest {
     Claim(Vec<u64>),
     SettleClaimed(Vec<u64>),
     ReleaseClaims(Vec<u64>),
+    /// Gets its response when all earlier changes are durable.
+    Sync,
     /// Executes an operation with the records that it needs. The response waits until its effects are durable.
     Operate {
         operation: Operation,

@@ -104,12 +104,16 @@ impl JobRun<'_> {
                 self.process(selected).await?;
             }
             if self.remaining() == 0 {
-                return Ok(());
+                break;
             }
             self.limit_rate(started).await;
             tokio::task::consume_budget().await;
         }
-        Ok(())
+        // A failure must not bring back the messages that a finished job has removed.
+        tokio::select! {
+            result = self.queue.sync() => result,
+            () = self.interrupted() => Ok(()),
+        }
     }
 
     /// Whether the job should continue. Jobs that publish wait for resource alarms like publishers; deleting

@@ -88,6 +88,14 @@ impl QueueAccess {
         result.ok_or_else(|| DELETED.to_owned())
     }
 
+    /// Waits until all earlier changes are durable.
+    pub(super) async fn sync(&self) -> Result<(), String> {
+        let QueueResponse::Done = self.request(OperatorRequest::Sync).await else {
+            return Err(MOVED.to_owned());
+        };
+        Ok(())
+    }
+
     async fn request(&self, request: impl Into<QueueRequest>) -> QueueResponse {
         let (reply_to, response) = ReplyTo::requester();
         self.send(request, reply_to);

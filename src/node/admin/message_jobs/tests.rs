@@ -18,7 +18,9 @@ use crate::broker::queue::{
 use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::admin::message_jobs::filter::MessageFilter;
-use crate::node::admin::message_jobs::job_request::{JobAction, JobSpec, QueueName, TransferDestination};
+use crate::node::admin::message_jobs::job_request::{
+    JobAction, JobSpec, JobState, QueueName, TransferDestination,
+};
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
 use crate::node::inputs::ShardInput;
@@ -41,6 +43,8 @@ struct TestQueues {
     /// Publishers that wait for confirms, and the delay of these confirms.
     unconfirmed: Vec<ReplyTo>,
     confirm_delay: Duration,
+    /// Changes never become durable, as on a leader that was replaced.
+    is_log_lost: bool,
 }
 
 impl TestQueues {
@@ -62,6 +66,7 @@ impl TestQueues {
             on_publish: None,
             unconfirmed: Vec::new(),
             confirm_delay: Duration::from_millis(100),
+            is_log_lost: false,
         }
     }
 
@@ -180,6 +185,8 @@ impl TestQueues {
             }
             OperatorRequest::SettleClaimed(seqs) => return self.apply(id, QueueCommand::SettleClaimed(seqs)),
             OperatorRequest::ReleaseClaims(seqs) => return self.apply(id, QueueCommand::ReleaseClaims(seqs)),
+            OperatorRequest::Sync if self.is_log_lost => return,
+            OperatorRequest::Sync => QueueResponse::Done,
             OperatorRequest::Operate { operation, .. } => panic!("{operation:?}"),
         };
         assert!(reply_to.respond(response), "the request was dropped");
@@ -249,6 +256,17 @@ async fn messages_in_flight_are_not_duplicated_when_a_job_is_interrupted() {
         queues.run(&job).await;
         assert_eq!(job.status().done, 3);
         assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![0, 1, 2], vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_finished_only_if_its_removals_are_durable() {
+    for (is_log_lost, state) in [(false, JobState::Finished), (true, JobState::Failed)] {
+        let mut queues = TestQueues { is_log_lost, ..TestQueues::new() };
+        queues.fill(0..3, 8);
+        let job = queues.begin(JobAction::Delete, None);
+        queues.run(&job).await;
+        assert_eq!(job.status().state, state);
     }
 }
 

@@ -230,12 +230,10 @@ impl Shard {
                 self.apply(id, QueueCommand::ReleaseClaims(seqs), now_ms);
                 QueueResponse::Done
             }
+            OperatorRequest::Sync => return self.log.respond_when_synced(reply_to, QueueResponse::Done),
             OperatorRequest::Operate { operation, records } => {
                 let response = QueueResponse::Operate(self.operate(id, operation, records, now_ms));
-                self.log.hurry();
-                return self.log.when_synced(move || {
-                    reply_to.respond(response);
-                });
+                return self.log.respond_when_synced(reply_to, response);
             }
         };
         reply_to.respond(response);

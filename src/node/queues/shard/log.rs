@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::record;
-use crate::node::queues::requests::ReplyTo;
+use crate::node::queues::requests::{QueueResponse, ReplyTo};
 use crate::storage::{Append, LogHandle};
 
 /// Records that no client waits for may be delayed by this time, in milliseconds, and up to this number of
@@ -206,6 +206,14 @@ impl ShardLog {
         } else {
             then();
         }
+    }
+
+    /// Syncs all records so far without a delay, then sends the response.
+    pub(super) fn respond_when_synced(&mut self, reply_to: ReplyTo, response: QueueResponse) {
+        self.hurry();
+        self.when_synced(move || {
+            reply_to.respond(response);
+        });
     }
 
     /// The records up to this index are durable.
