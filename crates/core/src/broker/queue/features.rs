@@ -77,6 +77,7 @@ impl Queue {
             self.configure_features(now_ms);
         }
         self.features.set_time(now_ms);
+        self.tables.forget_old_outcomes(&mut self.states, &self.options, now_ms);
         self.check_stored_publishes(effects);
         if let Some(batch) = command.new_messages() {
             *batch = self.adapt_batch(std::mem::take(batch));

@@ -36,7 +36,6 @@ impl Queue {
 
     /// Enqueues the messages of a batch, and executes its requests.
     fn enqueue_named(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
-        self.tables.forget_old_outcomes(now_ms);
         let (count, hashes, mut in_run) = (rest.count, self.named().hashes(&rest), Set::default());
         loop {
             let of_rest = hashes.get(to_usize(count - rest.count)..).unwrap_or_default();

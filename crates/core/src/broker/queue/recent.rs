@@ -87,12 +87,15 @@ impl<K: Eq + Hash, V> Recent<K, V> {
         black_box(numbers);
     }
 
+    pub(super) fn has_old(&self, now_ms: u64) -> bool {
+        self.entries
+            .front()
+            .is_some_and(|oldest| to_seconds(now_ms).saturating_sub(oldest.at_s) > REMEMBERED_S)
+    }
+
     /// Keeps fewer than `count_max` entries.
     pub(super) fn forget_old(&mut self, now_ms: u64, count_max: usize) {
-        while let Some(oldest) = self.entries.front()
-            && (self.entries.len() >= count_max
-                || to_seconds(now_ms).saturating_sub(oldest.at_s) > REMEMBERED_S)
-        {
+        while !self.entries.is_empty() && (self.entries.len() >= count_max || self.has_old(now_ms)) {
             self.entries.pop_front();
             self.first = self.first.wrapping_add(1);
         }

@@ -25,6 +25,8 @@ const SAVED: u8 = 17;
 const SAVED_MIGRATION: u8 = 18;
 
 pub(super) const OUTCOMES_MAX: usize = 1_000_000;
+/// No outcome has this entry, because its last byte is the role of the resolution.
+const NO_OUTCOME: NameEntry = [0; 12];
 /// Twice the number of messages that an exchange has in flight.
 const COMMITTED_MAX: usize = 32 * 1024;
 
@@ -47,7 +49,7 @@ pub(super) enum Change<'a> {
     Remove(u64),
     /// The message with this number leaves its exchange before it is due.
     Release(u64),
-    /// A transaction was resolved at a time.
+    /// Forgets the outcomes that are too old at a time, and adds this one unless it is [`NO_OUTCOME`].
     Outcome(NameEntry, u64),
     /// A committed message with this key has arrived at a time.
     Committed(u64, u64),
@@ -161,9 +163,12 @@ impl QueueTables {
         }
     }
 
-    /// Needs no log record, because a replay forgets them with the next outcome.
-    pub(super) fn forget_old_outcomes(&mut self, now_ms: u64) {
-        self.0.iter_mut().for_each(|tables| tables.outcomes.forget_old(now_ms, usize::MAX));
+    /// This is logged, because their IDs may be used again. A new leader whose clock is behind would otherwise apply an
+    /// old outcome to a new half message.
+    pub(super) fn forget_old_outcomes(&mut self, states: &mut MessageStates, options: &Options, now_ms: u64) {
+        if self.0.as_ref().is_some_and(|tables| tables.outcomes.has_old(now_ms)) {
+            self.change(states, options, Change::Outcome(NO_OUTCOME, now_ms));
+        }
     }
 
     pub(super) fn has_committed(&self, key: u64) -> bool {
@@ -222,6 +227,7 @@ impl QueueTables {
                 }
                 tables.released.insert(seq);
             }
+            Change::Outcome(NO_OUTCOME, at_ms) => tables.outcomes.forget_old(at_ms, usize::MAX),
             Change::Outcome([hash @ .., role], at_ms) => {
                 tables.outcomes.insert(hash, role, at_ms, OUTCOMES_MAX);
             }

@@ -113,6 +113,37 @@ fn half_messages_and_resolutions_of_one_batch_take_effect_in_order() {
     assert_eq!(stored.sent, [4, 0]);
 }
 
+/// Returns an exchange that has been idle since it rolled back the ID 7, a day and a second ago.
+fn exchange_with_an_old_outcome() -> StoredQueue {
+    let mut stored = transactional_exchange();
+    stored.publish([message(Role::Half, 7, 1, 100)]);
+    assert_eq!(request(&mut stored, Role::Rollback, 7), Ok(()));
+    stored.now_ms += 24 * 3_600_000 + 1000;
+    stored
+}
+
+#[test]
+fn an_old_outcome_stays_forgotten_after_a_crash_even_if_the_clock_is_behind() {
+    for behind_ms in [0, 5000] {
+        let mut stored = exchange_with_an_old_outcome();
+        stored.publish([message(Role::Half, 7, 2, 100)]);
+        stored.now_ms -= behind_ms;
+        stored.undergo(Incident::Crash);
+        stored.wait(100);
+        assert_eq!(request(&mut stored, Role::Commit, 7), Ok(()), "{behind_ms} ms behind");
+        stored.wait(0);
+        assert_eq!(stored.sent, [2]);
+    }
+}
+
+#[test]
+fn an_amqp_transaction_may_use_the_id_of_an_old_outcome() {
+    let mut stored = exchange_with_an_old_outcome();
+    assert!(stored.commit([message(Role::Half, 7, 2, 100)]));
+    assert_eq!(request(&mut stored, Role::Commit, 7), Ok(()));
+    assert_eq!(stored.sent, [2]);
+}
+
 #[test]
 fn a_target_stores_each_committed_message_once_with_its_arrival_time() {
     let mut stored = StoredQueue::new(options(Features::default()));
