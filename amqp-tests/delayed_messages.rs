@@ -156,6 +156,25 @@ fn operators_list_search_reschedule_and_cancel() {
 }
 
 #[test]
+fn concurrent_requests_find_the_message_that_they_reschedule() {
+    let Some((broker, conn, api)) = start() else { return };
+    let ch = confirming(&conn, 1);
+    acked(ch, delay(ch, "a", HOUR_MS, "a"));
+    std::thread::scope(|scope| {
+        for api in [(); 4].map(|()| HttpApi::of(&broker)) {
+            scope.spawn(move || {
+                for _ in 0..50 {
+                    let (status, body) = api.patch(&format!("{DELAYED}/a"), &json!({"delay_ms": HOUR_MS}));
+                    // A request gives up if others overtake it many times.
+                    assert!([204, 409].contains(&status), "{status} {body}");
+                }
+            });
+        }
+    });
+    assert_eq!(payloads(api.get(DELAYED)), ["a"]);
+}
+
+#[test]
 fn jobs_copy_move_release_and_delete_delayed_messages() {
     let Some((_broker, conn, api)) = start() else { return };
     let ch = confirming(&conn, 1);

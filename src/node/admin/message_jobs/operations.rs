@@ -11,6 +11,9 @@ use crate::broker::arguments::StreamStart;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::node::shared::Shared;
 
+/// A message gets a new number when it is rescheduled, replaced or checked. Its ID is then looked up again.
+const LOOKUPS_MAX: usize = 10;
+
 pub(super) async fn run(
     shared: &Arc<Shared>,
     queue: QueueAccess,
@@ -22,19 +25,27 @@ pub(super) async fn run(
     {
         *start = first_since(shared, &queue, at_ms).await?;
     }
-    let result = queue.operate(operation.clone(), Vec::new()).await?;
-    let OperationResult::NeedsRecords(seqs) = result else { return Ok(result) };
-    let (mut pages, mut done) = (MessagePages::new(queue.clone(), FIRST_PAGE), 0);
-    while let Some(page) = pages.next(Some(&seqs)).await? {
-        let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
-        match queue.operate(operation.clone(), records).await? {
-            OperationResult::Done(count) => done += count,
-            // The messages of this page have left.
-            OperationResult::NeedsRecords(_) => {}
-            other => return Ok(other),
+    for _ in 0..LOOKUPS_MAX {
+        let result = queue.operate(operation.clone(), Vec::new()).await?;
+        let OperationResult::NeedsRecords(seqs) = result else { return Ok(result) };
+        if seqs.is_empty() {
+            return Ok(OperationResult::NotFound);
+        }
+        let (mut pages, mut done) = (MessagePages::new(queue.clone(), FIRST_PAGE), 0);
+        while let Some(page) = pages.next(Some(&seqs)).await? {
+            let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
+            match queue.operate(operation.clone(), records).await? {
+                OperationResult::Done(count) => done += count,
+                // The messages of this page have left.
+                OperationResult::NeedsRecords(_) => {}
+                other => return Ok(other),
+            }
+        }
+        if done > 0 {
+            return Ok(OperationResult::Done(done));
         }
     }
-    Ok(if done == 0 { OperationResult::NotFound } else { OperationResult::Done(done) })
+    Ok(OperationResult::Conflict("the message is being changed: try again".to_owned()))
 }
 
 /// Returns the first message of a stream that arrived at this time of the system clock, or later.

@@ -283,7 +283,7 @@ impl Queue {
                 Some(self.named().request_by_operator(Role::Rollback, &id, now_ms, effects))
             }
             Operation::Reschedule(id, _) | Operation::Check(id) if records.is_empty() => {
-                Some(Result::NeedsRecords(self.named().waiting_under(&id)))
+                Some(self.named().find_waiting(&id))
             }
             Operation::Reschedule(_, delay_ms) => {
                 Some(Result::Done(self.reschedule(&records, delay_ms, now_ms, effects)))

@@ -35,6 +35,11 @@ enum Refusal {
     Undecided,
 }
 
+/// Returns [`Refusal::Undecided`] for an operator.
+fn undecided() -> OperationResult {
+    OperationResult::Conflict("the message is being moved or loaded: try again".to_owned())
+}
+
 /// Statistics of the delayed messages or the half messages of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingStats {
@@ -167,9 +172,7 @@ impl NamedMessages<'_> {
             Ok(()) => OperationResult::Done(1),
             Err(Refusal::Failed(Failure::NotFound)) => OperationResult::NotFound,
             Err(Refusal::Failed(failure)) => OperationResult::Conflict(failure.reply_text(role).to_owned()),
-            Err(Refusal::Undecided) => {
-                OperationResult::Conflict("the message is being moved or loaded: try again".to_owned())
-            }
+            Err(Refusal::Undecided) => undecided(),
         }
     }
 
@@ -183,9 +186,10 @@ impl NamedMessages<'_> {
         Ok(seqs)
     }
 
-    pub(super) fn waiting_under(&self, id: &str) -> Vec<u64> {
-        let seqs = self.states.messages.named(NameHash::new(id.as_bytes()));
-        seqs.filter(|seq| self.states.is_ready(*seq)).collect()
+    /// Asks for the records of the messages that wait under an ID.
+    pub(super) fn find_waiting(&self, id: &str) -> OperationResult {
+        self.removable(NameHash::new(id.as_bytes()))
+            .map_or_else(|_| undecided(), OperationResult::NeedsRecords)
     }
 
     /// Removes the messages with an ID. With `is_reported`, success promises that no consumer gets them.

@@ -176,6 +176,18 @@ fn a_crash_during_a_replacement_leaves_one_message() {
 }
 
 #[test]
+fn a_claimed_message_can_be_neither_rescheduled_nor_cancelled() {
+    let mut stored = exchange(None);
+    stored.publish([message(Role::Named, 7, 1, 5000)]);
+    let reschedule = Operation::Reschedule("7".to_owned(), 1);
+    let OperationResult::NeedsRecords(seqs) = stored.inspect(reschedule.clone()) else { panic!("no lookup") };
+    assert_eq!(stored.queue.claim(&seqs).len(), 1);
+    for operation in [reschedule, Operation::Cancel("7".to_owned())] {
+        assert!(matches!(stored.inspect(operation), OperationResult::Conflict(_)));
+    }
+}
+
+#[test]
 fn checks_are_counted_across_crashes() {
     let mut stored = transactional_exchange();
     stored.publish([message(Role::Half, 7, 1, 100)]);
@@ -215,7 +227,7 @@ fn check_memory_for_ids(mut stored: StoredQueue, role: Role, removal: Role) {
     check(&stored, COUNT / 5);
     for id in (0..COUNT).step_by(37) {
         assert_eq!(
-            stored.queue.named().waiting_under(&id.to_string()).is_empty(),
+            stored.queue.named().find_waiting(&id.to_string()) == OperationResult::NeedsRecords(Vec::new()),
             (1..=16).contains(&(id % 20)),
             "{id}"
         );
