@@ -74,6 +74,19 @@ fn only_the_last_replacement_is_delivered() {
 }
 
 #[test]
+fn consumers_do_not_receive_flags_that_are_false() {
+    let Some((_broker, conn, _)) = start() else { return };
+    let ch = confirming(&conn, 1);
+    for delay_ms in [0, 1] {
+        for header in ["x-delay-replace", "x-delay-cancel"] {
+            acked(ch, delay(ch, "a", delay_ms, "").header(header, false));
+            let props = ch.pull_soon("q").props;
+            assert!(props.has_header("x-delay-id") && !props.has_header(header), "{header}, {delay_ms} ms");
+        }
+    }
+}
+
+#[test]
 fn invalid_headers_close_the_channel_but_other_exchanges_ignore_them() {
     let Some((_broker, conn, _)) = start() else { return };
     for (header, value, blamed, reason) in [

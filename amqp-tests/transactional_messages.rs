@@ -288,6 +288,11 @@ fn a_delay_starts_with_the_commit_and_keeps_its_id() {
     assert_eq!(ch.pull_soon("q").text(), "new");
     assert!(committed.elapsed() >= Duration::from_millis(200));
     assert_eq!(api.get("/exchanges/%2F/later").1["messages_delayed"], 0);
+    let undelayed = ch.publish("later", "", "").header("x-delay-id", "name");
+    let undelayed = undelayed.header("x-delay-replace", true).header("x-delay-cancel", false);
+    acked(ch, transactional(undelayed, "prepare", "undelayed"));
+    acked(ch, transactional(ch.publish("later", "", ""), "commit", "undelayed"));
+    assert_eq!(ch.pull_soon("q").props.headers, Some(table([("x-delay-id", "name".into())])));
     transactional(delay(ch, "", HOUR_MS, ""), "prepare", "invalid")
         .expect_close(406, "...invalid header 'x-delay-id'");
 }

@@ -134,10 +134,12 @@ pub fn id_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     table::find(properties::headers(message.header), name)?.as_bytes()
 }
 
-/// Returns the content header payload of a replacement that is routed without a delay.
+/// Returns the content header payload of a message that a delayed exchange routes without a delay, if it changes.
 #[must_use]
 pub fn undelayed_header(header: &[u8]) -> Option<Vec<u8>> {
-    properties::replace_headers(header, |name| [DELAY_REPLACE, DELAY_CANCEL].contains(&name), &[])
+    let is_dropped = |name: &[u8]| [DELAY_REPLACE, DELAY_CANCEL].contains(&name);
+    let is_changed = table::fields(properties::headers(header)).flatten().any(|field| is_dropped(field.name));
+    is_changed.then(|| properties::replace_headers(header, is_dropped, &[])).flatten()
 }
 
 /// Returns the content header payload of a half message after its commit. `BCC` is needed until it is routed.

@@ -110,7 +110,10 @@ impl Transfers {
             )
         };
         // Keys in `BCC` are used for routing, but are not in the new header.
-        let delay_queues = self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
+        let RouteInfo { delay_queues, own_delay_queue, .. } =
+            self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
+        let is_undelayed = !is_delay_over && own_delay_queue.is_some() && delay_queues.is_empty();
+        let header = is_undelayed.then(|| named::undelayed_header(&header)).flatten().unwrap_or(header);
         Some(Transfer { original, header, delay_queues, cause })
     }
 
@@ -129,7 +132,7 @@ impl Transfers {
         let death = Death { queue: &entry.name, reason, at_ms: shared.clock.to_unix_ms(now_ms), routing_key };
         let header = dead_letter_header(&original, &death)?;
         let key = routing_key.map_or(original.routing_key, str::as_bytes);
-        let delay_queues = self.route_transfer(
+        let RouteInfo { delay_queues, .. } = self.route_transfer(
             shared,
             entry,
             exchange,
@@ -156,12 +159,13 @@ impl Transfers {
         message: &Message<'_>,
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
-    ) -> Vec<TargetQueue> {
+    ) -> RouteInfo {
         let is_cached = message.role.is_transactional() && !has_more_keys(message);
         let (version, source) = (shared.topology_version(), entry.id.0.to_le_bytes());
         if is_cached && let Some(index) = self.commit_routes.find(version, &source, message.routing_key) {
             targets.extend(self.commit_routes.get(index).into_iter().flat_map(|route| route.iter()));
-            return Vec::new();
+            // The routes of delayed exchanges are never cached.
+            return RouteInfo::default();
         }
         let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
         if is_cached && routed.as_ref().is_ok_and(|routed| routed.is_cacheable) {
@@ -173,7 +177,7 @@ impl Transfers {
             report_dropped(shared, entry, &shared.too_many_steps(&entry.vhost, exchange));
         }
         // If the exchange is missing, there are no targets.
-        routed.unwrap_or_default().delay_queues
+        routed.unwrap_or_default()
     }
 }
 

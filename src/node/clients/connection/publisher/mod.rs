@@ -218,6 +218,8 @@ impl Publisher {
         check_user_id(context, &properties)?;
         let reply_name = context.reply_name(publish.channel, properties.reply_to)?;
         let new_header = rewrite_header(publish.header, &properties, keys.has_bcc, reply_name.as_deref())?;
+        let new_header =
+            route.undelayed_header(new_header.as_deref().unwrap_or(publish.header)).or(new_header);
         let message = Message {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
@@ -241,9 +243,7 @@ impl Publisher {
             let delayed_header = rewrite_header(publish.header, &properties, false, reply_name.as_deref())?;
             let header = delayed_header.as_deref().unwrap_or(publish.header);
             let delayed = waiting.record(&Message { header, ..message });
-            let header = waiting.routed_header(message.header);
-            let message = Message { header: header.as_deref().unwrap_or(message.header), ..message };
-            self.send(context, RoutedPublish { message: &message, delayed: &delayed, ..routed }, false)?
+            self.send(context, RoutedPublish { delayed: &delayed, ..routed }, false)?
         } else {
             self.send(context, routed, is_large)?
         };

@@ -125,11 +125,6 @@ impl Waiting {
         };
         Message { role, ..delay::delay_message(message, delay_ms) }
     }
-
-    /// Returns the content header payload for the other queues, if it changes.
-    pub(super) fn routed_header(self, header: &[u8]) -> Option<Vec<u8>> {
-        (self == Self::UndelayedReplacement).then(|| named::undelayed_header(header)).flatten()
-    }
 }
 
 /// The queue for the half messages of the exchange that a connection has used last.

@@ -5,6 +5,7 @@ use super::named::{LastHalfQueue, Waiting};
 use super::text;
 use crate::broker::channel::routes::{Route, RouteCache, RouteIndex};
 use crate::broker::ids::TargetQueue;
+use crate::broker::named;
 use crate::broker::topology::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::connection::context::Context;
@@ -56,6 +57,14 @@ impl PublishRoute {
             Self::Transactional(_, waiting) => Some(*waiting),
             Self::Uncached(route) => (!route.info.delay_queues.is_empty()).then_some(route.waiting),
         }
+    }
+
+    /// Returns the content header payload for the targets, if a delayed exchange changes it.
+    #[inline]
+    pub(super) fn undelayed_header(&self, header: &[u8]) -> Option<Vec<u8>> {
+        let Self::Uncached(route) = self else { return None };
+        let is_undelayed = route.info.own_delay_queue.is_some() && !route.targets.is_empty();
+        is_undelayed.then(|| named::undelayed_header(header)).flatten()
     }
 
     pub(super) fn parts<'a>(&'a self, routes: &'a RouteCache) -> RouteParts<'a> {
