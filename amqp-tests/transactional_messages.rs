@@ -421,8 +421,16 @@ fn a_memory_alarm_blocks_half_messages_but_no_resolutions() {
         std::thread::sleep(Duration::from_millis(1));
     }
     assert!(ch.confirm().acked);
-    all_acked(&resolver, 2..500, |ch, id| resolve(ch, "commit", id));
-    all_acked(&resolver, 500..1000, |ch, id| resolve(ch, "rollback", id));
+    for (action, id, is_accepted) in
+        [("prepare", "new", false), ("commit", "2", true), ("rollback", "500", true)]
+    {
+        let properties = json!({"headers": {"x-transaction-id": id, "x-transaction-action": action}});
+        let message = json!({"routing_key": "key", "payload": "", "payload_encoding": "string", "properties": properties});
+        let (status, body) = api.post("/exchanges/%2F/shop/publish", &message);
+        assert_eq!(status == 200, is_accepted, "{action}: {body}");
+    }
+    all_acked(&resolver, 3..500, |ch, id| resolve(ch, "commit", id));
+    all_acked(&resolver, 501..1000, |ch, id| resolve(ch, "rollback", id));
     ch.await_ready("q", 500);
     assert_eq!(statistics(&api)["pending"], 0);
 }

@@ -8,6 +8,7 @@ use super::context::Context;
 use super::publisher::Publisher;
 use crate::broker::channel::Channel;
 use crate::broker::channel::confirm::ConfirmTracker;
+use crate::broker::named;
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
 use crate::node::inputs::ClientInput;
@@ -78,7 +79,10 @@ impl PendingPublish {
         identity: &Identity,
         message: &Publish<'_>,
     ) -> Result<Self, AmqpError> {
-        if let Some(reason) = shared.resources.alarms.reason() {
+        // Commits and rollbacks free space.
+        if let Some(reason) = shared.resources.alarms.reason()
+            && !named::is_resolution(message.header)
+        {
             return Err(AmqpError::channel(
                 ReplyCode::ResourceError,
                 format!("publishers are blocked: {reason}"),
