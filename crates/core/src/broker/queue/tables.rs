@@ -25,8 +25,6 @@ const SAVED: u8 = 17;
 const SAVED_MIGRATION: u8 = 18;
 
 pub(super) const OUTCOMES_MAX: usize = 1_000_000;
-/// No outcome has this entry, because its last byte is the role of the resolution.
-const NO_OUTCOME: NameEntry = [0; 12];
 /// Twice the number of messages that an exchange has in flight.
 const COMMITTED_MAX: usize = 32 * 1024;
 
@@ -49,7 +47,7 @@ pub(super) enum Change<'a> {
     Remove(u64),
     /// The message with this number leaves its exchange before it is due.
     Release(u64),
-    /// Forgets the outcomes that are too old at a time, and adds this one unless it is [`NO_OUTCOME`].
+    /// A transaction was resolved at a time.
     Outcome(NameEntry, u64),
     /// A committed message with this key has arrived at a time.
     Committed(u64, u64),
@@ -65,6 +63,8 @@ pub(super) enum Change<'a> {
     Unchecked(Vec<u8>),
     /// Empties it.
     Checked,
+    /// Forgets the outcomes that are too old at this time.
+    ForgetOutcomes(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,7 +167,7 @@ impl QueueTables {
     /// old outcome to a new half message.
     pub(super) fn forget_old_outcomes(&mut self, states: &mut MessageStates, options: &Options, now_ms: u64) {
         if self.0.as_ref().is_some_and(|tables| tables.outcomes.has_old(now_ms)) {
-            self.change(states, options, Change::Outcome(NO_OUTCOME, now_ms));
+            self.change(states, options, Change::ForgetOutcomes(now_ms));
         }
     }
 
@@ -227,7 +227,7 @@ impl QueueTables {
                 }
                 tables.released.insert(seq);
             }
-            Change::Outcome(NO_OUTCOME, at_ms) => tables.outcomes.forget_old(at_ms, usize::MAX),
+            Change::ForgetOutcomes(at_ms) => tables.outcomes.forget_old(at_ms, usize::MAX),
             Change::Outcome([hash @ .., role], at_ms) => {
                 tables.outcomes.insert(hash, role, at_ms, OUTCOMES_MAX);
             }

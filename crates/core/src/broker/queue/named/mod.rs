@@ -35,7 +35,7 @@ enum Refusal {
     Undecided,
 }
 
-/// Returns [`Refusal::Undecided`] for an operator.
+/// Returns an operator's result for [`Refusal::Undecided`].
 fn undecided() -> OperationResult {
     OperationResult::Conflict("the message is being moved or loaded: try again".to_owned())
 }
