@@ -21,6 +21,7 @@ mod tests;
 mod unacked;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::task::{Context, Poll};
 
 use crate::broker::ids::{NodeId, QueueId};
@@ -32,6 +33,10 @@ use session::{RemoteSession, ServerStatus};
 pub(crate) use table::SessionTable;
 pub(crate) use unacked::UnackedDeliveries;
 
+/// Limit for the messages that all sessions pass on in one round; the last batch may exceed it. Their effects
+/// become one log entry, which must fit into one message to the other members.
+const ROUND_BYTES_MAX: usize = 4 * 1024 * 1024;
+
 /// Responses and the node that receives them.
 pub(crate) type NodeResponses = (NodeId, ResponseBatch);
 
@@ -40,6 +45,8 @@ pub(crate) type NodeResponses = (NodeId, ResponseBatch);
 pub(crate) struct RemoteSessions {
     home: QueueHome,
     by_node: BTreeMap<NodeId, RemoteSession>,
+    /// The node whose session last used up the budget of a round. Rounds begin with the session after it.
+    last_served: NodeId,
     /// Progress of the sessions when this node became the leader.
     table: SessionTable,
     accepts_messages: bool,
@@ -51,7 +58,14 @@ impl RemoteSessions {
     /// Creates the sessions with the progress that the group has replicated. For local shards, the table is
     /// empty.
     pub(crate) fn new(home: QueueHome, table: SessionTable) -> Self {
-        Self { home, by_node: BTreeMap::new(), table, accepts_messages: true, recovers_deliveries: false }
+        Self {
+            home,
+            by_node: BTreeMap::new(),
+            last_served: 0,
+            table,
+            accepts_messages: true,
+            recovers_deliveries: false,
+        }
     }
 
     /// Receives requests of a session. [`Self::take_requests`] passes them on.
@@ -64,12 +78,22 @@ impl RemoteSessions {
         session.receive(batch);
     }
 
-    /// Passes all executable requests to `each`, in order. Requests wait until this node has applied the
-    /// metadata that they depend on.
+    /// Passes executable requests to `each`, in order, up to the limit of a round. Requests wait until this
+    /// node has applied the metadata that they depend on.
     pub(crate) fn take_requests(&mut self, metadata_index: u64, each: &mut dyn FnMut(ShardInput)) {
-        let Self { accepts_messages, recovers_deliveries, .. } = *self;
+        let Self { accepts_messages, recovers_deliveries, last_served, .. } = *self;
         let server = ServerStatus { metadata_index, accepts_messages, recovers_deliveries };
-        self.by_node.values_mut().for_each(|session| session.take_requests(server, each));
+        let mut budget_bytes = ROUND_BYTES_MAX;
+        for nodes in [(Excluded(last_served), Unbounded), (Unbounded, Included(last_served))] {
+            for (node, session) in self.by_node.range_mut(nodes) {
+                let had_budget = budget_bytes > 0;
+                // Also without a budget: the session may have to cancel consumers, or ask for another round.
+                session.take_requests(server, &mut budget_bytes, each);
+                if had_budget && budget_bytes == 0 {
+                    self.last_served = *node;
+                }
+            }
+        }
     }
 
     /// Returns the progress of the sessions since the last call. It must be logged in the same entry as the

@@ -4,8 +4,7 @@ use bytes::Bytes;
 
 use std::sync::Arc;
 
-use super::session::ROUND_BYTES_MAX;
-use super::{RemoteSessions, SessionTable};
+use super::{ROUND_BYTES_MAX, RemoteSessions, SessionTable};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
@@ -16,8 +15,12 @@ use crate::node::queues::requests::{PublishSource, QueueRequest, QueueResponse, 
 use crate::node::queues::transfer::Ticket;
 
 fn publish() -> QueueRequest {
+    publish_of(b"one")
+}
+
+fn publish_of(body: &[u8]) -> QueueRequest {
     let mut records = Vec::new();
-    Message { body: b"one", persistent: true, ..Message::default() }.encode(&mut records);
+    Message { body, persistent: true, ..Message::default() }.encode(&mut records);
     QueueRequest::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
 }
 
@@ -133,15 +136,28 @@ fn a_new_run_of_a_node_starts_with_the_first_number() {
 #[test]
 fn many_requests_are_passed_on_in_several_rounds() {
     let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
-    let large = || {
-        let mut records = Vec::new();
-        Message { body: &vec![0; ROUND_BYTES_MAX / 2], persistent: true, ..Message::default() }
-            .encode(&mut records);
-        QueueRequest::Publish { batch: Batch::new(records, 1, 1), source: PublishSource::Publisher }
-    };
+    let large = || publish_of(&vec![0; ROUND_BYTES_MAX / 2]);
     (1..=5).for_each(|first| sessions.receive(request_batch(1, 1, first, vec![large()])));
     let taken = [0; 3].map(|_| (take(&mut sessions).len(), sessions.by_node[&2].has_more));
     assert_eq!(taken, [(2, true), (2, true), (1, false)]);
+}
+
+#[test]
+fn sessions_share_the_limit_of_a_round_and_take_turns() {
+    let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
+    for from in 1..=3 {
+        for first in 1..=2 {
+            let mut batch = request_batch(1, 1, first, vec![publish_of(&vec![0; ROUND_BYTES_MAX])]);
+            batch.requests[0].queue = QueueId(from.into());
+            sessions.receive(RequestBatch { from, ..batch });
+        }
+    }
+    for (round, node) in [1, 2, 3, 1, 2, 3].into_iter().enumerate() {
+        let inputs = take(&mut sessions);
+        assert!(matches!(inputs[..], [ShardInput::Request(queue, ..)] if queue == QueueId(node)), "{round}");
+        responses_at(&mut sessions, 0);
+        assert_eq!(sessions.wants_round(), round < 5, "{round}");
+    }
 }
 
 #[test]

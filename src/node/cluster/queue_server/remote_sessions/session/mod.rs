@@ -31,10 +31,6 @@ use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse};
 use crate::node::queues::transfer::Origin;
 
-/// Limit for the messages passed on in one round. Their effects become one log entry, which must fit into one
-/// message to the other members.
-pub(super) const ROUND_BYTES_MAX: usize = 4 * 1024 * 1024;
-
 #[derive(Debug)]
 pub(super) struct RemoteSession {
     home: QueueHome,
@@ -207,8 +203,13 @@ impl RemoteSession {
         }
     }
 
-    /// Passes executable requests to the shard.
-    pub(super) fn take_requests(&mut self, server: ServerStatus, send: ToShard<'_>) {
+    /// Passes executable requests to the shard until the round's budget is used up. A batch is never split.
+    pub(super) fn take_requests(
+        &mut self,
+        server: ServerStatus,
+        budget_bytes: &mut usize,
+        send: ToShard<'_>,
+    ) {
         self.has_more = false;
         self.consumers.return_orphaned_gets(send);
         self.consumers.suspend_if_ended(send);
@@ -219,12 +220,11 @@ impl RemoteSession {
             self.drain_mailbox();
             self.consumers.finish_shutdown(send);
         }
-        let mut bytes = 0;
-        while bytes < ROUND_BYTES_MAX
+        while *budget_bytes > 0
             && self.is_next_ready(server.metadata_index)
             && let Some(batch) = self.batches.pop_front()
         {
-            bytes += batch.message_bytes();
+            *budget_bytes = budget_bytes.saturating_sub(batch.message_bytes());
             self.take_batch(batch, server, send);
         }
         self.has_more = self.is_next_ready(server.metadata_index);
