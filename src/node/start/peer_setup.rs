@@ -4,7 +4,7 @@ use tokio::net::TcpListener;
 
 use super::failure::StartError;
 use crate::broker::ids::MailboxLayout;
-use crate::config::{ClusterConfig, Config};
+use crate::config::Config;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::formation::{
     NodeAddresses, SeedClient, answer_without_cluster, check_log, check_not_member, cluster_time,
@@ -41,7 +41,7 @@ impl PeerSetup {
         let listen_error = |error| StartError::Listen(cluster.bind, "cluster.bind", error);
         let listener = TcpListener::bind(cluster.bind).await.map_err(listen_error)?;
         let bound = listener.local_addr().map_err(listen_error)?;
-        let options = link_options(config, cluster)?;
+        let options = LinkOptions::new(Security::load(&cluster.security).map_err(StartError::Cluster)?);
         let addresses = NodeAddresses {
             peers: cluster.advertise(bound),
             clients: cluster.client_address(config.listener.bind, bound),
@@ -89,12 +89,4 @@ impl PeerSetup {
             run: self.membership.run,
         }
     }
-}
-
-fn link_options(config: &Config, cluster: &ClusterConfig) -> Result<LinkOptions, StartError> {
-    let security = Security::load(&cluster.security).map_err(StartError::Cluster)?;
-    let body_bytes_max = usize::try_from(config.limits.message_bytes_max).unwrap_or(usize::MAX / 4);
-    // A commit is sent in one piece.
-    let body_bytes_max = body_bytes_max.max(config.limits.transaction_bytes_max);
-    Ok(LinkOptions::new(security, body_bytes_max))
 }

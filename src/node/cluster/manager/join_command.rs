@@ -22,7 +22,7 @@ pub async fn join_cluster(mut config: Config, seed: Option<String>) -> Result<St
         clients: cluster.client_address(config.listener.bind, cluster.bind),
     };
     let security = Security::load(&cluster.security)?;
-    let options = LinkOptions::new(security, 0);
+    let options = LinkOptions::new(security);
     let seeds = SeedClient::new(&options, &config.node.name);
     let joined = join_before_start(&config, &cluster, &addresses, &seeds).await?;
     Ok(format!(

@@ -308,7 +308,7 @@ mod tests {
 
     async fn node_environment() -> NodeEnvironment {
         let security = PeerSecurity { secret: Some(Secret("a secret".into())), tls: None };
-        let options = LinkOptions::new(Security::load(&security).unwrap(), 1 << 20);
+        let options = LinkOptions::new(Security::load(&security).unwrap());
         let identity = PeerIdentity { cluster: "aa".to_owned(), node: 1, name: "node1".to_owned(), run: 1 };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let incoming = Arc::new(Dispatcher::default());

@@ -49,8 +49,13 @@ use crate::node::cluster::transport::security::Security;
 use node::Peer;
 
 use crate::node::lock;
+use crate::storage::log::PAYLOAD_BYTES_MAX;
 
 pub(crate) use request::{answer_all, send_request};
+
+/// Limit for a message of an authenticated node: the largest log record, and the entries that are sent with it.
+/// It does not depend on the limits for clients, because these can be reloaded and can differ between nodes.
+const LINK_MESSAGE_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + (32 << 20);
 
 /// Receives messages and link changes of other nodes. Methods must not block, nor change the set of linked
 /// nodes.
@@ -87,13 +92,13 @@ pub(crate) struct LinkOptions {
 }
 
 impl LinkOptions {
-    /// Returns default settings. `body_bytes_max` is the maximum size of a client's message.
-    pub(crate) fn new(security: Security, body_bytes_max: usize) -> Self {
+    /// Returns default settings.
+    pub(crate) fn new(security: Security) -> Self {
         Self {
             security,
             forwarded_bytes_max: 8 << 20,
             drop_above_bytes: 48 << 20,
-            message_bytes_max: (32 << 20) + body_bytes_max,
+            message_bytes_max: LINK_MESSAGE_BYTES_MAX,
             ping_interval: Duration::from_millis(250),
             unresponsive_after: Duration::from_millis(750),
             link_timeout: Duration::from_secs(3),

@@ -68,8 +68,7 @@ async fn forwarding_continues_after_the_outbox_is_empty() {
 
 #[tokio::test]
 async fn heartbeats_overtake_a_large_message() {
-    let mut options = secret("a secret");
-    options.message_bytes_max = 64 << 20;
+    let options = secret("a secret");
     let mut two = TestNode::start(2, 21, options.clone()).await;
     let mut one = TestNode::start(1, 11, options).await;
     let proxy = TestProxy::start(two.address).await;

@@ -35,7 +35,7 @@ fn tls(folder: &Path) -> LinkOptions {
 
 fn with_files(files: TlsFiles, secret: &str) -> LinkOptions {
     let config = PeerSecurity { secret: Some(Secret(secret.into())), tls: Some(files) };
-    LinkOptions::new(Security::load(&config).unwrap(), 1 << 20)
+    LinkOptions::new(Security::load(&config).unwrap())
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn nodes_with_certificates_of_one_authority_and_the_secret_are_accepted() 
     let text = dial_error(options.clone(), |_| (), tls(other.path())).await;
     assert!(text.starts_with("TLS: "), "{text}");
     // A secret does not replace certificates, and certificates do not replace a secret.
-    let plain = LinkOptions::new(Security::load(&PeerSecurity::default()).unwrap(), 1 << 20);
+    let plain = LinkOptions::new(Security::load(&PeerSecurity::default()).unwrap());
     let text = dial_error(options.clone(), |_| (), plain.clone()).await;
     assert!(text.contains("requires TLS between nodes"), "{text}");
     let text = dial_error(plain, |_| (), options).await;

@@ -98,7 +98,7 @@ fn identity(node: NodeId, run: u64) -> PeerIdentity {
 
 fn secret(secret: &str) -> LinkOptions {
     let config = PeerSecurity { secret: Some(Secret(secret.into())), tls: None };
-    LinkOptions::new(Security::load(&config).unwrap(), 1 << 20)
+    LinkOptions::new(Security::load(&config).unwrap())
 }
 
 async fn until(condition: &str, mut holds: impl FnMut() -> bool) {
@@ -140,13 +140,19 @@ async fn messages_arrive_in_order_in_both_directions() {
 
 #[tokio::test]
 async fn a_message_larger_than_the_outbox_is_delivered() {
-    let mut options = secret("a secret");
-    options.message_bytes_max = 160 << 20;
-    let (one, mut two) = pair(&options).await;
+    let (one, mut two) = pair(&secret("a secret")).await;
     one.send(2, 1, 130 << 20);
     assert_eq!(two.next_event().await, PeerEvent::Message(1, 1, 130 << 20));
     // The receiver may be faster than the writer's accounting.
     until("the outbox is empty", || one.links.outbox_bytes(2) == 0).await;
+}
+
+#[test]
+fn a_link_accepts_the_largest_message_that_can_be_configured() {
+    let length: u32 = (512 + 32) << 20;
+    let mut received = fragments::ReceiveBuffer::default();
+    received.bytes.extend_from_slice(&length.to_le_bytes());
+    assert_eq!(received.next(0, secret("a secret").message_bytes_max).unwrap(), None);
 }
 
 #[tokio::test]
@@ -489,7 +495,7 @@ async fn silent_connections_do_not_keep_nodes_out() {
 
 #[tokio::test]
 async fn without_a_secret_only_local_nodes_are_accepted() {
-    let open = LinkOptions::new(Security::load(&PeerSecurity::default()).unwrap(), 1 << 20);
+    let open = LinkOptions::new(Security::load(&PeerSecurity::default()).unwrap());
     pair(&open).await;
     let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
     let (sender, _events) = mpsc::unbounded_channel();
