@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use super::cluster_status::ClusterStatus;
 use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::broker::ids::{NODES_MAX, NodeId};
@@ -11,6 +12,7 @@ use crate::broker::versions;
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, Rejection,
 };
+use crate::node::cluster::members::MemberNode;
 use crate::node::lock;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 
@@ -32,7 +34,12 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     /// Adds a node. It replaces a member with the same name if that member is down and no data is lost.
-    pub(super) async fn join(&self, joining_node: JoiningNode) -> Result<AdminResponse, Rejection> {
+    /// `status` is only collected in that case.
+    pub(super) async fn join(
+        &self,
+        joining_node: JoiningNode,
+        status: impl Future<Output = ClusterStatus>,
+    ) -> Result<AdminResponse, Rejection> {
         let version = self.local.environment.versions().in_use;
         if !versions::supports(joining_node.newest_version, version) {
             return Err(Rejection::permanent(format!(
@@ -91,6 +98,9 @@ impl<E: Environment> MemberChanges<E> {
                  warren import)",
                 NODES_MAX - 1
             )));
+        }
+        if let Some((node, known)) = same_name {
+            check_majorities_without(*node, known, &status.await)?;
         }
         let command = MetadataCommand::AddMember {
             name: joining_node.name.clone(),
@@ -176,7 +186,11 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     /// Removes a node that is permanently down. The planner replaces its replicas.
-    pub(super) async fn forget(&self, name_or_id: &str) -> Result<AdminResponse, Rejection> {
+    pub(super) async fn forget(
+        &self,
+        name_or_id: &str,
+        status: impl Future<Output = ClusterStatus>,
+    ) -> Result<AdminResponse, Rejection> {
         let (node, known) = self.local.find_node(name_or_id)?;
         let name = describe_node(node, &known);
         if self.local.is_up(node) {
@@ -185,6 +199,7 @@ impl<E: Environment> MemberChanges<E> {
                 known.name
             )));
         }
+        check_majorities_without(node, &known, &status.await)?;
         let queues = self.local.environment.unreplicated_queues(node);
         self.propose(MetadataCommand::RemoveMember { node }).await?;
         tracing::info!(
@@ -244,4 +259,28 @@ impl<E: Environment> MemberChanges<E> {
             }
         }
     }
+}
+
+/// Checks that every group keeps a majority if a node is removed. A removed node cannot return, and a group
+/// without a majority cannot replace it. Only a leader reports the voters, so a group without one fails too.
+fn check_majorities_without(
+    node: NodeId,
+    known: &MemberNode,
+    status: &ClusterStatus,
+) -> Result<(), Rejection> {
+    let remains = |voter: NodeId| voter != node && status.nodes.iter().any(|member| member.node == voter);
+    for group in &status.groups {
+        let voters = group.members.iter().filter(|member| member.is_voter);
+        if voters.clone().filter(|voter| remains(voter.node)).count() <= voters.count() / 2 {
+            // Temporary, because the group may only be electing a leader.
+            return Err(Rejection::temporary(format!(
+                "{} cannot be removed or replaced now: group {} has no leader or needs it for a majority. \
+                 Start the nodes that are down with their data, and try again. If they are lost for good, \
+                 stop all nodes but one and use: warren cluster continue-alone",
+                describe_node(node, known),
+                group.group
+            )));
+        }
+    }
+    Ok(())
 }

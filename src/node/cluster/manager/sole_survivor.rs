@@ -22,8 +22,7 @@ impl<E: Environment> LocalNode<E> {
         }
         if own.is_none() || 2 * (up.len() + 1) > others.len() + 1 {
             return AdminResponse::reject(
-                "a majority of the nodes is up and has all data; to remove lost nodes, use: warren cluster \
-                 forget",
+                "a majority of the nodes is up; to remove lost nodes, use: warren cluster forget",
             );
         }
         if !up.is_empty() {

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_queues() {
     let cluster = TestCluster::with_nodes(3).await;
-    cluster.state().down.insert(3);
+    cluster.stop(3);
     cluster.state().unreplicated_queues = 2;
     let problem = cluster.join("node3", 33).await.unwrap_err();
     assert!(
@@ -19,10 +19,36 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_a_group_needs_for_its_majority_is_neither_forgotten_nor_replaced() {
+    let cluster = TestCluster::with_nodes(5).await;
+    let forget = async |node: &str| cluster.command(1, AdminRequest::Forget { node: node.to_owned() }).await;
+    let assert_refused = |problem: String| {
+        assert!(
+            problem.contains("group 1 ") && problem.ends_with("warren cluster continue-alone"),
+            "{problem}"
+        );
+    };
+    cluster.state().groups.fill((1, BTreeSet::from([1, 2, 3]), BTreeSet::new()));
+    cluster.state().groups[1].1 = BTreeSet::from([1, 4, 5]);
+    cluster.stop(4);
+    cluster.stop(5);
+    assert_refused(forget("node4").await.unwrap_err());
+    assert_refused(cluster.join("node5", 55).await.unwrap_err());
+    // A leader that has not noticed its missing majority yet reports the voters. One of them may go.
+    cluster.state().groups[1].0 = 1;
+    forget("node4").await.unwrap();
+    assert_refused(forget("node5").await.unwrap_err());
+    cluster.stop(2);
+    cluster.stop(3);
+    cluster.command(1, AdminRequest::ContinueAlone).await.unwrap();
+    assert_eq!(cluster.state().members.keys().copied().collect::<Vec<_>>(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_forgotten_node_detects_its_removal_when_it_returns() {
     let cluster = TestCluster::with_nodes(3).await;
     let old = KnownNodes::clone(&cluster.state().members);
-    cluster.state().down.insert(3);
+    cluster.stop(3);
     cluster.command(1, AdminRequest::Forget { node: "node3".to_owned() }).await.unwrap();
     // The node restarts with the metadata from before its removal.
     let back = Arc::new(Mutex::new(ClusterState {

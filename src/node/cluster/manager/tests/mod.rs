@@ -160,6 +160,20 @@ impl TestCluster {
         }
     }
 
+    /// Stops a node. Groups that still have a majority elect another leader if necessary; the others have none.
+    fn stop(&self, node: NodeId) {
+        let ClusterState { down, groups, .. } = &mut *self.state();
+        down.insert(node);
+        for (leader, voters, _) in groups {
+            let up: Vec<_> = voters.difference(down).copied().collect();
+            if up.len() <= voters.len() / 2 {
+                *leader = 0;
+            } else if !up.contains(leader) {
+                *leader = up[0];
+            }
+        }
+    }
+
     fn led_groups(&self, node: NodeId) -> usize {
         self.state().groups.iter().filter(|(leader, ..)| *leader == node).count()
     }
@@ -324,10 +338,7 @@ async fn only_nodes_that_are_down_can_be_forgotten() {
     let forget = AdminRequest::Forget { node: "node4".to_owned() };
     let problem = cluster.command(1, forget.clone()).await.unwrap_err();
     assert_eq!(problem, "node 4 (node4) is up; to remove it, use: warren cluster leave node4");
-    cluster.state().down.insert(4);
-    for group in &mut cluster.state().groups {
-        group.0 = if group.0 == 4 { *group.1.first().unwrap() } else { group.0 };
-    }
+    cluster.stop(4);
     cluster.command(1, forget).await.unwrap();
     cluster.settle().await;
     assert_eq!(cluster.replicas(4), 0);
