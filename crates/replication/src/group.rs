@@ -346,7 +346,7 @@ impl Group {
         }
         let members = &self.raw.store().members.state;
         // The leader itself votes for another node only after losing leadership.
-        let own_until_ms = self.vote_promise.supports_lease(now_ms).then_some(u64::MAX);
+        let own_until_ms = self.vote_promise.supports_lease(self.options.node, now_ms).then_some(u64::MAX);
         let own = (self.own_id(), own_until_ms);
         self.lease.valid_until_ms(own, members).filter(|until_ms| *until_ms > now_ms).unwrap_or(0)
     }

@@ -95,6 +95,8 @@ impl HeartbeatContext {
 pub(super) struct VotePromise {
     leader: Option<NodeId>,
     until_ms: u64,
+    /// The term of the lease that may rely on this promise; `None` if it is unknown or was given up.
+    lease_term: Option<u64>,
     /// The lease of a former leader may rely on this member until then.
     former_until_ms: u64,
 }
@@ -102,12 +104,19 @@ pub(super) struct VotePromise {
 impl VotePromise {
     /// Creates a promise to a leader; `None` for an unknown leader from before a restart.
     pub(super) fn new(leader: Option<NodeId>, until_ms: u64) -> Self {
-        Self { leader, until_ms, former_until_ms: 0 }
+        Self { leader, until_ms, lease_term: None, former_until_ms: 0 }
     }
 
     /// Renews the promise after a heartbeat.
-    pub(super) fn renew(&mut self, leader: NodeId, until_ms: u64) {
-        (self.leader, self.until_ms) = (Some(leader), until_ms);
+    pub(super) fn renew(&mut self, leader: NodeId, term: u64, until_ms: u64) {
+        self.former_until_ms = self.other_leases_until_ms(leader);
+        (self.leader, self.lease_term, self.until_ms) = (Some(leader), Some(term), until_ms);
+    }
+
+    /// Notes that the leader of a term has ordered a transfer. It has given up its lease, so the next leader
+    /// need not wait for it.
+    pub(super) fn on_transfer(&mut self, term: u64) {
+        self.lease_term.take_if(|lease_term| *lease_term == term);
     }
 
     /// Returns whether this member may vote for a node.
@@ -129,9 +138,16 @@ impl VotePromise {
         }
     }
 
-    /// Returns whether the lease of the current leader may rely on this member.
-    pub(super) fn supports_lease(&self, now_ms: u64) -> bool {
-        now_ms >= self.former_until_ms
+    /// Returns whether the lease of this leader may rely on this member.
+    pub(super) fn supports_lease(&self, leader: NodeId, now_ms: u64) -> bool {
+        now_ms >= self.other_leases_until_ms(leader)
+    }
+
+    /// Returns until when the leases of other leaders may rely on this member. The promise itself counts too,
+    /// because a majority without this member may have elected the new leader.
+    fn other_leases_until_ms(&self, leader: NodeId) -> u64 {
+        let is_for_other = self.lease_term.is_some() && self.leader != Some(leader);
+        if is_for_other { self.former_until_ms.max(self.until_ms) } else { self.former_until_ms }
     }
 }
 

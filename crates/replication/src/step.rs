@@ -174,7 +174,7 @@ impl Group {
             _ => {}
         }
         if kind == MessageType::MsgHeartbeat && self.raw.raft.leader_id == u64::from(from) {
-            self.vote_promise.renew(from, self.now_ms + self.options.election_ms());
+            self.vote_promise.renew(from, term, self.now_ms + self.options.election_ms());
         }
         self.align_timeout();
         self.limit_inflight();
@@ -197,6 +197,10 @@ impl Group {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 let is_transfer = message.context == CAMPAIGN_TRANSFER;
+                if is_transfer {
+                    // The candidate has begun the term after that of the order.
+                    self.vote_promise.on_transfer(message.term.saturating_sub(1));
+                }
                 if (message.log_term, message.index) < self.removals.vote_floor() {
                     return false;
                 }
@@ -204,14 +208,17 @@ impl Group {
                 // it with the candidate's.
                 !self.is_disk_stalled && (is_transfer || self.vote_promise.allows(from, self.now_ms))
             }
-            MessageType::MsgTimeoutNow => self.may_campaign(),
+            MessageType::MsgTimeoutNow => {
+                self.vote_promise.on_transfer(message.term);
+                self.may_campaign()
+            }
             MessageType::MsgAppend => !self.restoring && self.matches_committed(message),
             MessageType::MsgHeartbeat => {
                 // A leader that overestimates this node's log must not cause a panic.
                 message.commit = message.commit.min(self.last_index());
                 // The context is returned with the response.
                 if let Some(context) = HeartbeatContext::decode(&message.context) {
-                    let supports_lease = self.vote_promise.supports_lease(self.now_ms);
+                    let supports_lease = self.vote_promise.supports_lease(from, self.now_ms);
                     let promised_ms = if supports_lease { self.options.vote_promise_ms() } else { 0 };
                     message.context = HeartbeatContext { promised_ms, ..context }.encode();
                 }

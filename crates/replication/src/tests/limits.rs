@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
+use raft::{CAMPAIGN_TRANSFER, StateRole};
 
 use super::checker::TestRng;
 use super::cluster::{Cluster, Faults};
@@ -13,6 +13,7 @@ use super::member::{Bug, Member};
 use crate::lease::{HeartbeatContext, Lease, VotePromise};
 use crate::record::Membership;
 use crate::{Group, GroupError, GroupOptions, InvalidMessage, PersistentState, Role, Work, wire};
+use warren_core::broker::ids::NodeId;
 use warren_storage::log::ReadableLog;
 
 /// Returns three members with the first one as leader.
@@ -344,6 +345,56 @@ fn a_leader_elected_after_refused_connections_has_no_lease_before_the_old_one_ex
         assert!(cluster.members.iter().skip(1).any(has_lease));
     }
     assert!(early_elections > 10, "{early_elections} elections did not wait for a timeout");
+}
+
+/// Returns member 5 of five, which has promised its vote at 1000 ms to node 1, the leader of term 2.
+fn member_with_a_promise() -> (Group, Arc<Disk>) {
+    let disk = Arc::new(Disk::default());
+    let state = PersistentState::bootstrap(&[1, 2, 3, 4, 5]);
+    let mut group = Group::new(GroupOptions::new(1, 5, 0), state, disk.clone(), 0).unwrap();
+    assert!(supports_lease(&mut group, &disk, 1, 2, 1000));
+    (group, disk)
+}
+
+/// Passes a leader's heartbeat to member 5. Returns whether the response contains a promise.
+fn supports_lease(group: &mut Group, disk: &Disk, leader: NodeId, term: u64, now_ms: u64) -> bool {
+    let mut heartbeat = Message::default();
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    (heartbeat.from, heartbeat.to, heartbeat.term) = (leader.into(), 5, term);
+    heartbeat.context = HeartbeatContext { term, sent_ms: now_ms, promised_ms: 0 }.encode();
+    let bytes = wire::encode(heartbeat, &group.raw.store().entries, false).unwrap().unwrap();
+    group.step(leader, &bytes, now_ms).unwrap();
+    let mut work = Work::default();
+    group.collect_work(now_ms, &mut work);
+    disk.append(std::mem::take(&mut work.appends));
+    disk.sync_to(disk.last());
+    group.synced(disk.last());
+    group.collect_work(now_ms, &mut work);
+    let mut messages = work.messages.iter().map(|(_, bytes)| wire::decode(bytes).unwrap().message);
+    let response = messages.find(|message| message.get_msg_type() == MessageType::MsgHeartbeatResponse);
+    HeartbeatContext::decode(&response.unwrap().context).unwrap().promised_ms > 0
+}
+
+#[test]
+fn a_member_that_missed_an_election_supports_no_lease_before_its_promise_expires() {
+    let (mut group, disk) = member_with_a_promise();
+    let supported = [1100, 1399, 1400].map(|now_ms| supports_lease(&mut group, &disk, 3, 3, now_ms));
+    assert_eq!(supported, [false, false, true]);
+}
+
+#[test]
+fn only_a_transfer_by_the_promised_leader_lets_a_member_support_the_next_lease_at_once() {
+    // Term 4 follows an order of the leader of term 3, which the member has missed.
+    for (term, is_supported) in [(3, true), (4, false)] {
+        let (mut group, disk) = member_with_a_promise();
+        let mut request = Message::default();
+        request.set_msg_type(MessageType::MsgRequestVote);
+        (request.from, request.to, request.term) = (3, 5, term);
+        request.context = CAMPAIGN_TRANSFER.to_vec();
+        let bytes = wire::encode(request, &group.raw.store().entries, false).unwrap().unwrap();
+        group.step(3, &bytes, 1050).unwrap();
+        assert_eq!(supports_lease(&mut group, &disk, 3, term, 1100), is_supported, "term {term}");
+    }
 }
 
 #[test]
