@@ -300,6 +300,7 @@ pub(crate) struct DeleteQueue {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AppliedCommand {
     pub(crate) outcome: Outcome,
-    /// The client must get no reply before the log is synced up to this index; 0 if nothing durable changed.
-    pub(crate) log_index: u64,
+    /// The client must get no reply before the log is synced up to this index. `None` if nothing durable
+    /// changed, or if the metadata group has committed the change.
+    pub(crate) log_index: Option<u64>,
 }

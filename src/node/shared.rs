@@ -389,7 +389,8 @@ impl Shared {
     }
 
     /// Waits until the log of the topology is synced up to `index`. Returns false if the node stops before.
-    pub(crate) async fn wait_for_metadata_sync(&self, index: u64) -> bool {
+    pub(crate) async fn wait_for_metadata_sync(&self, index: Option<u64>) -> bool {
+        let Some(index) = index else { return true };
         tokio::select! {
             biased;
             () = self.metadata_sync.wait(index) => true,

@@ -150,12 +150,11 @@ impl MetadataGroup {
         if self.raft.has_failed() {
             return None;
         }
-        let pause_ms = self.proposals.has_unsent().then_some(self.sender.paused_until_ms());
         let times = [
             self.next_tick_ms(),
             self.proposals.next_due_ms(),
             self.queue_checks.next_due_ms(),
-            pause_ms.filter(|until_ms| *until_ms > self.now_ms),
+            self.sender.paused_until_ms(self.now_ms).filter(|_| self.proposals.has_unsent()),
             self.node_monitor.next_due_ms(),
             self.propagation.next_due_ms(),
         ];

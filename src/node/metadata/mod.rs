@@ -105,12 +105,12 @@ impl MetadataTask {
             }
             MetadataInput::DropQueue(id, idle_since_ms) => self.drop_queue(id, idle_since_ms).await,
             MetadataInput::Propose(_, reply) => drop(reply.send(Err(not_clustered_error()))),
-            MetadataInput::Flushed(reply) => drop(reply.send(0)),
             // Only used in clusters.
             MetadataInput::Peer(..)
             | MetadataInput::Link(..)
             | MetadataInput::Control(_)
             | MetadataInput::GroupLogSynced(_)
+            | MetadataInput::Flushed(_)
             | MetadataInput::SnapshotInstalled(_) => {}
             MetadataInput::LogSynced(index) => self.shared.metadata_sync.advance(index),
             MetadataInput::Checkpoint(reply) => self.checkpoint = Some(reply),
@@ -155,15 +155,15 @@ impl MetadataTask {
         }
     }
 
-    /// Logs durable changes. Returns the log index to wait for, or 0 if there is none.
-    fn log_changes(&mut self, outcome: &Outcome) -> u64 {
+    /// Logs durable changes. Returns the log index to wait for.
+    fn log_changes(&mut self, outcome: &Outcome) -> Option<u64> {
         if outcome.changes.is_empty() {
             // An existing object may have been declared just before and not be durable yet.
-            return if outcome.created { 0 } else { self.index };
+            return (!outcome.created).then_some(self.index);
         }
         self.index += 1;
         self.log.append(vec![log_record_of(&outcome.changes, self.index, &mut self.cold)]);
-        self.index
+        Some(self.index)
     }
 
     async fn delete_queue(&mut self, request: DeleteQueue) -> Result<(u64, AppliedCommand), AmqpError> {

@@ -46,8 +46,8 @@ pub(super) struct Propagation {
     /// Maximum delay of an answer.
     reply_timeout_ms: u64,
     /// Times of the last question, and of the last one that was answered.
-    requested_at_ms: u64,
-    answered_at_ms: u64,
+    requested_at_ms: Option<u64>,
+    answered_at_ms: Option<u64>,
     /// Whether this node was the only voter in the last round.
     was_sole_voter: bool,
     /// Answers of the leader: time of the question, and commit index.
@@ -65,7 +65,7 @@ struct NodeProgress {
     until_ms: BTreeMap<NodeId, u64>,
     /// Term in which this node became leader, and until when earlier leaders' answers may be valid.
     term: u64,
-    former_until_ms: u64,
+    former_until_ms: Option<u64>,
     /// Term and index of the last announcement.
     announced: (u64, u64),
 }
@@ -73,9 +73,7 @@ struct NodeProgress {
 impl NodeProgress {
     fn remove_expired(&mut self, now_ms: u64) {
         self.until_ms.retain(|_, until_ms| *until_ms > now_ms);
-        if self.former_until_ms <= now_ms {
-            self.former_until_ms = 0;
-        }
+        self.former_until_ms.take_if(|until_ms| *until_ms <= now_ms);
     }
 }
 
@@ -99,8 +97,8 @@ impl Propagation {
             last_change_index: 0,
             pending_replies: VecDeque::new(),
             reply_timeout_ms: election_ms + EXPIRY_MS,
-            requested_at_ms: 0,
-            answered_at_ms: 0,
+            requested_at_ms: None,
+            answered_at_ms: None,
             was_sole_voter: false,
             leader_answers: VecDeque::new(),
             nodes: NodeProgress::default(),
@@ -115,14 +113,19 @@ impl Propagation {
     /// Returns when the next answer is due without inputs.
     pub(super) fn next_due_ms(&self) -> Option<u64> {
         let first = self.pending_replies.front()?;
-        let former_until_ms = Some(self.nodes.former_until_ms).filter(|until_ms| *until_ms > 0);
-        self.nodes.until_ms.values().copied().chain(former_until_ms).chain([first.deadline_ms]).min()
+        self.nodes
+            .until_ms
+            .values()
+            .copied()
+            .chain(self.nodes.former_until_ms)
+            .chain([first.deadline_ms])
+            .min()
     }
 
     pub(super) fn link_restored(&mut self, node: NodeId, is_leader: bool) {
         // Earlier messages may be lost.
         self.reported = None;
-        self.requested_at_ms = 0;
+        self.requested_at_ms = None;
         if is_leader {
             self.send_progress(node, MetadataProgress::Known(self.known_index));
         }
@@ -168,7 +171,7 @@ impl Propagation {
                 }
             }
             MetadataProgress::Committed(queried_at_ms, commit) => {
-                *answered_at_ms = queried_at_ms;
+                *answered_at_ms = Some(queried_at_ms);
                 leader_answers.push_back((queried_at_ms, commit));
             }
             MetadataProgress::Known(index) => *known_index = index.max(*known_index),
@@ -205,9 +208,9 @@ impl Propagation {
         let nodes = &mut self.nodes;
         if nodes.term != term && group.lease_until_ms(now_ms) > now_ms {
             // No earlier leader can answer questions any more.
-            (nodes.term, nodes.former_until_ms) = (term, now_ms + EXPIRY_MS);
+            (nodes.term, nodes.former_until_ms) = (term, Some(now_ms + EXPIRY_MS));
         }
-        let is_any_possible = nodes.term != term || nodes.former_until_ms > 0;
+        let is_any_possible = nodes.term != term || nodes.former_until_ms.is_some();
         let members = state.members.nodes.iter().filter(|(_, member)| is_any_possible && member.run > 0);
         let others = members
             .map(|(node, _)| node)
@@ -251,8 +254,9 @@ impl Propagation {
     fn query_leader(&mut self, leader: NodeId, now_ms: u64) {
         let is_answered = self.answered_at_ms == self.requested_at_ms;
         let interval_ms = if is_answered { REFRESH_INTERVAL_MS } else { RETRY_INTERVAL_MS };
-        if now_ms >= self.requested_at_ms + interval_ms && self.cluster.peers.is_up(leader) {
-            self.requested_at_ms = now_ms;
+        let is_due = self.requested_at_ms.is_none_or(|at_ms| now_ms >= at_ms + interval_ms);
+        if is_due && self.cluster.peers.is_up(leader) {
+            self.requested_at_ms = Some(now_ms);
             self.send_progress(leader, MetadataProgress::Query(now_ms));
         }
     }

@@ -21,7 +21,7 @@ pub(super) struct ProposalSender {
     /// Proposals of other nodes: sender, request number, entries.
     forwarded: Vec<(NodeId, u64, Bytes)>,
     /// No proposals are sent before this time.
-    paused_until_ms: u64,
+    paused_until_ms: Option<u64>,
     /// Leader and term reported by other nodes.
     reported_leader: (Option<NodeId>, u64),
     /// Leader and term to which the proposals were sent.
@@ -33,7 +33,7 @@ impl ProposalSender {
         Self {
             cluster,
             forwarded: Vec::new(),
-            paused_until_ms: 0,
+            paused_until_ms: None,
             reported_leader: (None, 0),
             proposal_leader: (None, 0),
         }
@@ -50,8 +50,9 @@ impl ProposalSender {
         [group.leader(), reported].into_iter().flatten().find(|leader| *leader != own)
     }
 
-    pub(super) fn paused_until_ms(&self) -> u64 {
-        self.paused_until_ms
+    /// Returns the end of the current pause.
+    pub(super) fn paused_until_ms(&self, now_ms: u64) -> Option<u64> {
+        self.paused_until_ms.filter(|until_ms| *until_ms > now_ms)
     }
 
     pub(super) fn leader_announced(&mut self, leader: NodeId, term: u64) {
@@ -65,7 +66,7 @@ impl ProposalSender {
         if leader != 0 && leader != self.cluster.own_node() {
             self.reported_leader.0 = Some(leader);
         }
-        self.paused_until_ms = now_ms + RETRY_PAUSE_MS;
+        self.paused_until_ms = Some(now_ms + RETRY_PAUSE_MS);
     }
 
     pub(super) fn add_forwarded(&mut self, from: NodeId, number: u64, entries: Bytes) {
@@ -76,7 +77,7 @@ impl ProposalSender {
         let leader = self.leader(group);
         if (leader, group.term()) != self.proposal_leader {
             self.proposal_leader = (leader, group.term());
-            self.paused_until_ms = 0;
+            self.paused_until_ms = None;
             proposals.resend_all();
         }
         if group.is_leader() {
@@ -86,7 +87,7 @@ impl ProposalSender {
             self.cluster.peers.send(from, PeerMessage::ProposalRejected(number, leader.unwrap_or(0)));
         }
         let Some(leader) = leader else { return };
-        if now_ms < self.paused_until_ms || !self.cluster.peers.is_up(leader) {
+        if self.paused_until_ms(now_ms).is_some() || !self.cluster.peers.is_up(leader) {
             return;
         }
         while let Some(batch) = proposals.next_batch(now_ms) {
@@ -99,7 +100,7 @@ impl ProposalSender {
     fn propose(&mut self, proposals: &mut Proposals, group: &mut Group, now_ms: u64) {
         let mut entry: Vec<u8> = Vec::new();
         let mut rejection = None;
-        if now_ms >= self.paused_until_ms {
+        if self.paused_until_ms(now_ms).is_none() {
             while rejection.is_none()
                 && group.can_propose().is_ok()
                 && let Some(batch) = proposals.next_batch(now_ms)
@@ -125,7 +126,7 @@ impl ProposalSender {
             rejection = Some(GroupError::NotLeader);
         }
         if rejection.is_some() {
-            self.paused_until_ms = now_ms + RETRY_PAUSE_MS;
+            self.paused_until_ms = Some(now_ms + RETRY_PAUSE_MS);
             proposals.resend_all();
         }
     }

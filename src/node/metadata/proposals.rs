@@ -34,10 +34,10 @@ impl ProposalReply {
             Self::None => {}
             // Already committed by the group, so there is no local log index to wait for.
             Self::Applied(reply) => {
-                drop(reply.send(answer.map(|_| AppliedCommand { outcome, log_index: 0 })));
+                drop(reply.send(answer.map(|_| AppliedCommand { outcome, log_index: None })));
             }
             Self::Deleted(ready, reply) => {
-                drop(reply.send(answer.map(|_| (ready, AppliedCommand { outcome, log_index: 0 }))));
+                drop(reply.send(answer.map(|_| (ready, AppliedCommand { outcome, log_index: None }))));
             }
             Self::Answer(reply) => drop(reply.send(answer)),
         }

@@ -32,7 +32,7 @@ impl MetadataGroup {
             drop(reply.send(Err(error)));
         } else if is_read_only {
             let outcome = self.shared.topology_mut().apply(command);
-            drop(reply.send(outcome.map(|outcome| AppliedCommand { outcome, log_index: 0 })));
+            drop(reply.send(outcome.map(|outcome| AppliedCommand { outcome, log_index: None })));
         } else if let Command::DeleteExclusiveQueues { owner } = command
             && !self.shared.topology().has_exclusive_queues(owner)
         {

@@ -216,8 +216,8 @@ impl Context {
     }
 
     /// Holds output written from now on until the log of the topology is synced up to `index`.
-    fn hold_until_synced(&mut self, index: u64) {
-        if index > self.shared.metadata_sync.index() {
+    fn hold_until_synced(&mut self, index: Option<u64>) {
+        if let Some(index) = index.filter(|index| *index > self.shared.metadata_sync.index()) {
             self.output.hold_until_synced(index);
             self.shared.metadata_sync.notify_at(index, Arc::clone(&self.link));
         }
