@@ -40,7 +40,8 @@ impl MetadataGroup {
             drop(topology);
             return self.raft.fail(&error);
         }
-        self.row_log.append(&changes, &self.state);
+        self.row_log.append(&changes);
+        self.index_in_rows = index;
         if topology.version() != version
             || steps.iter().any(|(_, step)| step.members_changed || step.topology_changed)
         {

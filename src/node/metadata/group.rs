@@ -10,6 +10,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use tokio::sync::oneshot;
+
 use super::effects::GroupUpdates;
 use super::node_monitor::NodeMonitor;
 use super::propagation::Propagation;
@@ -26,7 +28,7 @@ use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
 use crate::node::inputs::MetadataInput;
-use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, NodeRun};
+use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, NodeRun, applied_row};
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::requests::PendingResponse;
 use crate::node::shared::Shared;
@@ -62,6 +64,10 @@ pub(crate) struct MetadataGroup {
     pub(super) raft: RaftDriver,
     pub(super) state: MetadataState,
     pub(super) row_log: RowLog,
+    /// Raft index that the logged rows contain.
+    pub(super) index_in_rows: u64,
+    /// Raft index in the last checkpoint.
+    checkpointed_index: u64,
     pub(super) proposals: Proposals,
     sender: ProposalSender,
     pub(super) queue_checks: QueueChecks,
@@ -101,7 +107,9 @@ impl MetadataGroup {
             cluster: params.cluster,
             own_run,
             raft,
-            row_log: RowLog::new(params.log, params.cold, params.index, applied),
+            row_log: RowLog::new(params.log, params.cold, params.index),
+            index_in_rows: applied,
+            checkpointed_index: 0,
             snapshots: Snapshots::default(),
             state: params.state,
             proposals: Proposals::new(own_run),
@@ -115,7 +123,7 @@ impl MetadataGroup {
         if params.is_new_cluster {
             let rows = task.state.rows(&task.shared.topology());
             let changes: Vec<_> = rows.into_iter().map(Change::Put).collect();
-            task.row_log.append(&changes, &task.state);
+            task.row_log.append(&changes);
         }
         task.announce_up();
         Ok(task)
@@ -192,6 +200,7 @@ impl MetadataGroup {
         self.notify_groups();
         let leader = self.leader();
         self.propagation.round(&self.raft.group, &self.state, leader, self.now_ms);
+        self.row_log.close_batch();
         self.row_log.store_synced();
         self.raft.release_log();
     }
@@ -212,14 +221,26 @@ impl MetadataGroup {
                 self.shared.metadata_sync.advance(index);
             }
             MetadataInput::GroupLogSynced(index) => self.raft.log_synced(index),
-            MetadataInput::Checkpoint(reply) => self.row_log.start_checkpoint(&self.state, reply),
+            MetadataInput::Checkpoint(reply) => self.start_checkpoint(reply),
             MetadataInput::Flushed(reply) => {
-                self.raft.group.checkpointed(self.row_log.checkpointed());
+                self.raft.group.checkpointed(self.checkpointed_index);
                 // The next round writes the Raft state again. Earlier records can be released after that.
                 self.raft.release_after(self.raft.last_append() + 1, reply);
             }
             MetadataInput::SnapshotInstalled(number) => self.snapshot_stored(number),
         }
+    }
+
+    fn start_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
+        let applied = self.state.applied_index();
+        if self.index_in_rows != applied {
+            // Raft's own entries change no rows, but the log must not begin after the index that the rows
+            // contain.
+            self.row_log.append(&[Change::Put(applied_row(applied))]);
+            self.index_in_rows = applied;
+        }
+        self.checkpointed_index = applied;
+        self.row_log.start_checkpoint(reply);
     }
 
     fn handle_peer_message(&mut self, from: NodeId, message: PeerMessage) {

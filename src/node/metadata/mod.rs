@@ -34,22 +34,19 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::sync::oneshot;
-
+use self::row_log::RowLog;
 use crate::broker::ids::{ConnectionId, FIRST_NODE, QueueId};
-use crate::broker::topology::{Change, Command, HistoryReplay, Outcome, QueueEntry};
+use crate::broker::topology::{Command, HistoryReplay, Outcome, QueueEntry};
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::requests::{
     DeleteCondition, DeleteError, PendingResponse, QueueRequest, QueueResponse,
 };
-use crate::node::queues::shard::record;
-use crate::node::shared::{METADATA_SHARD, Shared};
+use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
-use crate::storage::{Append, LogHandle};
+use crate::storage::LogHandle;
 
 /// Limits the delay of all declarations if the store cannot be read.
 const HISTORY_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,23 +58,23 @@ const ROW_BATCH_IDLE: Duration = Duration::from_millis(100);
 
 /// Metadata task of a node that is not clustered.
 pub(crate) struct MetadataTask {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) log: LogHandle,
-    pub(crate) cold: ColdLink,
-    /// Last log index in use.
-    pub(crate) index: u64,
-    /// A checkpoint that waits for the log.
-    pub(crate) checkpoint: Option<oneshot::Sender<u64>>,
+    shared: Arc<Shared>,
+    row_log: RowLog,
 }
 
 impl MetadataTask {
+    /// `index` is that of the last metadata record in the log.
+    pub(crate) fn new(shared: Arc<Shared>, log: LogHandle, cold: ColdLink, index: u64) -> Self {
+        Self { shared, row_log: RowLog::new(Arc::new(log), cold, index) }
+    }
+
     /// Runs until the runtime shuts down.
     pub(crate) async fn run(mut self) {
         let mut inputs = Vec::new();
         loop {
             let input = self.shared.metadata.wait_until_filled();
             let mut is_idle = false;
-            if self.cold.batch().is_empty() {
+            if self.row_log.batch_bytes() == 0 {
                 input.await;
             } else {
                 is_idle = tokio::time::timeout(ROW_BATCH_IDLE, input).await.is_err();
@@ -87,9 +84,10 @@ impl MetadataTask {
             for input in inputs.drain(..) {
                 self.handle(input).await;
             }
-            if is_idle || self.checkpoint.is_some() || self.cold.batch().bytes() >= ROW_BATCH_BYTES {
-                self.store_synced_rows();
+            if is_idle || self.row_log.batch_bytes() >= ROW_BATCH_BYTES {
+                self.row_log.close_batch();
             }
+            self.row_log.store_synced();
             tokio::task::consume_budget().await;
         }
     }
@@ -112,8 +110,11 @@ impl MetadataTask {
             | MetadataInput::GroupLogSynced(_)
             | MetadataInput::Flushed(_)
             | MetadataInput::SnapshotInstalled(_) => {}
-            MetadataInput::LogSynced(index) => self.shared.metadata_sync.advance(index),
-            MetadataInput::Checkpoint(reply) => self.checkpoint = Some(reply),
+            MetadataInput::LogSynced(index) => {
+                self.row_log.log_synced(index);
+                self.shared.metadata_sync.advance(index);
+            }
+            MetadataInput::Checkpoint(reply) => self.row_log.start_checkpoint(reply),
         }
     }
 
@@ -143,27 +144,13 @@ impl MetadataTask {
         Ok(AppliedCommand { outcome, log_index })
     }
 
-    /// Writes rows to the cold store after the log is synced. The store must never be ahead of the log.
-    fn store_synced_rows(&mut self) {
-        if self.shared.metadata_sync.index() < self.index {
-            return;
-        }
-        self.cold.batch().sort();
-        self.cold.send();
-        if let Some(reply) = self.checkpoint.take() {
-            let _ = reply.send(self.index);
-        }
-    }
-
     /// Logs durable changes. Returns the log index to wait for.
     fn log_changes(&mut self, outcome: &Outcome) -> Option<u64> {
         if outcome.changes.is_empty() {
             // An existing object may have been declared just before and not be durable yet.
-            return (!outcome.created).then_some(self.index);
+            return (!outcome.created).then_some(self.row_log.last_index());
         }
-        self.index += 1;
-        self.log.append(vec![log_record_of(&outcome.changes, self.index, &mut self.cold)]);
-        Some(self.index)
+        Some(self.row_log.append(&outcome.changes))
     }
 
     async fn delete_queue(&mut self, request: DeleteQueue) -> Result<(u64, AppliedCommand), AmqpError> {
@@ -203,19 +190,6 @@ impl MetadataTask {
             _ => None,
         }
     }
-}
-
-/// Returns a log record that contains all changes or none, and adds them to the next write of the cold store.
-fn log_record_of(changes: &[Change], index: u64, cold: &mut ColdLink) -> Append {
-    let (mut head, body) = (Vec::new(), Bytes::new());
-    for change in changes {
-        change.encode(&mut head);
-        match change {
-            Change::Put(row) => cold.batch().put_metadata(&row.key().0, &row.value()),
-            Change::Delete(key) => cold.batch().delete_metadata(&key.0),
-        }
-    }
-    Append { shard: METADATA_SHARD, index, kind: record::METADATA_ROWS, head, body }
 }
 
 /// Returns the queue to delete. A missing queue is not an error (RabbitMQ: Queues, queue.delete is

@@ -1,16 +1,17 @@
-//! Stores the metadata rows of a clustered node: first in the log, and after its sync in the cold store.
+//! Stores the metadata rows: first in the log, and after its sync in the cold store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::log_record_of;
-use super::replicated_state::{MetadataState, applied_row, restoring_row};
+use super::replicated_state::restoring_row;
 use crate::broker::topology::{Change, Row, RowKey};
 use crate::node::queues::cold::ColdLink;
+use crate::node::queues::shard::record;
 use crate::node::shared::METADATA_SHARD;
-use crate::storage::log::ReadableLog;
+use crate::storage::{Append, ReadableLog};
 
 pub(super) struct RowLog {
     log: Arc<dyn ReadableLog>,
@@ -18,26 +19,45 @@ pub(super) struct RowLog {
     /// Index of the last metadata record, and index up to which the log is synced.
     index: u64,
     synced_index: u64,
-    /// Raft index that the logged rows contain.
-    applied: u64,
     /// Checkpoints that wait until the log is synced up to an index.
     checkpoints: Vec<(u64, oneshot::Sender<u64>)>,
-    /// Raft index in the last checkpoint.
-    checkpointed: u64,
 }
 
 impl RowLog {
-    pub(super) fn new(log: Arc<dyn ReadableLog>, cold: ColdLink, index: u64, applied: u64) -> Self {
-        Self { log, cold, index, synced_index: index, applied, checkpoints: Vec::new(), checkpointed: 0 }
+    pub(super) fn new(log: Arc<dyn ReadableLog>, cold: ColdLink, index: u64) -> Self {
+        Self { log, cold, index, synced_index: index, checkpoints: Vec::new() }
     }
 
-    /// Logs the changes that resulted in `state` as one record, and returns its index.
-    pub(super) fn append(&mut self, changes: &[Change], state: &MetadataState) -> u64 {
+    /// Logs the changes as one record, so that a crash keeps all or none, and adds them to the open batch of the cold
+    /// store. Returns the index of the record.
+    pub(super) fn append(&mut self, changes: &[Change]) -> u64 {
+        let (mut head, body) = (Vec::new(), Bytes::new());
+        for change in changes {
+            change.encode(&mut head);
+            match change {
+                Change::Put(row) => self.cold.batch().put_metadata(&row.key().0, &row.value()),
+                Change::Delete(key) => self.cold.batch().delete_metadata(&key.0),
+            }
+        }
         self.index += 1;
-        self.applied = state.applied_index();
-        self.log.append(vec![log_record_of(changes, self.index, &mut self.cold)]);
-        self.cold.hold_until_committed(self.index);
+        let (index, kind) = (self.index, record::METADATA_ROWS);
+        self.log.append(vec![Append { shard: METADATA_SHARD, index, kind, head, body }]);
+        index
+    }
+
+    pub(super) fn last_index(&self) -> u64 {
         self.index
+    }
+
+    /// Returns the size of the open batch.
+    pub(super) fn batch_bytes(&mut self) -> usize {
+        self.cold.batch().bytes()
+    }
+
+    /// Closes the open batch. [`Self::store_synced`] writes it when its records are synced.
+    pub(super) fn close_batch(&mut self) {
+        self.cold.batch().sort();
+        self.cold.hold_until_committed(self.index);
     }
 
     pub(super) fn log_synced(&mut self, index: u64) {
@@ -60,30 +80,15 @@ impl RowLog {
         }
     }
 
-    pub(super) fn start_checkpoint(&mut self, state: &MetadataState, reply: oneshot::Sender<u64>) {
-        if self.applied != state.applied_index() {
-            // Raft's own entries change no rows, but the log must not begin after the index that the rows
-            // contain.
-            self.append(&[Change::Put(applied_row(state.applied_index()))], state);
-        }
-        self.checkpointed = state.applied_index();
+    /// Replies with the index of the last record when its rows were passed to the cold store.
+    pub(super) fn start_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
+        self.close_batch();
         self.checkpoints.push((self.index, reply));
     }
 
-    /// Returns the Raft index in the last checkpoint.
-    pub(super) fn checkpointed(&self) -> u64 {
-        self.checkpointed
-    }
-
-    /// Replaces the `old` rows by those of a snapshot at the Raft index `applied`, and adds the marker of an
-    /// incomplete installation. All records must be synced.
-    pub(super) fn replace(
-        &mut self,
-        old: &[Row],
-        new: &[Row],
-        applied: u64,
-        on_durable: impl FnOnce() + Send + 'static,
-    ) {
+    /// Replaces the `old` rows by those of a snapshot, and adds the marker of an incomplete installation. All records
+    /// must be synced.
+    pub(super) fn replace(&mut self, old: &[Row], new: &[Row], on_durable: impl FnOnce() + Send + 'static) {
         self.cold.send_committed(self.index);
         let kept_keys: BTreeSet<RowKey> = new.iter().map(Row::key).collect();
         for key in old.iter().map(Row::key).filter(|key| !kept_keys.contains(key)) {
@@ -96,8 +101,5 @@ impl RowLog {
         self.cold.batch().put_applied(METADATA_SHARD, self.index);
         self.cold.send();
         self.cold.flush(on_durable);
-        // Do not log the index before the store has the snapshot: after a crash, the node would find old
-        // metadata without a marker.
-        self.applied = applied;
     }
 }

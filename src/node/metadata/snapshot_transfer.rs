@@ -108,7 +108,10 @@ impl MetadataGroup {
         let old_rows = self.state.rows(&topology);
         let notifier = self.shared.clone();
         let on_durable = move || notifier.metadata.push(MetadataInput::SnapshotInstalled(id));
-        self.row_log.replace(&old_rows, &rows, state.applied_index(), on_durable);
+        self.row_log.replace(&old_rows, &rows, on_durable);
+        // Do not log the index before the store has the snapshot: after a crash, the node would find old
+        // metadata without a marker.
+        self.index_in_rows = state.applied_index();
         after.supersede(&topology);
         let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
         effects.replace_topology(&topology, &after);
@@ -148,7 +151,7 @@ impl MetadataGroup {
     /// Removes the marker after the group's log begins after the snapshot.
     pub(super) fn snapshot_installed(&mut self) {
         let removal = Change::Delete(restoring_row().key());
-        let index = self.row_log.append(&[removal], &self.state);
+        let index = self.row_log.append(&[removal]);
         if let Some(received) = &mut self.snapshots.received {
             received.awaits = AwaitedStep::MarkerRemoval(index);
         }

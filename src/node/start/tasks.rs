@@ -51,7 +51,7 @@ impl Node {
             let index = index_of(METADATA_SHARD);
             let cold = self.cold.link(Arc::clone(&self.shared.shards[0]));
             let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
-            self.supervise("metadata", MetadataTask { shared, log, cold, index, checkpoint: None }.run());
+            self.supervise("metadata", MetadataTask::new(shared, log, cold, index).run());
         }
         let last = u16::try_from(self.shared.local_shards().len()).unwrap_or(u16::MAX);
         let index = index_of(TRANSACTIONS_SHARD);
