@@ -1,13 +1,9 @@
 //! Applies committed entries of the metadata group.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
-use super::effects::Effects;
 use super::group::MetadataGroup;
 use super::proposals::ProposalReply;
-use super::{AffectedConnections, replay_history};
 use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::Command;
 use crate::broker::versions;
@@ -25,8 +21,7 @@ impl MetadataGroup {
         if data.is_empty() {
             return self.state.skip(index);
         }
-        let shared = Arc::clone(&self.shared);
-        let mut topology = shared.topology_mut();
+        let mut topology = self.shared.topology_mut();
         let version = topology.version();
         let (mut steps, changes) = match self.state.apply(&mut topology, index, data) {
             Ok(applied) => applied,
@@ -36,7 +31,7 @@ impl MetadataGroup {
                 return self.raft.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
             }
         };
-        if let Err(error) = upgrade::record_version(&shared, topology.cluster_version()) {
+        if let Err(error) = upgrade::record_version(&self.shared, topology.cluster_version()) {
             drop(topology);
             return self.raft.fail(&error);
         }
@@ -47,53 +42,21 @@ impl MetadataGroup {
         {
             self.propagation.set_last_change(index);
         }
-        let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
-        for (entry, step) in &steps {
-            let has_moved = matches!(
-                entry.command,
-                MetadataCommand::RemoveMember { .. } | MetadataCommand::AddMember { .. }
-            );
-            step.outcomes.iter().for_each(|outcome| effects.apply(outcome, has_moved));
-        }
-        // Also before the unlock: publishes contain the metadata index that the group's leader must have
-        // applied.
-        self.notify_groups();
-        // Only the node that has received a binding requests the history for it.
         let has_history = topology.cluster_version() >= versions::REPLICATED_EXCHANGES;
-        let replay = |(entry, step): &(MetadataEntry, EntryEffects)| {
-            replay_history(
-                &shared,
-                step.outcomes.last().filter(|_| has_history && entry.node_run == self.own_run)?,
-            )
-        };
-        let replays: Vec<_> = steps.iter().map(replay).collect();
-        shared.set_topology_version(topology.version());
-        drop(topology);
-        self.apply_new_policies(&mut steps);
-        for ((entry, step), replayed) in steps.into_iter().zip(replays) {
+        let mut outcomes = Vec::new();
+        for (entry, step) in &mut steps {
+            // Only the node that has received a binding requests the history for it.
+            if !has_history || entry.node_run != self.own_run {
+                step.outcomes.iter_mut().for_each(|outcome| outcome.history_replay = None);
+            }
+            outcomes.extend(&mut step.outcomes);
+        }
+        let mut replays = self.effects.run(topology, &mut outcomes, Some(index)).into_iter();
+        for (entry, step) in steps {
+            let has_replay = step.outcomes.last().is_some_and(|outcome| outcome.history_replay.is_some());
+            let replayed = if has_replay { replays.next() } else { None };
             self.command_applied(&entry, step, replayed);
         }
-    }
-
-    /// Applies changed policies to queues and exchanges. Their commands are answered only after that.
-    fn apply_new_policies(&mut self, steps: &mut [(MetadataEntry, EntryEffects)]) {
-        let policy_commands = steps.iter_mut().filter(|(entry, _)| {
-            let MetadataCommand::Topology(command) = &entry.command else { return false };
-            // In a new cluster version, policies can migrate more queues.
-            matches!(
-                command,
-                Command::SetPolicy { .. } | Command::ClearPolicy { .. } | Command::RaiseClusterVersion { .. }
-            )
-        });
-        let mut outcomes: Vec<_> = policy_commands.filter_map(|(_, step)| step.outcomes.last_mut()).collect();
-        if outcomes.is_empty() {
-            return;
-        }
-        let changed =
-            Effects { shared: &self.shared, group_updates: &mut self.group_updates }.apply_new_policies();
-        outcomes.iter_mut().for_each(|outcome| outcome.changed_queues.clone_from(&changed));
-        self.notify_groups();
-        self.cluster.policies_changed.notify_one();
     }
 
     fn command_applied(
@@ -105,15 +68,9 @@ impl MetadataGroup {
         if step.members_changed {
             self.members_changed();
         }
-        let mut outcome = None;
-        if step.result.as_ref().is_some_and(Result::is_ok)
-            && let MetadataCommand::Topology(command) = &entry.command
-        {
-            outcome = step.outcomes.pop();
-            if outcome.is_some() {
-                AffectedConnections::of_command(command).close_connections(&self.shared);
-            }
-        }
+        let has_own_outcome = step.result.as_ref().is_some_and(Result::is_ok)
+            && matches!(entry.command, MetadataCommand::Topology(_));
+        let outcome = step.outcomes.pop_if(|_| has_own_outcome);
         if self.raft.group.is_leader() {
             // No user requested these deletions. They are consequences of a node's removal.
             step.outcomes.iter().for_each(|outcome| publish_deletions(&self.shared, INTERNAL_USER, outcome));

@@ -1,27 +1,102 @@
-//! Effects of metadata changes on the queues of this node.
+//! Effects of metadata changes on the queues and connections of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, RwLockWriteGuard};
 
 use crate::broker::ids::{GroupId, Home, QueueId};
-use crate::broker::topology::{Outcome, QueueEntry, Topology};
-use crate::node::cluster::handle::{Cluster, QueueServerInput};
+use crate::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology};
+use crate::node::cluster::handle::QueueServerInput;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::inputs::{ClientInput, ShardInput};
-use crate::node::queues::requests::{DeleteCondition, QueueRequest, ReplyTo};
+use crate::node::queues::requests::{DeleteCondition, PendingResponse, QueueRequest, ReplyTo};
 use crate::node::shared::Shared;
 
-/// Changes for each group: created or reconfigured queues, and deleted ones.
-#[derive(Debug, Default)]
-pub(super) struct GroupUpdates(BTreeMap<GroupId, (Vec<Arc<QueueEntry>>, Vec<QueueId>)>);
+/// Limits the delay of a declaration if the store cannot be read.
+pub(super) const HISTORY_REPLAY_TIMEOUT_MS: u64 = 5_000;
 
-/// Notifies the shards of this node, and collects changes for groups.
-pub(super) struct Effects<'a> {
-    pub(super) shared: &'a Shared,
-    pub(super) group_updates: &'a mut GroupUpdates,
+/// Notifies the shards, groups and clients of this node.
+pub(super) struct Effects {
+    shared: Arc<Shared>,
+    /// Unsent changes for each group: created or reconfigured queues, and deleted ones.
+    group_updates: BTreeMap<GroupId, (Vec<Arc<QueueEntry>>, Vec<QueueId>)>,
 }
 
-impl Effects<'_> {
+impl Effects {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, group_updates: BTreeMap::new() }
+    }
+
+    /// Runs the effects of commands that were applied to `topology`, and unlocks it. In a cluster, `metadata_index` is
+    /// the Raft index of their entry. Adds the queues that policies have changed to the outcomes.
+    ///
+    /// Returns one response for each outcome with a history replay, in their order. The reply to the command must wait
+    /// for it, up to [`HISTORY_REPLAY_TIMEOUT_MS`].
+    pub(super) fn run(
+        &mut self,
+        topology: RwLockWriteGuard<'_, Topology>,
+        outcomes: &mut [&mut Outcome],
+        metadata_index: Option<u64>,
+    ) -> Vec<PendingResponse> {
+        // Before the unlock: messages for a queue that its shard does not know would be lost.
+        for outcome in outcomes.iter() {
+            self.change_queues(outcome);
+        }
+        // Also before the unlock: publishes contain the metadata index that the group's leader must have applied.
+        if let Some(index) = metadata_index {
+            self.notify_groups(index);
+        }
+        let replays = outcomes.iter().filter_map(|outcome| self.replay_history(outcome)).collect();
+        self.shared.set_topology_version(topology.version());
+        drop(topology);
+
+        outcomes.iter().for_each(|outcome| self.close_connections(outcome));
+        if outcomes.iter().any(|outcome| outcome.affects_policies) {
+            let changed = self.apply_new_policies();
+            for outcome in outcomes.iter_mut().filter(|outcome| outcome.affects_policies) {
+                outcome.changed_queues.extend_from_slice(&changed);
+            }
+            if let Some(index) = metadata_index {
+                self.notify_groups(index);
+            }
+            self.check_migrations();
+        }
+        replays
+    }
+
+    /// Sends the changes to the groups, then announces the metadata index.
+    pub(super) fn notify_groups(&mut self, index: u64) {
+        let Some(cluster) = &self.shared.cluster else { return };
+        // Policies change queues after the index of their entry was announced.
+        if index == cluster.metadata_index() && self.group_updates.is_empty() {
+            return;
+        }
+        let mut by_group = std::mem::take(&mut self.group_updates);
+        for (number, group) in (1..).zip(&cluster.groups) {
+            // Groups without changes may still wait for the index.
+            let (changed, deleted) = by_group.remove(&number).unwrap_or_default();
+            group.push(GroupInput::Topology { changed, deleted });
+        }
+        cluster.set_metadata_index(index);
+        cluster.queue_server.push(QueueServerInput::MetadataApplied);
+    }
+
+    /// Sends the history of an exchange up to this point to a new binding.
+    fn replay_history(&self, outcome: &Outcome) -> Option<PendingResponse> {
+        let HistoryReplay { internal_queue, target } = outcome.history_replay.clone()?;
+        Some(self.shared.request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false }))
+    }
+
+    fn close_connections(&self, outcome: &Outcome) {
+        let registry = &self.shared.clients.registry;
+        outcome.deleted_vhost.iter().for_each(|vhost| registry.close_vhost_connections(vhost));
+        outcome.deleted_user.iter().for_each(|user| registry.close_user_connections(user));
+    }
+
+    /// Starts a search for queues of this node that a policy wants to be replicated.
+    fn check_migrations(&self) {
+        self.shared.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());
+    }
+
     fn create_queue(&mut self, queue: &Arc<QueueEntry>) {
         if self.is_local(queue.home) {
             self.shared.shard(queue.target()).push(ShardInput::Create(Arc::clone(queue)));
@@ -30,13 +105,11 @@ impl Effects<'_> {
         }
     }
 
-    /// Applies the outcome of a command. Until then the topology must stay locked: messages for a queue that its
-    /// shard does not know would be lost. `has_moved` says that a node was removed, so that changed queues have new homes.
-    pub(super) fn apply(&mut self, outcome: &Outcome, has_moved: bool) {
+    fn change_queues(&mut self, outcome: &Outcome) {
         outcome.new_queues.iter().for_each(|queue| self.create_queue(queue));
         for queue in &outcome.changed_queues {
             // Successors have already received their messages.
-            if has_moved && queue.migration.is_none() {
+            if outcome.has_moved_queues && queue.migration.is_none() {
                 self.move_queue(queue);
             } else {
                 self.reconfigure(queue);
@@ -50,8 +123,8 @@ impl Effects<'_> {
 
     /// Applies changed policies to queues and exchanges. Returns the queues with changed settings. Clients can
     /// publish and log in while the names are matched, because only the metadata task changes the topology.
-    pub(super) fn apply_new_policies(&mut self) -> Vec<Arc<QueueEntry>> {
-        let shared = self.shared;
+    fn apply_new_policies(&mut self) -> Vec<Arc<QueueEntry>> {
+        let shared = &self.shared;
         let updates = {
             let topology = shared.topology();
             if !topology.has_new_policies() {
@@ -104,13 +177,13 @@ impl Effects<'_> {
                 ));
             }
         } else if let Home::Group(group) = home {
-            self.group_updates.0.entry(group).or_default().1.push(id);
+            self.group_updates.entry(group).or_default().1.push(id);
         }
     }
 
     fn add_to_group(&mut self, queue: &Arc<QueueEntry>) {
         if let Home::Group(group) = queue.home {
-            self.group_updates.0.entry(group).or_default().0.push(Arc::clone(queue));
+            self.group_updates.entry(group).or_default().0.push(Arc::clone(queue));
         }
     }
 
@@ -143,25 +216,7 @@ impl Effects<'_> {
         for user in before.users().iter().filter(|user| after.user(&user.name).is_none()) {
             self.shared.clients.registry.close_user_connections(&user.name);
         }
-        // Policies may have changed, so queues of this node may need a migration.
-        self.shared.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());
-    }
-}
-
-impl GroupUpdates {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Sends the changes to the groups, then announces the metadata index.
-    pub(super) fn send(&mut self, cluster: &Cluster, index: u64) {
-        let mut by_group = std::mem::take(&mut self.0);
-        for (number, group) in (1..).zip(&cluster.groups) {
-            // Groups without changes may still wait for the index.
-            let (changed, deleted) = by_group.remove(&number).unwrap_or_default();
-            group.push(GroupInput::Topology { changed, deleted });
-        }
-        cluster.set_metadata_index(index);
-        cluster.queue_server.push(QueueServerInput::MetadataApplied);
+        // Policies may have changed.
+        self.check_migrations();
     }
 }

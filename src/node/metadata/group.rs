@@ -12,7 +12,7 @@ use std::task::Poll;
 
 use tokio::sync::oneshot;
 
-use super::effects::GroupUpdates;
+use super::effects::Effects;
 use super::node_monitor::NodeMonitor;
 use super::propagation::Propagation;
 use super::proposal_sender::ProposalSender;
@@ -71,9 +71,7 @@ pub(crate) struct MetadataGroup {
     pub(super) proposals: Proposals,
     sender: ProposalSender,
     pub(super) queue_checks: QueueChecks,
-    pub(super) group_updates: GroupUpdates,
-    /// Metadata index last sent to the groups.
-    groups_notified_index: u64,
+    pub(super) effects: Effects,
     pub(super) snapshots: Snapshots,
     node_monitor: NodeMonitor,
     pub(super) propagation: Propagation,
@@ -103,6 +101,7 @@ impl MetadataGroup {
         let mut task = Self {
             sender: ProposalSender::new(Arc::clone(&params.cluster)),
             propagation: Propagation::new(Arc::clone(&params.cluster), election_ms),
+            effects: Effects::new(Arc::clone(&params.shared)),
             shared: params.shared,
             cluster: params.cluster,
             own_run,
@@ -114,8 +113,6 @@ impl MetadataGroup {
             state: params.state,
             proposals: Proposals::new(own_run),
             queue_checks: QueueChecks::default(),
-            group_updates: GroupUpdates::default(),
-            groups_notified_index: applied,
             node_monitor: NodeMonitor::default(),
             inputs: Vec::new(),
             now_ms,
@@ -197,7 +194,7 @@ impl MetadataGroup {
         self.process_work();
         self.continue_install();
         self.process_work();
-        self.notify_groups();
+        self.effects.notify_groups(self.state.applied_index());
         let leader = self.leader();
         self.propagation.round(&self.raft.group, &self.state, leader, self.now_ms);
         self.row_log.close_batch();
@@ -336,15 +333,6 @@ impl MetadataGroup {
                 }
             }
             Role::Follower | Role::NonMember => self.snapshots.transfers.stop_sending(&mut self.raft),
-        }
-    }
-
-    pub(super) fn notify_groups(&mut self) {
-        let applied = self.state.applied_index();
-        // Policies change queues after their entry was applied.
-        if applied != self.groups_notified_index || !self.group_updates.is_empty() {
-            self.groups_notified_index = applied;
-            self.group_updates.send(&self.cluster, applied);
         }
     }
 

@@ -34,22 +34,18 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
 use self::row_log::RowLog;
 use crate::broker::ids::{ConnectionId, FIRST_NODE, QueueId};
-use crate::broker::topology::{Command, HistoryReplay, Outcome, QueueEntry};
+use crate::broker::topology::{Command, QueueEntry};
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
 use crate::node::queues::cold::ColdLink;
-use crate::node::queues::requests::{
-    DeleteCondition, DeleteError, PendingResponse, QueueRequest, QueueResponse,
-};
+use crate::node::queues::requests::{DeleteCondition, DeleteError, QueueRequest, QueueResponse};
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 use crate::storage::LogHandle;
-
-/// Limits the delay of all declarations if the store cannot be read.
-const HISTORY_REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rows are written to the cold store when they reach this size, because sorted batches are cheaper than single rows.
 const ROW_BATCH_BYTES: usize = 256 * 1024;
@@ -60,12 +56,14 @@ const ROW_BATCH_IDLE: Duration = Duration::from_millis(100);
 pub(crate) struct MetadataTask {
     shared: Arc<Shared>,
     row_log: RowLog,
+    effects: Effects,
 }
 
 impl MetadataTask {
     /// `index` is that of the last metadata record in the log.
     pub(crate) fn new(shared: Arc<Shared>, log: LogHandle, cold: ColdLink, index: u64) -> Self {
-        Self { shared, row_log: RowLog::new(Arc::new(log), cold, index) }
+        let effects = Effects::new(Arc::clone(&shared));
+        Self { shared, row_log: RowLog::new(Arc::new(log), cold, index), effects }
     }
 
     /// Runs until the runtime shuts down.
@@ -119,38 +117,27 @@ impl MetadataTask {
     }
 
     async fn apply(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
-        let affected = AffectedConnections::of_command(&command);
-        let shared = Arc::clone(&self.shared);
-        let mut effects =
-            effects::Effects { shared: &shared, group_updates: &mut effects::GroupUpdates::default() };
-        let (mut outcome, log_index, replayed) = {
-            let mut topology = shared.topology_mut();
-            let outcome = topology.apply_from(FIRST_NODE, command)?;
-            let index = self.log_changes(&outcome);
-            effects.apply(&outcome, false);
-            let replayed = replay_history(&shared, &outcome);
-            shared.set_topology_version(topology.version());
-            (outcome, index, replayed)
+        let (applied, replays) = {
+            let mut topology = self.shared.topology_mut();
+            let mut outcome = topology.apply_from(FIRST_NODE, command)?;
+            let log_index = if outcome.changes.is_empty() {
+                // An existing object may have been declared just before and not be durable yet.
+                (!outcome.created).then_some(self.row_log.last_index())
+            } else {
+                Some(self.row_log.append(&outcome.changes))
+            };
+            let replays = self.effects.run(topology, &mut [&mut outcome], None);
+            (AppliedCommand { outcome, log_index }, replays)
         };
-        affected.close_connections(&shared);
-        outcome.changed_queues.extend(effects.apply_new_policies());
-        if let Some(replayed) = replayed {
-            let _ = tokio::time::timeout(HISTORY_REPLAY_TIMEOUT, replayed.wait()).await;
+        for replayed in replays {
+            let _ =
+                tokio::time::timeout(Duration::from_millis(HISTORY_REPLAY_TIMEOUT_MS), replayed.wait()).await;
         }
-        for queue in &outcome.deleted_queues {
+        for queue in &applied.outcome.deleted_queues {
             // The consumers of the queue are cancelled before the requester gets its answer.
-            shared.request(queue.target(), QueueRequest::Counts).wait().await;
+            self.shared.request(queue.target(), QueueRequest::Counts).wait().await;
         }
-        Ok(AppliedCommand { outcome, log_index })
-    }
-
-    /// Logs durable changes. Returns the log index to wait for.
-    fn log_changes(&mut self, outcome: &Outcome) -> Option<u64> {
-        if outcome.changes.is_empty() {
-            // An existing object may have been declared just before and not be durable yet.
-            return (!outcome.created).then_some(self.row_log.last_index());
-        }
-        Some(self.row_log.append(&outcome.changes))
+        Ok(applied)
     }
 
     async fn delete_queue(&mut self, request: DeleteQueue) -> Result<(u64, AppliedCommand), AmqpError> {
@@ -204,37 +191,6 @@ fn find_queue_to_delete(
         Ok(found) => Ok(found.queue),
         Err(error) if error.code == ReplyCode::NotFound => Ok(None),
         Err(error) => Err(error),
-    }
-}
-
-/// Sends the history of an exchange up to this point to a new binding.
-fn replay_history(shared: &Shared, outcome: &Outcome) -> Option<PendingResponse> {
-    let HistoryReplay { internal_queue, target } = outcome.history_replay.clone()?;
-    Some(shared.request(internal_queue, QueueRequest::ReplayHistory { target, is_repeated: false }))
-}
-
-/// Connections that must be closed after a command.
-enum AffectedConnections {
-    Vhost(String),
-    User(String),
-    None,
-}
-
-impl AffectedConnections {
-    fn of_command(command: &Command) -> Self {
-        match command {
-            Command::DeleteVhost { name } => Self::Vhost(name.clone()),
-            Command::DeleteUser { name } => Self::User(name.clone()),
-            _ => Self::None,
-        }
-    }
-
-    fn close_connections(&self, shared: &Shared) {
-        match self {
-            Self::Vhost(name) => shared.clients.registry.close_vhost_connections(name),
-            Self::User(name) => shared.clients.registry.close_user_connections(name),
-            Self::None => {}
-        }
     }
 }
 

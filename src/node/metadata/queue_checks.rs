@@ -7,15 +7,13 @@ use std::task::{Context, Poll};
 
 use tokio::sync::oneshot;
 
+use super::effects::HISTORY_REPLAY_TIMEOUT_MS;
 use super::proposals::ProposalReply;
 use crate::broker::ids::QueueId;
 use crate::broker::topology::{Outcome, QueueEntry};
 use crate::node::inputs::AppliedCommand;
 use crate::node::queues::requests::{DeleteError, PendingResponse, QueueResponse};
 use crate::protocol::error::AmqpError;
-
-/// Limits the delay of a declaration if the store cannot be read.
-const HISTORY_REPLAY_TIMEOUT_MS: u64 = 5_000;
 
 /// Delay before an unused queue is checked again.
 const DROP_RETRY_DELAY_MS: u64 = 1_000;

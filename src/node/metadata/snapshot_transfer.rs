@@ -4,7 +4,6 @@
 //! the cold store, and takes effect when that is durable. Until then, a durable marker records that the
 //! group's log does not match the metadata.
 
-use super::effects::Effects;
 use super::group::MetadataGroup;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::{Change, Outcome, Row};
@@ -113,11 +112,10 @@ impl MetadataGroup {
         // metadata without a marker.
         self.index_in_rows = state.applied_index();
         after.supersede(&topology);
-        let mut effects = Effects { shared: &shared, group_updates: &mut self.group_updates };
-        effects.replace_topology(&topology, &after);
+        self.effects.replace_topology(&topology, &after);
         self.state = state;
         self.propagation.set_last_change(self.state.applied_index());
-        self.notify_groups();
+        self.effects.notify_groups(self.state.applied_index());
         shared.set_topology_version(after.version());
         *topology = after;
         drop(topology);

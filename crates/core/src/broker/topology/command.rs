@@ -205,6 +205,14 @@ pub struct Outcome {
     pub deleted_bindings: Vec<(Arc<str>, BindingEntry)>,
     /// Queues with changed settings, which their shards must apply.
     pub changed_queues: Vec<Arc<QueueEntry>>,
+    /// Whether a node was removed, so that the changed queues have new homes.
+    pub has_moved_queues: bool,
+    /// Whether policies may have other effects on queues and exchanges than before.
+    pub affects_policies: bool,
+    /// A deleted vhost, whose connections must be closed.
+    pub deleted_vhost: Option<String>,
+    /// A deleted user, whose connections must be closed.
+    pub deleted_user: Option<String>,
 }
 
 impl Outcome {

@@ -38,7 +38,7 @@ impl Topology {
             outcome.changes.extend(moved.changes);
             outcome.changed_queues.extend(moved.changed_queues);
         }
-        outcome
+        Outcome { has_moved_queues: true, ..outcome }
     }
 
     /// Assigns a queue to another node or group. No effect if the queue does not exist.

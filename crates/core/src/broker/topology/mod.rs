@@ -246,7 +246,9 @@ impl Topology {
             Command::StartMigration { id } => Ok(self.migrate(|queues| queues.start_migration(id, version))),
             Command::CompleteMigration { id } => Ok(self.migrate(|queues| queues.complete_migration(id))),
             Command::RaiseClusterVersion { version } => {
-                Ok(self.versions.raise(version, self.queues.peek_next_id()))
+                let outcome = self.versions.raise(version, self.queues.peek_next_id());
+                // In a new cluster version, policies can migrate more queues.
+                Ok(Outcome { affects_policies: true, ..outcome })
             }
         }
     }
@@ -268,7 +270,7 @@ impl Topology {
         let mut dependent = self.users.remove_vhost(name);
         dependent.extend(self.shovels.remove_vhost(name));
         self.version += 1;
-        Ok(vhost.delete(&mut self.queues, dependent))
+        Ok(Outcome { deleted_vhost: Some(name.to_owned()), ..vhost.delete(&mut self.queues, dependent) })
     }
 
     fn put_parameter(&mut self, name: String, value: Option<String>) -> Result<Outcome, AmqpError> {
@@ -313,7 +315,7 @@ impl Topology {
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         let outcome = change(vhost, &mut self.queues)?;
         self.vhosts_with_new_policies.insert(Arc::clone(&vhost.name));
-        Ok(outcome)
+        Ok(Outcome { affects_policies: true, ..outcome })
     }
 
     /// Returns whether policies have changed since the last [`Self::apply_policies`].

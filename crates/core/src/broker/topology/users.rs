@@ -110,7 +110,7 @@ impl Users {
 
     pub(super) fn delete(&mut self, name: &str) -> Result<Outcome, AmqpError> {
         let user = self.0.remove(name).ok_or_else(|| errors::no_user(name))?;
-        Ok(Outcome::of_deleted(user.rows()))
+        Ok(Outcome { deleted_user: Some(name.to_owned()), ..Outcome::of_deleted(user.rows()) })
     }
 
     /// Removes all permissions in a deleted vhost.
