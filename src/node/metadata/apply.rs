@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::group::MetadataGroup;
-use super::proposals::ProposalReply;
+use super::reply::CommandReplyTo;
 use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::Command;
 use crate::broker::versions;
@@ -90,7 +90,7 @@ impl MetadataGroup {
         };
         if !self.shared.clients.links.contains_key(owner) {
             let command = MetadataCommand::Topology(Command::DeleteExclusiveQueues { owner: *owner });
-            self.proposals.add(command, ProposalReply::None, true, self.now_ms);
+            self.proposals.add(command, CommandReplyTo::None, true, self.now_ms);
         }
     }
 
@@ -98,7 +98,7 @@ impl MetadataGroup {
     pub(super) fn announce_up(&mut self) {
         let command = MetadataCommand::NodeUp { node: self.own_run.node, run: self.own_run.run };
         if !self.proposals.contains(&command) {
-            self.proposals.add(command, ProposalReply::None, true, self.now_ms);
+            self.proposals.add(command, CommandReplyTo::None, true, self.now_ms);
         }
     }
 

@@ -12,17 +12,18 @@ use std::task::Poll;
 
 use tokio::sync::oneshot;
 
+use super::deletion::DeleteCheck;
 use super::effects::Effects;
 use super::node_monitor::NodeMonitor;
 use super::propagation::Propagation;
 use super::proposal_sender::ProposalSender;
-use super::proposals::{ProposalReply, Proposals};
+use super::proposals::Proposals;
 use super::queue_checks::QueueChecks;
+use super::reply::CommandReplyTo;
 use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
 use crate::broker::ids::{METADATA_GROUP, NodeId, RunNumber};
 use crate::broker::topology::{Change, Outcome};
-use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
@@ -207,10 +208,14 @@ impl MetadataGroup {
             MetadataInput::Peer(from, message) => self.handle_peer_message(from, message),
             MetadataInput::Link(node, state) => self.link_changed(node, state),
             MetadataInput::Apply(command, reply) => self.handle_command(*command, reply),
-            MetadataInput::DeleteQueue(request, reply) => self.request_delete(request, reply),
-            MetadataInput::DropQueue(id, idle_since_ms) => self.request_drop(id, idle_since_ms),
+            MetadataInput::DeleteQueue(request, reply) => {
+                self.queue_checks.add_delete(DeleteCheck::for_client(&self.shared, request, reply));
+            }
+            MetadataInput::DropQueue(id, idle_since_ms) => {
+                self.queue_checks.add_delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms));
+            }
             MetadataInput::Propose(command, reply) => {
-                self.proposals.add(*command, ProposalReply::Answer(reply), false, self.now_ms);
+                self.proposals.add(*command, CommandReplyTo::Answer(reply), false, self.now_ms);
             }
             MetadataInput::Control(control) => self.handle_control(control),
             MetadataInput::LogSynced(index) => {
@@ -299,7 +304,7 @@ impl MetadataGroup {
     fn check_nodes(&mut self) {
         let is_leader = self.raft.group.is_leader();
         for command in self.node_monitor.check(is_leader, &self.state.members, &self.cluster, self.now_ms) {
-            self.proposals.add(command, ProposalReply::None, false, self.now_ms);
+            self.proposals.add(command, CommandReplyTo::None, false, self.now_ms);
         }
     }
 
@@ -345,10 +350,7 @@ impl MetadataGroup {
         replayed: Option<PendingResponse>,
     ) -> bool {
         let Some(reply) = self.proposals.complete(number, self.now_ms) else { return false };
-        if matches!(reply, ProposalReply::None) {
-            // Otherwise, the requester publishes the events.
-            publish_deletions(&self.shared, INTERNAL_USER, &outcome);
-        }
+        reply.publish_events(&self.shared, &outcome);
         match replayed {
             Some(done) => self.queue_checks.add_binding(done, reply, outcome, self.now_ms),
             None => self.propagation.reply_when_known(reply, answer, outcome, self.now_ms),

@@ -1,21 +1,29 @@
 //! Metadata task: applies all changes of the topology in a single order, logs durable ones and notifies the
 //! shards.
 //!
-//! This file contains the task of a node that is not clustered. In a cluster:
+//! Each command takes the same steps on a single node and in a cluster:
+//!
+//! 1. `deletion`: asks a queue before it is deleted
+//! 2. the topology applies the command, and returns an outcome that names all effects
+//! 3. `row_log`: stores the changed rows; `sync` reports how far they are synced
+//! 4. `effects`: notifies shards, groups and clients
+//! 5. `reply`: sends the result
+//!
+//! Only order and durability differ. A single node ([`MetadataTask`]) executes one command at a time, in the order of
+//! its mailbox, and the requester waits for the sync of the rows. A cluster orders commands in a Raft log between the
+//! first two steps, and replies when all nodes know the change:
 //!
 //! - `group`: the task as a member of the metadata group
-//! - `apply`, `effects`: apply committed entries, and their effects on local queues
+//! - `apply`, `replicated_state`: apply committed entries
 //! - `node_monitor`: detects nodes that are down
 //! - `propagation`: delays answers until all nodes have applied a change
 //! - `proposals`, `proposal_sender`: pending proposals, and sending them to the leader
 //! - `queue_checks`: answers of queues that requests wait for
 //! - `requests`: requests of clients and shards
-//! - `row_log`: stores changed rows
 //! - `snapshot_transfer`: snapshots for members that are too far behind
-//!
-//! Both report through `sync` how far their log is synced.
 
 mod apply;
+mod deletion;
 mod effects;
 pub(crate) mod group;
 mod node_monitor;
@@ -24,6 +32,7 @@ mod proposal_sender;
 mod proposals;
 mod queue_checks;
 pub(crate) mod replicated_state;
+mod reply;
 mod requests;
 mod row_log;
 mod snapshot_transfer;
@@ -31,20 +40,22 @@ pub(crate) mod sync;
 #[cfg(test)]
 mod tests;
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::deletion::DeleteCheck;
 use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
+use self::replicated_state::MetadataReply;
+use self::reply::CommandReplyTo;
 use self::row_log::RowLog;
-use crate::broker::ids::{ConnectionId, FIRST_NODE, QueueId};
-use crate::broker::topology::{Command, QueueEntry};
-use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
-use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
+use crate::broker::ids::FIRST_NODE;
+use crate::broker::topology::Command;
+use crate::node::inputs::{AppliedCommand, MetadataInput};
 use crate::node::queues::cold::ColdLink;
-use crate::node::queues::requests::{DeleteCondition, DeleteError, QueueRequest, QueueResponse};
+use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
-use crate::protocol::reply_code::ReplyCode;
 use crate::storage::LogHandle;
 
 /// Rows are written to the cold store when they reach this size, because sorted batches are cheaper than single rows.
@@ -93,13 +104,14 @@ impl MetadataTask {
     async fn handle(&mut self, input: MetadataInput) {
         match input {
             MetadataInput::Apply(command, reply) => {
-                // The caller may have disappeared.
-                let _ = reply.send(self.apply(*command).await);
+                self.execute(*command, CommandReplyTo::Applied(reply)).await;
             }
             MetadataInput::DeleteQueue(request, reply) => {
-                let _ = reply.send(self.delete_queue(request).await);
+                self.delete(DeleteCheck::for_client(&self.shared, request, reply)).await;
             }
-            MetadataInput::DropQueue(id, idle_since_ms) => self.drop_queue(id, idle_since_ms).await,
+            MetadataInput::DropQueue(id, idle_since_ms) => {
+                self.delete(DeleteCheck::for_shard(&self.shared, id, idle_since_ms)).await;
+            }
             MetadataInput::Propose(_, reply) => drop(reply.send(Err(not_clustered_error()))),
             // Only used in clusters.
             MetadataInput::Peer(..)
@@ -113,6 +125,26 @@ impl MetadataTask {
                 self.shared.metadata_sync.advance(index);
             }
             MetadataInput::Checkpoint(reply) => self.row_log.start_checkpoint(reply),
+        }
+    }
+
+    /// Waits for the queue's answer. No other command may find the queue after its shard has deleted it.
+    async fn delete(&mut self, check: Option<DeleteCheck>) {
+        let Some(mut check) = check else { return };
+        poll_fn(|cx| check.answer.poll(cx)).await;
+        let command = check.command();
+        if let Some(reply) = check.finish(&self.shared) {
+            self.execute(command, reply).await;
+        }
+    }
+
+    async fn execute(&mut self, command: Command, reply: CommandReplyTo) {
+        match self.apply(command).await {
+            Ok(applied) => {
+                reply.publish_events(&self.shared, &applied.outcome);
+                reply.send(Ok(MetadataReply::default()), applied);
+            }
+            Err(error) => reply.fail(error),
         }
     }
 
@@ -139,69 +171,8 @@ impl MetadataTask {
         }
         Ok(applied)
     }
-
-    async fn delete_queue(&mut self, request: DeleteQueue) -> Result<(u64, AppliedCommand), AmqpError> {
-        let DeleteQueue { vhost, name, connection, condition } = request;
-        let Some(queue) = find_queue_to_delete(&self.shared, &vhost, name, connection)? else {
-            return Ok((0, AppliedCommand::default()));
-        };
-        let ready = self
-            .delete_in_shard(&queue, condition)
-            .await
-            .ok_or_else(|| self.shared.unavailable_error(&queue))?;
-        let ready = ready.map_err(|reason| delete_error(reason, &queue))?;
-        let applied = self.apply(Command::DeleteQueueById { id: queue.id }).await?;
-        Ok((ready, applied))
-    }
-
-    async fn drop_queue(&mut self, id: QueueId, idle_since_ms: Option<u64>) {
-        let entry = self.shared.topology().queue_by_id(id).cloned();
-        let Some(queue) = entry else { return };
-        // The queue may be in use again since the shard sent the request.
-        let unused = DeleteCondition { if_unused: true, idle_since_ms, ..DeleteCondition::default() };
-        if matches!(self.delete_in_shard(&queue, unused).await, Some(Ok(_))) {
-            // Cannot fail.
-            if let Ok(applied) = self.apply(Command::DeleteQueueById { id }).await {
-                publish_deletions(&self.shared, INTERNAL_USER, &applied.outcome);
-            }
-        }
-    }
-
-    async fn delete_in_shard(
-        &self,
-        queue: &QueueEntry,
-        condition: DeleteCondition,
-    ) -> Option<Result<u64, DeleteError>> {
-        match self.shared.request(queue.target(), QueueRequest::Delete(condition)).wait().await {
-            QueueResponse::Delete(result) => Some(result),
-            _ => None,
-        }
-    }
-}
-
-/// Returns the queue to delete. A missing queue is not an error (RabbitMQ: Queues, queue.delete is
-/// idempotent).
-fn find_queue_to_delete(
-    shared: &Shared,
-    vhost: &str,
-    name: String,
-    owner: ConnectionId,
-) -> Result<Option<Arc<QueueEntry>>, AmqpError> {
-    match shared.topology().check_queue(vhost, name, owner) {
-        Ok(found) => Ok(found.queue),
-        Err(error) if error.code == ReplyCode::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
 }
 
 fn not_clustered_error() -> AmqpError {
     precondition_failed("this node is not clustered")
-}
-
-fn delete_error(reason: DeleteError, queue: &QueueEntry) -> AmqpError {
-    let reason = match reason {
-        DeleteError::InUse => "in use",
-        DeleteError::NotEmpty => "not empty",
-    };
-    precondition_failed(format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost))
 }

@@ -14,11 +14,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::proposals::ProposalReply;
+use super::reply::CommandReplyTo;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::Outcome;
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::peer::{MetadataProgress, PeerMessage};
+use crate::node::inputs::AppliedCommand;
 use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
 use crate::protocol::error::AmqpError;
 use crate::replication::Group;
@@ -81,7 +82,7 @@ impl NodeProgress {
 struct PendingReply {
     index: u64,
     deadline_ms: u64,
-    reply: ProposalReply,
+    reply: CommandReplyTo,
     answer: Result<MetadataReply, AmqpError>,
     outcome: Outcome,
 }
@@ -134,7 +135,7 @@ impl Propagation {
     /// Answers a request when all nodes know the latest change.
     pub(super) fn reply_when_known(
         &mut self,
-        reply: ProposalReply,
+        reply: CommandReplyTo,
         answer: Result<MetadataReply, AmqpError>,
         outcome: Outcome,
         now_ms: u64,
@@ -267,7 +268,8 @@ impl Propagation {
         while pending_replies.front().is_some_and(is_due)
             && let Some(PendingReply { reply, answer, outcome, .. }) = pending_replies.pop_front()
         {
-            reply.send(answer, outcome);
+            // Already committed by the group, so there is no local log index to wait for.
+            reply.send(answer, AppliedCommand { outcome, log_index: None });
         }
     }
 }

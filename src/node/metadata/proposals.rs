@@ -2,11 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use tokio::sync::oneshot;
-
-use crate::broker::topology::Outcome;
-use crate::node::inputs::AppliedCommand;
-use crate::node::metadata::replicated_state::{MetadataCommand, MetadataEntry, MetadataReply, NodeRun};
+use super::reply::CommandReplyTo;
+use crate::node::metadata::replicated_state::{MetadataCommand, MetadataEntry, NodeRun};
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -17,37 +14,10 @@ const RETRY_DELAY_MS: u64 = 1_000;
 /// Maximum size of a message with several commands.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// Recipient of a proposal's result.
-#[derive(Debug)]
-pub(super) enum ProposalReply {
-    None,
-    Applied(oneshot::Sender<Result<AppliedCommand, AmqpError>>),
-    /// A deletion, with the number of ready messages the queue contained.
-    Deleted(u64, oneshot::Sender<Result<(u64, AppliedCommand), AmqpError>>),
-    Answer(oneshot::Sender<Result<MetadataReply, AmqpError>>),
-}
-
-impl ProposalReply {
-    /// The caller may have disappeared.
-    pub(super) fn send(self, answer: Result<MetadataReply, AmqpError>, outcome: Outcome) {
-        match self {
-            Self::None => {}
-            // Already committed by the group, so there is no local log index to wait for.
-            Self::Applied(reply) => {
-                drop(reply.send(answer.map(|_| AppliedCommand { outcome, log_index: None })));
-            }
-            Self::Deleted(ready, reply) => {
-                drop(reply.send(answer.map(|_| (ready, AppliedCommand { outcome, log_index: None }))));
-            }
-            Self::Answer(reply) => drop(reply.send(answer)),
-        }
-    }
-}
-
 #[derive(Debug)]
 struct PendingProposal {
     command: MetadataCommand,
-    reply: ProposalReply,
+    reply: CommandReplyTo,
     /// Whether the proposal is repeated until it is applied, even after its request has timed out.
     retries_until_applied: bool,
 }
@@ -74,13 +44,13 @@ impl Proposals {
     pub(super) fn add(
         &mut self,
         command: MetadataCommand,
-        reply: ProposalReply,
+        reply: CommandReplyTo,
         retries_until_applied: bool,
         now_ms: u64,
     ) {
         let number = self.next_number;
         self.next_number += 1;
-        if !retries_until_applied || !matches!(reply, ProposalReply::None) {
+        if !retries_until_applied || !matches!(reply, CommandReplyTo::None) {
             self.deadlines.push_back((now_ms + PROPOSAL_TIMEOUT_MS, number));
         }
         self.pending.insert(number, PendingProposal { command, reply, retries_until_applied });
@@ -95,7 +65,7 @@ impl Proposals {
     /// Withdraws a command, unless a request waits for it. Proposals already sent may still be applied.
     pub(super) fn withdraw(&mut self, command: &MetadataCommand) {
         let is_withdrawn = |proposal: &PendingProposal| {
-            matches!(proposal.reply, ProposalReply::None) && proposal.command == *command
+            matches!(proposal.reply, CommandReplyTo::None) && proposal.command == *command
         };
         self.pending.retain(|_, proposal| !is_withdrawn(proposal));
         self.unsent.retain(|number| self.pending.contains_key(number));
@@ -103,7 +73,7 @@ impl Proposals {
 
     /// Completes an applied or rejected proposal. Returns its recipient, or `None` if the proposal is
     /// unknown.
-    pub(super) fn complete(&mut self, number: u64, now_ms: u64) -> Option<ProposalReply> {
+    pub(super) fn complete(&mut self, number: u64, now_ms: u64) -> Option<CommandReplyTo> {
         self.retry_at_ms = now_ms + RETRY_DELAY_MS;
         self.unsent.remove(&number);
         self.pending.remove(&number).map(|proposal| proposal.reply)
@@ -144,12 +114,12 @@ impl Proposals {
             && let Some((_, number)) = self.deadlines.pop_front()
         {
             let Some(proposal) = self.pending.get_mut(&number) else { continue };
-            let reply = std::mem::replace(&mut proposal.reply, ProposalReply::None);
+            let reply = std::mem::replace(&mut proposal.reply, CommandReplyTo::None);
             if !proposal.retries_until_applied {
                 self.pending.remove(&number);
                 self.unsent.remove(&number);
             }
-            reply.send(Err(no_majority_error()), Outcome::default());
+            reply.fail(no_majority_error());
         }
         if !self.pending.is_empty() && now_ms >= self.retry_at_ms {
             self.retry_at_ms = now_ms + RETRY_DELAY_MS;
@@ -174,6 +144,8 @@ pub(super) fn no_majority_error() -> AmqpError {
 
 #[cfg(test)]
 mod tests {
+    use tokio::sync::oneshot;
+
     use super::*;
     use crate::broker::topology::Command;
 
@@ -192,7 +164,7 @@ mod tests {
     #[test]
     fn unanswered_proposals_are_sent_again() {
         let mut proposals = Proposals::new(OWN_RUN);
-        (0..3).for_each(|owner| proposals.add(command(owner), ProposalReply::None, true, 0));
+        (0..3).for_each(|owner| proposals.add(command(owner), CommandReplyTo::None, true, 0));
         assert_eq!(sent(&mut proposals, 0), [(1, 1), (2, 1), (3, 1)]);
         assert!(sent(&mut proposals, 500).is_empty());
         assert!(proposals.complete(1, 500).is_some() && proposals.complete(1, 500).is_none());
@@ -208,9 +180,9 @@ mod tests {
     fn withdrawn_proposals_are_not_sent_unless_a_request_waits_for_them() {
         let mut proposals = Proposals::new(OWN_RUN);
         let (reply, _answer) = oneshot::channel();
-        proposals.add(command(1), ProposalReply::None, false, 0);
-        proposals.add(command(1), ProposalReply::Applied(reply), false, 0);
-        proposals.add(command(2), ProposalReply::None, false, 0);
+        proposals.add(command(1), CommandReplyTo::None, false, 0);
+        proposals.add(command(1), CommandReplyTo::Applied(reply), false, 0);
+        proposals.add(command(2), CommandReplyTo::None, false, 0);
         proposals.withdraw(&command(1));
         proposals.withdraw(&command(2));
         assert_eq!(sent(&mut proposals, 0), [(2, 2)]);
@@ -222,8 +194,8 @@ mod tests {
         let mut proposals = Proposals::new(OWN_RUN);
         let (reply, mut answer) = oneshot::channel();
         let (persistent, mut persistent_answer) = oneshot::channel();
-        proposals.add(command(1), ProposalReply::Applied(reply), false, 0);
-        proposals.add(command(2), ProposalReply::Applied(persistent), true, 0);
+        proposals.add(command(1), CommandReplyTo::Applied(reply), false, 0);
+        proposals.add(command(2), CommandReplyTo::Applied(persistent), true, 0);
         proposals.check_timeouts(9_999);
         assert!(answer.try_recv().is_err());
         proposals.check_timeouts(10_000);

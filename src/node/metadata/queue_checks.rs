@@ -2,43 +2,23 @@
 //! received the exchange's history.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use tokio::sync::oneshot;
-
+use super::deletion::DeleteCheck;
 use super::effects::HISTORY_REPLAY_TIMEOUT_MS;
-use super::proposals::ProposalReply;
+use super::reply::CommandReplyTo;
 use crate::broker::ids::QueueId;
-use crate::broker::topology::{Outcome, QueueEntry};
-use crate::node::inputs::AppliedCommand;
-use crate::node::queues::requests::{DeleteError, PendingResponse, QueueResponse};
-use crate::protocol::error::AmqpError;
+use crate::broker::topology::Outcome;
+use crate::node::queues::requests::PendingResponse;
 
 /// Delay before an unused queue is checked again.
 const DROP_RETRY_DELAY_MS: u64 = 1_000;
-
-/// Source of a deletion request.
-#[derive(Debug)]
-pub(super) enum DeleteRequester {
-    Client(oneshot::Sender<Result<(u64, AppliedCommand), AmqpError>>),
-    /// The queue's shard. Only if the queue has been unused since this time.
-    Shard(Option<u64>),
-}
-
-/// A deletion that waits for the queue's consent. The answer is `None` if the queue is unreachable.
-#[derive(Debug)]
-pub(super) struct DeleteCheck {
-    pub(super) queue: Arc<QueueEntry>,
-    pub(super) requester: DeleteRequester,
-    pub(super) answer: PendingResponse,
-}
 
 /// A new binding whose requester is answered when the history has been replayed.
 #[derive(Debug)]
 struct PendingBinding {
     done: PendingResponse,
-    reply: ProposalReply,
+    reply: CommandReplyTo,
     outcome: Outcome,
     deadline_ms: u64,
 }
@@ -52,14 +32,14 @@ pub(super) struct QueueChecks {
 }
 
 impl QueueChecks {
-    pub(super) fn add_delete(&mut self, check: DeleteCheck) {
-        self.deletes.push(check);
+    pub(super) fn add_delete(&mut self, check: Option<DeleteCheck>) {
+        self.deletes.extend(check);
     }
 
     pub(super) fn add_binding(
         &mut self,
         done: PendingResponse,
-        reply: ProposalReply,
+        reply: CommandReplyTo,
         outcome: Outcome,
         now_ms: u64,
     ) {
@@ -68,7 +48,7 @@ impl QueueChecks {
     }
 
     /// Returns bindings that have received the history.
-    pub(super) fn take_finished_bindings(&mut self, now_ms: u64) -> Vec<(ProposalReply, Outcome)> {
+    pub(super) fn take_finished_bindings(&mut self, now_ms: u64) -> Vec<(CommandReplyTo, Outcome)> {
         // If the exchange is deleted in the meantime, there is no answer.
         let is_done =
             |binding: &mut PendingBinding| binding.done.get().is_some() || binding.deadline_ms <= now_ms;
@@ -77,14 +57,8 @@ impl QueueChecks {
     }
 
     /// Returns deletions that have been answered.
-    pub(super) fn take_answered_deletes(&mut self) -> Vec<(DeleteCheck, Option<Result<u64, DeleteError>>)> {
-        let answered = self.deletes.extract_if(.., |check| check.answer.get().is_some());
-        answered
-            .map(|mut check| match check.answer.get() {
-                Some(QueueResponse::Delete(result)) => (check, Some(result)),
-                _ => (check, None),
-            })
-            .collect()
+    pub(super) fn take_answered_deletes(&mut self) -> Vec<DeleteCheck> {
+        self.deletes.extract_if(.., |check| check.answer.get().is_some()).collect()
     }
 
     /// Schedules another check of an unused queue. Without it, the queue would stay forever if it was in use
