@@ -81,7 +81,7 @@ pub enum Command {
         arguments: FieldTable,
         owner: ConnectionId,
     },
-    /// `queue.delete`. `consumers` and `messages` are the counts reported by the queue's shard.
+    /// Unused, and always refused; see [`Self::DeleteQueueById`]. It only keeps its place in the format.
     DeleteQueue {
         vhost: String,
         name: String,
@@ -117,8 +117,8 @@ pub enum Command {
     },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues { owner: ConnectionId },
-    /// Deletes a queue that its shard reported as unused (auto-delete) or expired. No effect if it does not
-    /// exist.
+    /// Deletes a queue after its shard has checked the conditions: those of `queue.delete`, auto-delete or expiry. No
+    /// effect if it does not exist.
     DeleteQueueById { id: QueueId },
     /// Deletes the transient and exclusive queues of a stopped node.
     DeleteTransientQueues { node: NodeId },

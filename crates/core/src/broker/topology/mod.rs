@@ -218,14 +218,7 @@ impl Topology {
                     vhost.declare_queue(&name, declaration, requesting_node, version, queues)
                 })
             }
-            Command::DeleteQueue { vhost, name, owner, if_unused, consumers, if_empty, messages } => {
-                let name = without_line_breaks(name);
-                let in_use = (if_unused && consumers > 0).then_some("in use");
-                let conflict = (if_empty && messages > 0).then_some("not empty").or(in_use);
-                self.change_objects(&vhost, |vhost, queues| {
-                    vhost.delete_queue(&name, owner, conflict, queues)
-                })
-            }
+            Command::DeleteQueue { .. } => Err(precondition_failed("queues can only be deleted by ID")),
             Command::PauseQueue { vhost, name, paused } => {
                 self.change_objects(&vhost, |vhost, queues| vhost.pause_queue(&name, paused, queues))
             }

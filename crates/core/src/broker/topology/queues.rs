@@ -277,27 +277,6 @@ impl Vhost {
         Ok(Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome })
     }
 
-    /// Succeeds if the queue does not exist. `conflict` is a state of the queue that the client has ruled out.
-    pub(super) fn delete_queue(
-        &mut self,
-        name: &str,
-        owner: ConnectionId,
-        conflict: Option<&str>,
-        queues: &mut Queues,
-    ) -> Result<Outcome, AmqpError> {
-        let mut outcome = Outcome::default();
-        let Some(queue) = self.queues.get(name).cloned() else { return Ok(outcome) };
-        queue.check_exclusive_access(owner)?;
-        if let Some(conflict) = conflict {
-            return Err(precondition_failed(format!(
-                "{} {conflict}",
-                describe_object("queue", name, &self.name)
-            )));
-        }
-        self.remove_queue(&queue, queues, &mut outcome);
-        Ok(Outcome { queue: Some(queue), ..outcome })
-    }
-
     /// Removes a queue, its predecessor and bindings, and the auto-delete exchanges that lose their last binding.
     pub(super) fn remove_queue(
         &mut self,

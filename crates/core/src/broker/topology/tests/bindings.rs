@@ -112,7 +112,7 @@ fn auto_delete_cascades_to_source_exchanges() {
     fixture.apply(bind("stays", to_exchange("a"), ""));
     fixture.apply(bind("c", to_exchange("c"), ""));
     fixture.apply(unbind("c", to_exchange("c"), ""));
-    let outcome = fixture.apply(delete_queue("q"));
+    let outcome = fixture.delete_queue("q");
     assert_eq!(outcome.changes.len(), 5, "three exchanges, two bindings between them");
     assert_eq!(["a", "b", "c", "stays"].map(|name| fixture.has_exchange(name)), [false, false, false, true]);
     assert!(fixture.topology.bindings("/").is_empty());

@@ -100,12 +100,14 @@ fn refused_queues() {
     fixture.apply(queue("q"));
     fixture.apply(with_flag(queue("ex"), "exclusive"));
     let inequivalent = "Channel 406 PRECONDITION_FAILED - inequivalent arg";
-    let used = |consumers, messages| {
-        let mut command = delete_queue("q");
-        if let Command::DeleteQueue { consumers: c, messages: m, .. } = &mut command {
-            (*c, *m) = (consumers, messages);
-        }
-        command
+    let delete_by_name = Command::DeleteQueue {
+        vhost: "/".to_owned(),
+        name: "q".to_owned(),
+        owner: ME,
+        if_unused: false,
+        consumers: 0,
+        if_empty: false,
+        messages: 0,
     };
     let check_queue =
         |name: &str| Command::CheckQueue { vhost: "/".to_owned(), name: name.to_owned(), owner: 0 };
@@ -137,10 +139,8 @@ fn refused_queues() {
         (from_other_connection(with_flag(queue("ex"), "exclusive")), LOCKED.to_owned()),
         (from_other_connection(with_flag(queue("ex"), "passive")), LOCKED.to_owned()),
         (from_other_connection(check_queue("ex")), LOCKED.to_owned()),
-        (from_other_connection(delete_queue("ex")), LOCKED.to_owned()),
         (from_other_connection(bind("amq.direct", to_queue("ex"), "")), LOCKED.to_owned()),
-        (used(0, 1), "Channel 406 PRECONDITION_FAILED - queue 'q' in vhost '/' not empty".to_owned()),
-        (used(1, 0), "Channel 406 PRECONDITION_FAILED - queue 'q' in vhost '/' in use".to_owned()),
+        (delete_by_name, "Channel 406 PRECONDITION_FAILED - queues can only be deleted by ID".to_owned()),
         (
             quorum(),
             "Channel 406 PRECONDITION_FAILED - invalid property 'non-durable' for queue 'new' in vhost '/'".to_owned(),
@@ -165,8 +165,9 @@ fn accepted_queues() {
     fixture.apply(with_flag(queue("q"), "passive"));
     fixture.apply(with_flag(queue("amq.gen-x"), "generated"));
     fixture.apply(with_flag(queue("amq.gen-x"), "passive"));
-    assert!(fixture.apply(delete_queue("none")).deleted_queues.is_empty());
-    assert_eq!(fixture.apply(delete_queue("q\n")).deleted_queues.len(), 1);
+    let delete = fixture.delete_command("q\n");
+    assert_eq!(fixture.apply(delete.clone()).deleted_queues.len(), 1);
+    assert!(fixture.apply(delete).deleted_queues.is_empty());
     let next = fixture.apply(queue("q")).queue.unwrap();
     assert_eq!((next.id.0, next.shard), (3, 3));
 }

@@ -54,7 +54,7 @@ fn a_full_vhost_accepts_existing_objects_and_does_not_affect_others() {
     if let Command::DeclareQueue { vhost, .. } = &mut elsewhere {
         "other".clone_into(vhost);
     }
-    let others = [elsewhere, with_flag(queue("new"), "passive"), delete_queue("q")];
+    let others = [elsewhere, with_flag(queue("new"), "passive"), fixture.delete_command("q")];
     for command in existing.iter().chain(&others) {
         fixture.topology.check_request(command, BYTES_MAX).unwrap();
     }
@@ -87,7 +87,7 @@ fn the_memory_is_the_same_after_a_restart_and_free_after_deletions() {
     assert_eq!(object_bytes(&restored), object_bytes(&fixture.topology));
     fixture.apply(unbind("hash", to_queue("q"), "1"));
     fixture.apply(delete_exchange("delayed", false));
-    fixture.apply(delete_queue("q"));
+    fixture.delete_queue("q");
     fixture.apply(delete_exchange("history", false));
     fixture.apply(delete_exchange("hash", false));
     assert_eq!(object_bytes(&fixture.topology), 0);

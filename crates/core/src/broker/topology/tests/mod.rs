@@ -84,6 +84,16 @@ impl TestTopology {
         Ok(names)
     }
 
+    /// Returns the command that deletes an existing queue.
+    fn delete_command(&self, name: &str) -> Command {
+        let found = self.topology.check_queue("/", name.to_owned(), ME).unwrap();
+        Command::DeleteQueueById { id: found.queue.unwrap().id }
+    }
+
+    fn delete_queue(&mut self, name: &str) -> Outcome {
+        self.apply(self.delete_command(name))
+    }
+
     fn has_exchange(&self, name: &str) -> bool {
         self.topology.exchange("/", name).is_some()
     }
@@ -152,7 +162,6 @@ fn with_flag(mut command: Command, flag: &str) -> Command {
 fn from_other_connection(mut command: Command) -> Command {
     match &mut command {
         Command::DeclareQueue { owner, .. }
-        | Command::DeleteQueue { owner, .. }
         | Command::CheckQueue { owner, .. }
         | Command::Bind { owner, .. }
         | Command::Unbind { owner, .. } => *owner = OTHER,
@@ -163,18 +172,6 @@ fn from_other_connection(mut command: Command) -> Command {
 
 fn delete_exchange(name: &str, if_unused: bool) -> Command {
     Command::DeleteExchange { vhost: "/".to_owned(), name: name.to_owned(), if_unused }
-}
-
-fn delete_queue(name: &str) -> Command {
-    Command::DeleteQueue {
-        vhost: "/".to_owned(),
-        name: name.to_owned(),
-        owner: ME,
-        if_unused: true,
-        consumers: 0,
-        if_empty: true,
-        messages: 0,
-    }
 }
 
 fn to_queue(name: &str) -> Destination {

@@ -123,19 +123,20 @@ fn only_headers_make_a_route_uncacheable() {
 fn the_version_increases_with_every_change_of_routes() {
     let mut fixture = TestTopology::new();
     let mut version = fixture.topology.version();
+    let delete_queue = Command::DeleteQueueById { id: crate::broker::ids::QueueId(1) };
     let commands = [
         queue("q"),
         exchange("e", "direct"),
         bind("e", to_queue("q"), "k"),
         unbind("e", to_queue("q"), "k"),
         delete_exchange("e", false),
-        delete_queue("q"),
+        delete_queue.clone(),
     ];
     for command in commands {
         fixture.apply(command.clone());
         assert!(fixture.topology.version() > version, "{command:?}");
         version = fixture.topology.version();
     }
-    fixture.apply(delete_queue("q"));
+    fixture.apply(delete_queue);
     assert_eq!(fixture.topology.version(), version);
 }

@@ -293,9 +293,6 @@ fn any_command() -> impl Strategy<Value = Command> {
             .prop_map(|(vhost, name, paused)| Command::PauseQueue { vhost, name, paused }),
         1 => any::<bool>()
             .prop_map(|is_protected| Command::ProtectVhost { name: "v".to_owned(), is_protected }),
-        2 => (vhost(), any_name(), 0..3u64).prop_map(|(vhost, name, owner)| Command::DeleteQueue {
-            vhost, name, owner, if_unused: false, consumers: 1, if_empty: false, messages: 1,
-        }),
         16 => binding().prop_map(|(vhost, source, destination, routing_key, arguments)| Command::Bind {
             vhost, source, destination, routing_key, arguments, owner: 0,
         }),
@@ -303,7 +300,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             vhost, source, destination, routing_key, arguments, owner: 0,
         }),
         1 => (0..3u64).prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
-        1 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
+        3 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
     ]
 }
 

@@ -20,7 +20,7 @@ fn many_queues_on_one_exchange_are_bound_and_deleted() {
             fixture.apply(unbind(source, to_queue(&n.to_string()), key));
         }
         for n in 0..MANY {
-            fixture.apply(delete_queue(&n.to_string()));
+            fixture.delete_queue(&n.to_string());
         }
         assert!(fixture.targets(source, "same").is_empty());
     }

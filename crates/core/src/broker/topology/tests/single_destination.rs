@@ -45,10 +45,10 @@ fn each_message_goes_to_one_queue_and_every_queue_gets_some() {
         let (mut fixture, _) = topology_with_queues(kind, "abcde");
         assert_eq!(used_queues(&fixture, "x"), "abcde", "{kind}");
         fixture.apply(unbind("x", to_queue("b"), key_for(kind)));
-        fixture.apply(delete_queue("d"));
+        fixture.delete_queue("d");
         assert_eq!(used_queues(&fixture, "x"), "ace", "{kind}");
         for name in ["a", "c", "e"] {
-            fixture.apply(delete_queue(name));
+            fixture.delete_queue(name);
         }
         assert!(fixture.targets("x", "k").is_empty(), "{kind}");
     }
@@ -59,7 +59,7 @@ fn hashes_map_to_the_same_queues_after_a_restart() {
     for kind in ["x-consistent-hash", "x-modulus-hash"] {
         let (mut before, mut changes) = topology_with_queues(kind, "abc");
         for command in [
-            delete_queue("a"),
+            before.delete_command("a"),
             with_flag(queue("z"), "durable"),
             bind("x", to_queue("z"), "2"),
             bind("x", to_queue("z"), "3"),
