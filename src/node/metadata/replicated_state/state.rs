@@ -29,8 +29,7 @@ pub(crate) struct EntryEffects {
     /// Result for the sender. `None` if the command was not executed because the sender no longer waits for
     /// it.
     pub(crate) result: Option<CommandResult>,
-    /// Changes of the topology, in order and without the changed rows. The last one belongs to the command
-    /// itself.
+    /// Changes of the topology, in order. The last one belongs to the command itself.
     pub(crate) outcomes: Vec<Outcome>,
     pub(crate) members_changed: bool,
     /// Whether an object was created or a row of the topology has changed.
@@ -50,9 +49,9 @@ impl EntryContext<'_> {
         requester: impl Into<RequestingNode>,
         command: Command,
     ) -> Result<MetadataReply, AmqpError> {
-        let mut outcome = self.topology.apply_from(requester, command)?;
+        let outcome = self.topology.apply_from(requester, command)?;
         self.effects.topology_changed |= outcome.created || !outcome.changes.is_empty();
-        self.changes.append(&mut outcome.changes);
+        self.changes.extend_from_slice(&outcome.changes);
         let queue = outcome.queue.as_ref().map(|queue| queue.id);
         let result = MetadataReply { created: outcome.created, queue, node: None };
         self.effects.outcomes.push(outcome);

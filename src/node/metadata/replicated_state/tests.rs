@@ -119,6 +119,18 @@ fn declare(name: &str, durable: bool, owner: Option<u64>) -> MetadataCommand {
     })
 }
 
+/// The event `vhost.updated` depends on the rows.
+#[test]
+fn the_outcome_contains_the_changed_rows_as_on_a_single_node() {
+    let mut replica = Replica::new(1);
+    let mut changed_rows = |number| {
+        let protect = Command::ProtectVhost { name: "/".to_owned(), is_protected: true };
+        let mut effects = replica.one(&entry(2, number, MetadataCommand::Topology(protect)));
+        effects.outcomes.pop().unwrap().changes.len()
+    };
+    assert_eq!([changed_rows(1), changed_rows(2)], [1, 0]);
+}
+
 #[test]
 fn a_repeated_command_is_executed_once_and_returns_the_same_result() {
     let mut replica = Replica::new(1);
