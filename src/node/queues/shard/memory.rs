@@ -34,8 +34,7 @@ pub(super) struct MemoryAccount {
     largest_batch_bytes: usize,
     /// Chunks to delete once the log is synced up to an index. Until then they may be the only copy.
     chunks_to_delete: VecDeque<(u64, (QueueId, u64))>,
-    /// Log index at which a queue with features last wrote to the cold store. Its chunks must not be ahead of the
-    /// log: they may lack a replaced message, or have a message whose sequence number is only in the log.
+    /// Log index at which a queue whose chunks must not be ahead of the log last wrote to the cold store.
     features_index: u64,
     checkpoint: Option<Checkpoint>,
     consumer_speed: ConsumerSpeed,
@@ -178,7 +177,7 @@ impl Shard {
     fn mark_as_stored(&mut self, id: QueueId) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
         slot.is_stored = true;
-        if slot.queue.has_features() {
+        if slot.queue.chunks_wait_for_log() {
             self.memory.features_index = self.log.last_index();
         }
     }

@@ -7,6 +7,7 @@ use amq_protocol::types::AMQPValue;
 use super::*;
 use crate::broker::arguments::{Features, TransactionSettings};
 use crate::broker::batch::{Batch, Message, Role};
+use crate::broker::deduplication::Deduplication;
 use crate::broker::ids::MailboxLayout;
 use crate::broker::queue::{Options, Priorities};
 use crate::broker::topology::{self, Topology};
@@ -69,6 +70,15 @@ impl TestShard {
         let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
         let id = entry.id;
         let queue = Queue::new(queue_options(&entry), NOW_MS);
+        self.shard.insert(entry, queue);
+        id
+    }
+
+    fn add_durable(&mut self, deduplication: Option<Deduplication>) -> QueueId {
+        let declare = topology::Command::declare_queue("/", "durable", true);
+        let entry = self.shard.shared.topology_mut().apply(declare).unwrap().queue.unwrap();
+        let id = entry.id;
+        let queue = Queue::new(Options { deduplication, ..queue_options(&entry) }, NOW_MS);
         self.shard.insert(entry, queue);
         id
     }
@@ -442,17 +452,37 @@ fn a_committed_message_and_its_key_are_one_log_record() {
     }
 }
 
-#[test]
-fn on_a_single_node_half_messages_reach_the_cold_store_after_the_log() {
+/// Checks that a single node spills the messages from `fill` only after it has synced the log.
+fn assert_spilled_after_the_log(fill: impl FnOnce(&mut TestShard)) {
     let (mut test, _) = TestShard::new();
     let dir = tempfile::tempdir().unwrap();
     let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
     test.shard.log = ShardLog::new(1, RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop))), 0);
-    let id = test.add_half_queue();
-    test.request(id, Role::Half, &vec![7; 8 * MIB], NOW_MS + 60_000);
+    fill(&mut test);
     test.round(NOW_MS);
     assert!(!test.cold.write().unwrap());
     test.shard.log.synced(test.shard.log.last_index());
     test.round(NOW_MS);
     assert!(test.cold.write().unwrap());
+}
+
+#[test]
+fn on_a_single_node_half_messages_reach_the_cold_store_after_the_log() {
+    assert_spilled_after_the_log(|test| {
+        let id = test.add_half_queue();
+        test.request(id, Role::Half, &vec![7; 8 * MIB], NOW_MS + 60_000);
+    });
+}
+
+#[test]
+fn on_a_single_node_deduplicated_messages_reach_the_cold_store_after_their_ids_are_in_the_log() {
+    assert_spilled_after_the_log(|test| {
+        let id =
+            test.add_durable(Some(Deduplication { header: "x-delay-id".into(), ..Deduplication::default() }));
+        for number in 0..80 {
+            let batch = request(Role::Message, &number.to_string(), &vec![7; MIB / 10], NOW_MS + 60_000);
+            test.shard.apply(id, QueueCommand::Enqueue(batch), NOW_MS);
+        }
+        assert!(!test.shard.slots[&id].queue.has_features());
+    });
 }

@@ -39,6 +39,13 @@ impl Queue {
         self.cold_storage().checkpoint()
     }
 
+    /// Whether chunks may be written only after the log is synced. They may lack a replaced message, or have a
+    /// message whose ID or sequence number is only in the log.
+    #[must_use]
+    pub fn chunks_wait_for_log(&self) -> bool {
+        self.has_features() || self.drops_duplicates()
+    }
+
     /// Frees about `bytes_to_free` bytes of memory. Drops data that is already stored, and returns the writes
     /// for the rest.
     pub fn spill(&mut self, bytes_to_free: usize, pressure: MemoryPressure, now_ms: u64) -> Vec<ChunkWrite> {
