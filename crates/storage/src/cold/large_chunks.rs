@@ -10,7 +10,8 @@
 //!
 //! A file is synced before RocksDB receives the chunk's descriptor, and removed after RocksDB has deleted it.
 //! Files of a deleted queue are kept until the deletion is flushed: the log may not contain it yet, and a
-//! crash would restore the descriptors. Files without a descriptor are removed at the next start.
+//! crash would restore the descriptors. The same applies to all files if the log reports records before it has
+//! synced them. Files without a descriptor are removed at the next start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,6 +33,7 @@ use crate::{
     directory::{create_dir, sync_dir},
     error::StorageError,
     lock,
+    log::SyncPolicy,
     shared_buffers::{Sharing, sharing_of},
 };
 
@@ -43,6 +45,8 @@ const SHARED_CHUNK_BYTES: usize = 64 << 10;
 const SHARING_QUEUES_MIN: u32 = 8;
 /// Number of shared buffers whose files are remembered. Chunks of older ones get a file of their own.
 const SHARED_FILES_MAX: usize = 1024;
+/// The store is flushed when the files of settled chunks that wait for a flush have this size, in bytes.
+const KEPT_BYTES_MAX: u64 = 64 << 20;
 const MAGIC: [u8; 8] = *b"WRNCHK\r\n";
 const HEADER_BYTES: usize = 16;
 
@@ -72,8 +76,12 @@ pub(super) struct LargeChunks {
     dir: PathBuf,
     /// Queue and first sequence number of each file.
     keys: Mutex<BTreeSet<(u64, u64)>>,
-    /// Chunks of queues that were deleted since the last flush. Their files still exist.
-    deleted_queue_chunks: Mutex<Vec<(u64, u64)>>,
+    /// Whether files of settled chunks are kept until the next flush, like those of deleted queues.
+    keeps_settled: bool,
+    /// Chunks that were deleted since the last flush and whose files still exist.
+    kept_chunks: Mutex<Vec<(u64, u64)>>,
+    /// Size of the settled ones among them.
+    kept_bytes: AtomicU64,
     /// Held shared while a batch is written. Held exclusively while the files must match the descriptors in
     /// RocksDB.
     write_lock: RwLock<()>,
@@ -173,11 +181,18 @@ impl LargeChunks {
         Ok(Self {
             dir,
             keys: Mutex::new(keys),
-            deleted_queue_chunks: Mutex::default(),
+            keeps_settled: false,
+            kept_chunks: Mutex::default(),
+            kept_bytes: AtomicU64::new(0),
             write_lock: RwLock::default(),
             pin_count: AtomicU64::new(0),
             shared_files: Mutex::default(),
         })
+    }
+
+    /// Keeps the files of settled chunks until the next flush, unless the log has synced all that it reports.
+    pub(super) fn set_log_sync(&mut self, sync: SyncPolicy) {
+        self.keeps_settled = sync != SyncPolicy::Always;
     }
 
     /// Must be held while a batch is written.
@@ -276,8 +291,8 @@ impl LargeChunks {
         }
     }
 
-    /// Removes the files of chunks that a batch has deleted and not written again. Files of deleted queues
-    /// are kept until [`Self::remove_deleted_queue_chunks`].
+    /// Removes the files of chunks that a batch has deleted and not written again. Files that a crash could
+    /// make necessary again are kept until [`Self::remove_kept_chunks`].
     pub(super) fn remove(
         &self,
         deleted: &[(u64, Range<u64>)],
@@ -298,23 +313,35 @@ impl LargeChunks {
                 }
                 // In this order, so that a concurrent reader does not find a key without its file.
                 lock(&self.keys).remove(&key);
+                let path = self.path(key.0, key.1);
                 if *firsts == ALL_SEQS {
-                    lock(&self.deleted_queue_chunks).push(key);
+                    lock(&self.kept_chunks).push(key);
+                } else if self.keeps_settled {
+                    lock(&self.kept_chunks).push(key);
+                    // A missing file takes no space.
+                    let bytes = fs::metadata(&path).map_or(0, |file| file.len());
+                    self.kept_bytes.fetch_add(bytes, Ordering::Relaxed);
                 } else {
-                    remove(&self.path(key.0, key.1))?;
+                    remove(&path)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Takes the chunks of deleted queues, for [`Self::remove_deleted_queue_chunks`].
-    pub(super) fn take_deleted_queue_chunks(&self) -> Vec<(u64, u64)> {
-        std::mem::take(&mut *lock(&self.deleted_queue_chunks))
+    /// Whether the files of settled chunks take too much space to wait for the next checkpoint.
+    pub(super) fn needs_flush(&self) -> bool {
+        self.kept_bytes.load(Ordering::Relaxed) >= KEPT_BYTES_MAX
     }
 
-    /// Removes the files of deleted queues after the deletion was flushed.
-    pub(super) fn remove_deleted_queue_chunks(&self, keys: &[(u64, u64)]) -> Result<(), StorageError> {
+    /// Takes the deleted chunks whose files were kept, for [`Self::remove_kept_chunks`].
+    pub(super) fn take_kept_chunks(&self) -> Vec<(u64, u64)> {
+        self.kept_bytes.store(0, Ordering::Relaxed);
+        std::mem::take(&mut *lock(&self.kept_chunks))
+    }
+
+    /// Removes the files of chunks after their deletion was flushed.
+    pub(super) fn remove_kept_chunks(&self, keys: &[(u64, u64)]) -> Result<(), StorageError> {
         let _lock = self.block_writes();
         // A snapshot restored since then may have files with the same names.
         let is_unused = |key: &&(u64, u64)| !lock(&self.keys).contains(key);

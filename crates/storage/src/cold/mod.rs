@@ -41,6 +41,7 @@ pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};
 
 use super::error::StorageError;
 use super::format_file::FormatFile;
+use super::log::SyncPolicy;
 use batch::Family;
 use engine::Engine;
 use large_chunks::LargeChunks;
@@ -98,6 +99,14 @@ impl ColdStore {
         Self { format: Some(format), ..self }
     }
 
+    /// Tells the store when the log is synced. If a power failure can undo a reported settlement, the file of a
+    /// large chunk must exist as long as its descriptor can return.
+    #[must_use]
+    pub fn with_log_sync(mut self, sync: SyncPolicy) -> Self {
+        self.large_chunks.set_log_sync(sync);
+        self
+    }
+
     /// Applies all changes of a batch atomically. They are visible to readers when this returns.
     ///
     /// # Errors
@@ -106,10 +115,13 @@ impl ColdStore {
         if self.format.as_ref().is_some_and(|format| format.version() >= versions::COMPRESSED_CHUNKS) {
             batch.compress_chunks();
         }
-        let _lock = self.large_chunks.lock_for_write();
+        let write_lock = self.large_chunks.lock_for_write();
         self.large_chunks.write(batch.large_chunks())?;
         self.engine.write(&batch)?;
-        self.large_chunks.remove(batch.deleted_chunks(), batch.large_chunks())
+        self.large_chunks.remove(batch.deleted_chunks(), batch.large_chunks())?;
+        // A flush takes the lock exclusively.
+        drop(write_lock);
+        if self.large_chunks.needs_flush() { self.flush() } else { Ok(()) }
     }
 
     /// Makes all earlier writes durable.
@@ -117,9 +129,9 @@ impl ColdStore {
     /// # Errors
     /// When RocksDB cannot write its files.
     pub fn flush(&self) -> Result<(), StorageError> {
-        let deleted = self.large_chunks.take_deleted_queue_chunks();
+        let deleted = self.large_chunks.take_kept_chunks();
         self.engine.flush()?;
-        self.large_chunks.remove_deleted_queue_chunks(&deleted)
+        self.large_chunks.remove_kept_chunks(&deleted)
     }
 
     /// Compacts the ranges deleted since the last call, so that their files are removed. The first call

@@ -388,3 +388,42 @@ fn chunks_are_compressed_when_the_cluster_version_allows_it() {
     assert_eq!(stored_bytes(3, noise(1, 50_000)), 50_005);
     assert_eq!(stored_bytes(4, vec![7; 100]), 105);
 }
+
+#[test]
+fn settled_chunk_keeps_its_file_until_the_flush_if_the_log_may_lose_the_settlement() {
+    let (mut put, mut delete) = (ColdBatch::new(), ColdBatch::new());
+    put.put_records(1, 1, b"descriptor", Vec::new(), vec![7; 4 << 20].into());
+    delete.delete_chunk(1, 1);
+    for sync in [SyncPolicy::Always, SyncPolicy::Interval { ms: 10 }, SyncPolicy::Os] {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(MemoryFiles::default()));
+        let open = || ColdStore::in_memory(Arc::clone(&disk), dir.path()).unwrap().with_log_sync(sync);
+        let store = open();
+        store.write(put.clone()).unwrap();
+        store.flush().unwrap();
+        store.write(delete.clone()).unwrap();
+        assert!(store.get_chunk(1, 1).unwrap().is_none(), "{sync:?}");
+        drop(store);
+        disk.crash(0);
+        let store = open();
+        assert_eq!(store.get_chunk(1, 1).unwrap().is_some(), sync != SyncPolicy::Always, "{sync:?}");
+        store.write(delete.clone()).unwrap();
+        store.flush().unwrap();
+        assert_eq!(fs::read_dir(dir.path().join("large")).unwrap().count(), 0, "{sync:?}");
+    }
+}
+
+#[test]
+fn files_of_settled_chunks_cause_a_flush_at_64_mib() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(MemoryFiles::default()));
+    let store = ColdStore::in_memory(Arc::clone(&disk), dir.path()).unwrap().with_log_sync(SyncPolicy::Os);
+    let records = bytes::Bytes::from(vec![7; 32 << 20]);
+    for (first, expected) in [(0, (1, 2)), (1, (0, 0)), (2, (1, 2))] {
+        let (mut put, mut delete) = (ColdBatch::new(), ColdBatch::new());
+        put.put_records(1, first, b"descriptor", Vec::new(), records.clone());
+        delete.delete_chunk(1, first);
+        store.write(put).unwrap();
+        store.write(delete).unwrap();
+        let files = fs::read_dir(dir.path().join("large")).unwrap().count();
+        assert_eq!((files, disk.unflushed_batches()), expected, "chunk {first}");
+    }
+}
