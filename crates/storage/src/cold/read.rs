@@ -50,6 +50,21 @@ impl ColdStore {
         Ok(first)
     }
 
+    /// Returns the queues that have chunks, in order. They need not have a row.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn queues_with_chunks(&self) -> Result<Vec<u64>, StorageError> {
+        let (mut queues, end) = (Vec::new(), keys::queue_end(u64::MAX));
+        let mut range = None;
+        while let Some(row) = self.rows(Family::Chunks, range).next() {
+            let queue = keys::number(&row?.0, 0).ok_or_else(|| malformed(Family::Chunks))?;
+            queues.push(queue);
+            range = between(&keys::queue_end(queue), &end);
+        }
+        Ok(queues)
+    }
+
     /// Returns the row of a queue.
     ///
     /// # Errors

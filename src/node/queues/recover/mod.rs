@@ -2,7 +2,7 @@
 
 mod groups;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -231,7 +231,7 @@ impl<'a> Replay<'a> {
             Home::Node(_) => false,
         };
         let queues = self.finish_queues(&topology, &is_replicated)?;
-        self.delete_orphans(&topology, layout.groups > 0);
+        self.delete_orphans(&topology, layout.groups > 0)?;
         self.cold.write(std::mem::take(&mut self.batch))?;
         Ok(RecoveredState { topology, cluster_rows, queues, log, indexes: self.indexes, groups })
     }
@@ -266,15 +266,19 @@ impl<'a> Replay<'a> {
         Ok(queues)
     }
 
-    /// Deletes rows of queues that no longer exist: deleted queues, and transient ones of the last run. In a
-    /// cluster, queues with higher IDs may have been declared on other nodes, so their rows are kept.
-    fn delete_orphans(&mut self, topology: &Topology, is_cluster: bool) {
+    /// Deletes data of queues that no longer exist: deleted queues, and transient ones of the last run. In a
+    /// cluster, queues with higher IDs may have been declared on other nodes, so their data is kept.
+    fn delete_orphans(&mut self, topology: &Topology, is_cluster: bool) -> Result<(), StorageError> {
         let may_exist = |id| is_cluster && id >= topology.next_queue_id();
         let is_orphan = |id| topology.queue_by_id(QueueId(id)).is_none() && !may_exist(QueueId(id));
-        let orphans = self.queue_rows.keys().chain(self.queues.keys()).filter(|id| is_orphan(**id));
+        // A durable queue that has spilled before its first checkpoint has no row. Queues that the replay has
+        // spilled have chunks too.
+        let stored = self.queue_rows.keys().copied().chain(self.cold.queues_with_chunks()?);
+        let orphans: BTreeSet<_> = stored.filter(|id| is_orphan(*id)).collect();
         for id in orphans {
-            self.batch.delete_queue_all(*id);
+            self.batch.delete_queue_all(id);
         }
+        Ok(())
     }
 }
 

@@ -238,6 +238,27 @@ fn a_missing_chunk_does_not_prevent_the_start() {
 }
 
 #[test]
+fn chunks_of_deleted_queues_are_deleted_even_without_a_row() {
+    let (queues, rows) = declared_queues();
+    let mut queue = Queue::new(Options { durable: true, ..Options::default() }, 1000);
+    queue.apply(QueueCommand::Enqueue(batch(3)), 1000, &mut Vec::new());
+    let mut write = ColdBatch::new();
+    for chunk in queue.checkpoint() {
+        for id in [queues[0], QueueId(7), QueueId(8)] {
+            put_chunk(&mut write, id, chunk.clone());
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    write_cold(dir.path(), write);
+    write_log(dir.path(), vec![rows]);
+    let lock = open_directory(dir.path()).unwrap();
+    let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
+    assert_eq!(cold.queues_with_chunks().unwrap(), [queues[0].0, 7, 8]);
+    recover(&config(dir.path()), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, false).unwrap();
+    assert_eq!(cold.queues_with_chunks().unwrap(), [queues[0].0]);
+}
+
+#[test]
 fn a_salvage_deletes_what_refers_to_lost_objects() {
     let binding = Row::Binding {
         vhost: "/".to_owned(),

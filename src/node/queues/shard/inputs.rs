@@ -524,7 +524,9 @@ impl Shard {
 /// Returns the approximate size of a queue's messages in log and cold store.
 fn bytes_on_disk(slot: &Slot) -> u64 {
     let sizes = slot.queue.sizes();
-    if slot.entry.durable { sizes.persistent.1 } else { sizes.bytes.saturating_sub(sizes.in_memory.1) }
+    let spilled_bytes = sizes.bytes.saturating_sub(sizes.in_memory.1);
+    // Persistent messages may be spilled too, so a sum could count them twice.
+    if slot.entry.durable { sizes.persistent.1.max(spilled_bytes) } else { spilled_bytes }
 }
 
 /// Returns the queue options that follow from the declaration.

@@ -28,7 +28,7 @@ struct TestShard {
     shard: Shard,
     cold: SteppedColdThreads,
     store: Arc<ColdStore>,
-    _threads: ColdThreads,
+    threads: ColdThreads,
 }
 
 impl TestShard {
@@ -57,7 +57,7 @@ impl TestShard {
             spilling: 0,
             queues: vec![(entry, queue)],
         });
-        (Self { shard, cold, store, _threads: threads }, id)
+        (Self { shard, cold, store, threads }, id)
     }
 
     /// Adds a queue that dead-letters to the first queue.
@@ -175,6 +175,21 @@ fn a_deleted_queue_is_removed_from_the_cold_store_only_if_it_is_there() {
     delete(&mut test, large);
     test.write();
     assert!(test.store.chunks(large.0).next().is_none());
+}
+
+#[test]
+fn spilled_transient_messages_of_a_deleted_durable_queue_count_towards_a_checkpoint() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_durable(None);
+    for _ in 0..200 {
+        test.round(NOW_MS);
+        test.write();
+        test.enqueue(id, MIB / 10, u64::MAX);
+    }
+    let delete = QueueRequest::Delete(DeleteCondition::default());
+    test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
+    let bytes = test.threads.checkpoints().deleted_bytes();
+    assert!(bytes > 10 * MIB as u64, "{bytes} bytes count as deleted");
 }
 
 #[test]
