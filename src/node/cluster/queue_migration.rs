@@ -31,7 +31,7 @@ use crate::node::cluster::handle::Cluster;
 use crate::node::inputs::{ClientInput, ClientLink};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{OperatorRequest, PublishSource, QueueRequest, QueueResponse};
-use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
+use crate::node::queues::transfer::TaskTransfers;
 use crate::node::shared::Shared;
 
 /// Maximum number of queues transferred at the same time. The others work as before.
@@ -272,17 +272,10 @@ impl Migration {
     }
 
     /// Sends records, and returns whether the successor has stored them all. A failure is reported after a delay.
-    async fn store(&self, mut transfers: TaskTransfers) -> Option<bool> {
+    async fn store(&self, transfers: TaskTransfers) -> Option<bool> {
         // Dead letters wait for their group as long as necessary, and a successor refuses none.
-        let stored = async {
-            transfers.send(&self.shared).await;
-            transfers.wait().await;
-        };
-        tokio::select! {
-            () = stored => {}
-            () = self.shared.stopped() => return None,
-        }
-        let is_stored = transfers.outcomes().iter().all(|outcome| *outcome == Some(TransferOutcome::Stored));
+        let stored = transfers.store(&self.shared, self.shared.stopped(), Duration::ZERO).await;
+        let is_stored = !stored.contains(&false);
         if !is_stored {
             sleep_unless_stopped(&self.shared, RETRY_DELAY).await?;
         }

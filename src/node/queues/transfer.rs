@@ -11,10 +11,13 @@
 //! arrive afterwards, when a partition or pause of the former leader ends. So they name their [`Leadership`], and the
 //! target marks them too if it knows a later one.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::ids::{QueueId, TargetQueue};
@@ -263,7 +266,7 @@ impl TransferBatch {
     }
 }
 
-/// Transfers of a task that waits for them: add messages, send them, then wait.
+/// Transfers of a task that waits for them: add messages, then store them.
 pub(crate) struct TaskTransfers {
     source: PublishSource,
     batches: TransferBatches,
@@ -289,8 +292,30 @@ impl TaskTransfers {
         self.outcomes.push(None);
     }
 
+    /// Sends the messages. Returns for each of them whether all its targets have stored it, so that its source may
+    /// settle it. After `interrupted`, nothing is sent, and responses are awaited only for `grace_period`.
+    pub(crate) async fn store(
+        mut self,
+        shared: &Shared,
+        interrupted: impl Future<Output = ()>,
+        grace_period: Duration,
+    ) -> Vec<bool> {
+        let mut interrupted = pin!(interrupted);
+        tokio::select! {
+            () = self.send(shared) => {}
+            () = &mut interrupted => return vec![false; self.outcomes.len()],
+        }
+        tokio::select! {
+            () = self.wait() => {}
+            () = interrupted => {}
+        }
+        // After the timeout, the remaining messages count as not stored.
+        let _ = timeout(grace_period, self.wait()).await;
+        self.outcomes.iter().map(|outcome| *outcome == Some(TransferOutcome::Stored)).collect()
+    }
+
     /// Waits until the targets have capacity. Sends all messages then, so that a cancelled call has sent none.
-    pub(crate) async fn send(&mut self, shared: &Shared) {
+    async fn send(&mut self, shared: &Shared) {
         let batches = self.batches.take();
         for batch in &batches {
             shared.shard(batch.target).capacity_available().await;
@@ -299,7 +324,7 @@ impl TaskTransfers {
     }
 
     /// Waits for all outcomes. A cancelled call keeps those that have arrived.
-    pub(crate) async fn wait(&mut self) {
+    async fn wait(&mut self) {
         let mut reports = Vec::new();
         while self.outcomes.contains(&None) {
             self.reports.wait_until_filled().await;
@@ -312,10 +337,5 @@ impl TaskTransfers {
                 }
             }
         }
-    }
-
-    /// Returns the outcome of each message, if it is known.
-    pub(crate) fn outcomes(&self) -> &[Option<TransferOutcome>] {
-        &self.outcomes
     }
 }

@@ -20,7 +20,7 @@ use crate::node::admin::message_jobs::job_request::{
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::queues::requests::{OperatorRequest, PublishSource, ReplyTo};
-use crate::node::queues::transfer::{TaskTransfers, TransferOutcome};
+use crate::node::queues::transfer::TaskTransfers;
 use crate::node::shared::Shared;
 
 /// The job is aborted after this number of messages that could not be moved.
@@ -231,22 +231,9 @@ impl JobRun<'_> {
     }
 
     /// Sends the messages with these numbers. Returns those that all their targets have stored.
-    async fn send(&self, seqs: &[u64], mut transfers: TaskTransfers) -> Vec<u64> {
-        tokio::select! {
-            () = transfers.send(self.shared) => {}
-            () = self.interrupted() => return Vec::new(),
-        }
-        tokio::select! {
-            () = transfers.wait() => {}
-            () = self.interrupted() => {}
-        }
-        // After the timeout, the remaining messages count as failed.
-        let _ = timeout(CONFIRM_GRACE_PERIOD, transfers.wait()).await;
-        let outcomes = seqs.iter().zip(transfers.outcomes());
-        outcomes
-            .filter(|(_, outcome)| **outcome == Some(TransferOutcome::Stored))
-            .map(|(seq, _)| *seq)
-            .collect()
+    async fn send(&self, seqs: &[u64], transfers: TaskTransfers) -> Vec<u64> {
+        let stored = transfers.store(self.shared, self.interrupted(), CONFIRM_GRACE_PERIOD).await;
+        seqs.iter().zip(stored).filter_map(|(seq, is_stored)| is_stored.then_some(*seq)).collect()
     }
 
     /// Prepares copies of the messages that can be transferred. Returns them with their sequence numbers.
