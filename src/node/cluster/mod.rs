@@ -3,11 +3,11 @@
 //! - `formation`: creates or joins a cluster
 //! - `transport`: connections to other nodes
 //! - `peer`: messages between nodes; `dispatch`: passes them to the tasks
-//! - `raft_driver`, `snapshot_transfer`: the parts that all Raft groups share
+//! - `raft_driver`: the part that all Raft groups share
 //! - `groups`: one task for each Raft group that owns queues
 //! - `queue_client`, `queue_server`: access to queues on other nodes; `queue_requests`: the requests
 //! - `queue_migration`: moves messages when a queue is migrated to a replicated type
-//! - `snapshots`: reads and writes snapshots of queues for other nodes
+//! - `snapshots`: reads, sends and stores snapshots for members that are too far behind
 //! - `manager`: administers the cluster, on request and automatically
 //! - `handle`, `inputs`, `members`: state of a node in a cluster, inputs of the tasks, list of nodes
 //!
@@ -26,6 +26,5 @@ pub(crate) mod queue_migration;
 pub(crate) mod queue_requests;
 pub(crate) mod queue_server;
 pub(crate) mod raft_driver;
-pub(crate) mod snapshot_transfer;
 pub(crate) mod snapshots;
 pub(crate) mod transport;

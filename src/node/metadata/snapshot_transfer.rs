@@ -8,7 +8,7 @@ use super::group::MetadataGroup;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::{Change, Outcome, Row};
 use crate::node::cluster::peer::SnapshotPiece;
-use crate::node::cluster::snapshot_transfer::{
+use crate::node::cluster::snapshots::transfer::{
     IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
 };
 use crate::node::inputs::MetadataInput;

@@ -14,7 +14,7 @@ use super::{GroupTask, Stage};
 use crate::broker::ids::NodeId;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::SnapshotPiece;
-use crate::node::cluster::snapshot_transfer::{
+use crate::node::cluster::snapshots::transfer::{
     IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
 };
 use crate::node::cluster::snapshots::{Piece, RestoreLink};

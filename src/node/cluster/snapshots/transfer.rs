@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::peer::{PeerMessage, SnapshotPiece};
-use super::raft_driver::RaftDriver;
-use super::snapshots::{Piece, SnapshotLink};
+use super::{Piece, SnapshotLink};
 use crate::broker::ids::NodeId;
+use crate::node::cluster::peer::{PeerMessage, SnapshotPiece};
+use crate::node::cluster::raft_driver::RaftDriver;
 use crate::replication::SnapshotMeta;
 use crate::storage::SNAPSHOT_PIECE_BYTES;
 

@@ -1,7 +1,13 @@
-//! Reads and writes snapshots of queues in the cold store, without blocking tasks.
+//! Snapshots for members of a Raft group that are too far behind.
 //!
+//! `transfer` is the protocol between the nodes. The tasks of the groups call it, and replace their own state:
+//! `groups/snapshot_transfer.rs` for queues, `node/metadata/snapshot_transfer.rs` for declarations.
+//!
+//! This module reads and writes snapshots of queues in the cold store, without blocking tasks.
 //! Each outgoing snapshot has its own thread, which reads a piece only on request, so the sender controls how
 //! many are in flight. Incoming snapshots are written by the cold store's write thread.
+
+pub(crate) mod transfer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
