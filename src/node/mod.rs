@@ -39,13 +39,15 @@ pub use admin::control::{ClusterAdmin, Control, ControlError, NO_CONNECTION, New
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
 };
-pub use admin::control::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
 pub use admin::events::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
 };
 pub use admin::message_jobs::filter::MessageFilter;
 pub use admin::message_jobs::found_message::FoundMessage;
+pub use admin::message_jobs::handle::{
+    FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult,
+};
 pub use admin::message_jobs::job_request::{
     JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,
     TransferDestination,

@@ -1,7 +1,7 @@
 //! Functions for operators, and the interface for the HTTP API.
 //!
 //! - `control`: the interface for the HTTP API
-//! - `message_jobs`: search, move, copy and delete messages in queues
+//! - `message_jobs`: publish, fetch, search, move, copy and delete messages
 //! - `statistics`: metrics, rates and histories
 //! - `events`, `logging`: events, and the log
 

@@ -82,7 +82,7 @@ impl ClusterAdmin {
 }
 
 /// Sends a request to the cluster manager of this node.
-pub(super) async fn ask_manager(
+pub(in crate::node::admin) async fn ask_manager(
     shared: &Shared,
     request: &AdminRequest,
 ) -> Result<AdminResponse, ControlError> {

@@ -6,10 +6,9 @@
 //! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
 //! - `permissions`: checks of the user's permissions
 //! - `policies`: checks and side effects of changes of policies
-//! - `cluster`, `messages`, `statistics`: one handle each, which [`Control`] provides
+//! - `cluster`, `statistics`: one handle each, which [`Control`] provides, as it does [`Messages`]
 
 mod cluster;
-mod messages;
 mod permissions;
 mod policies;
 mod queues;
@@ -26,7 +25,8 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use cluster::ClusterAdmin;
-pub use messages::{FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult};
+pub(super) use cluster::ask_manager;
+pub(super) use queues::no_queue;
 pub use queues::{NO_CONNECTION, QueueSpec};
 pub use statistics::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
@@ -35,6 +35,7 @@ pub use users::NewPassword;
 
 use super::events::topology::INTERNAL_USER;
 use super::logging::Logging;
+use super::message_jobs::handle::Messages;
 use crate::broker::topology::{Command, Topology};
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
@@ -114,7 +115,7 @@ impl Control {
     /// Returns the handle for this user's operations on messages.
     #[must_use]
     pub fn messages(&self) -> Messages {
-        Messages::new(self)
+        Messages::new(Arc::clone(&self.shared), Arc::clone(&self.identity), self.clone())
     }
 
     /// Locks the declared objects for reading. Declarations wait until the result is dropped, so drop it soon,

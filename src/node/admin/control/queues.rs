@@ -105,6 +105,6 @@ impl Control {
     }
 }
 
-pub(super) fn no_queue(vhost: &str, name: &str) -> ControlError {
+pub(in crate::node::admin) fn no_queue(vhost: &str, name: &str) -> ControlError {
     ControlError::NotFound(format!("no queue '{name}' in vhost '{vhost}'"))
 }

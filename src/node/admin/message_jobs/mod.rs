@@ -1,6 +1,7 @@
 //! Runs requests for messages in queues of this node. Searches run while the client waits, jobs run in their
 //! own tasks.
 //!
+//! - `handle`: the interface for the HTTP API; checks permissions and sends requests to the queue's node
 //! - `queue_access`: access to a queue, or the node that leads it
 //! - `pages`: reads messages page by page, including those in the cold store
 //! - `operations`: requests for the features of a queue
@@ -9,6 +10,7 @@
 
 pub(crate) mod filter;
 pub(crate) mod found_message;
+pub(crate) mod handle;
 mod job;
 pub(crate) mod job_request;
 pub(crate) mod jobs;

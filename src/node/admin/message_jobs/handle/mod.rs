@@ -2,10 +2,12 @@
 //!
 //! - `get`: fetches messages as `basic.get` does
 //! - `jobs`: deletes, moves and copies messages
+//! - `permissions`: checks for searches and jobs
 //! - `search`: browses and searches queues
 
 mod get;
 mod jobs;
+mod permissions;
 mod search;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,10 +16,10 @@ use std::sync::Arc;
 pub use get::{FetchedMessage, GET_BYTES_MAX};
 pub use search::VhostSearchResult;
 
-use super::queues::no_queue;
-use super::{Control, ControlError, NO_CONNECTION};
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::control::{Control, ControlError, NO_CONNECTION, no_queue};
 use crate::node::admin::message_jobs::job_request::{MessageSource, QueueName};
+use crate::node::clients::auth::Identity;
 use crate::node::clients::connection::internal_publisher;
 use crate::node::clients::connection::internal_publisher::PublishOutcome;
 use crate::node::shared::Shared;
@@ -40,12 +42,17 @@ pub struct Publication<'a> {
 #[derive(Clone)]
 pub struct Messages {
     shared: Arc<Shared>,
+    identity: Arc<Identity>,
     control: Control,
 }
 
 impl Messages {
-    pub(super) fn new(control: &Control) -> Self {
-        Self { shared: Arc::clone(&control.shared), control: control.clone() }
+    pub(in crate::node::admin) fn new(
+        shared: Arc<Shared>,
+        identity: Arc<Identity>,
+        control: Control,
+    ) -> Self {
+        Self { shared, identity, control }
     }
 
     /// Publishes a message on behalf of this user and waits for its confirm, like a mandatory publish.
@@ -74,8 +81,7 @@ impl Messages {
             body,
         };
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let outcome =
-            internal_publisher::publish(&self.shared, peer, vhost, &self.control.identity, &message).await;
+        let outcome = internal_publisher::publish(&self.shared, peer, vhost, &self.identity, &message).await;
         match outcome.map_err(|error| control_error(&error))? {
             PublishOutcome::Routed => Ok(true),
             PublishOutcome::Unroutable => Ok(false),

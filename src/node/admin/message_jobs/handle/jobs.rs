@@ -6,7 +6,7 @@ use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
 use crate::broker::versions;
-use crate::node::admin::control::cluster::ask_manager;
+use crate::node::admin::control::ask_manager;
 use crate::node::admin::message_jobs;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName,
@@ -21,7 +21,7 @@ impl Messages {
     /// Fails if the queue or the destination does not exist, the filter is invalid, or too many jobs are
     /// running.
     pub async fn start_job(&self, spec: JobSpec) -> Result<JobStatus, ControlError> {
-        self.control.check_job(&spec)?;
+        self.check_job(&spec)?;
         let entry = self.source_of_messages(&spec.name)?;
         if !matches!(spec.action, JobAction::Copy(_)) {
             entry.check_not_stream(spec.action.name())?;
@@ -42,7 +42,7 @@ impl Messages {
         right: Option<Right>,
         operation: Operation,
     ) -> Result<OperationResult, ControlError> {
-        right.map_or(Ok(()), |right| self.control.check_source(&name, right))?;
+        right.map_or(Ok(()), |right| self.check_source(&name, right))?;
         let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
         match self.send_to_leader(&entry, JobRequest::Operate(name, operation)).await? {
             JobResponse::Operated(result) => Ok(result),

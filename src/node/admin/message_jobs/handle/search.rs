@@ -39,7 +39,7 @@ impl Messages {
         name: &QueueName,
         search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        self.control.check_source(name, Right::Read)?;
+        self.check_source(name, Right::Read)?;
         let entry = self.source_of_messages(name)?;
         self.search_queue(&entry, search).await
     }

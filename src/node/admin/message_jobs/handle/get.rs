@@ -12,7 +12,7 @@ use crate::broker::ids::TargetQueue;
 use crate::broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::control::queues::no_queue;
+use crate::node::admin::control::no_queue;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
