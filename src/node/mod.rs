@@ -54,8 +54,9 @@ pub use admin::message_jobs::job_request::{
 };
 pub use admin::statistics;
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
-pub use clients::auth::{Identity, LoginAttempts, LoginError, LoginProtocol, ObjectKind, rabbitmq_hash};
-pub use clients::client_endpoint::LoginSource;
+pub use clients::auth::{
+    Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, rabbitmq_hash,
+};
 pub use clients::connection_slots::ConnectionSlot;
 pub use clients::control_socket::control_socket_path;
 pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};

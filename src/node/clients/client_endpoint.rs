@@ -1,9 +1,9 @@
-//! Origin of client connections and logins.
+//! Origin of client connections.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::auth::Identity;
+use super::auth::{Identity, LoginSource};
 use super::tls::TlsSession;
 
 /// Addresses and transport of a client connection.
@@ -21,23 +21,6 @@ pub(crate) struct ClientEndpoint {
     pub(crate) may_be_foreign_page: bool,
     /// The user of a shovel that connects from inside this node and needs no password.
     pub(crate) identity: Option<Box<Identity>>,
-}
-
-/// Origin of a login.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LoginSource {
-    /// Address of the client.
-    pub address: IpAddr,
-    /// A browser may have connected for a web page of another host.
-    pub may_be_foreign_page: bool,
-}
-
-impl LoginSource {
-    /// Returns whether the login comes from this machine. A web page of another host does not, even if the
-    /// browser runs here.
-    pub(crate) fn is_local(self) -> bool {
-        self.address.to_canonical().is_loopback() && !self.may_be_foreign_page
-    }
 }
 
 impl ClientEndpoint {

@@ -7,9 +7,8 @@ use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::Command;
 use crate::node::clients::auth;
 use crate::node::clients::auth::{
-    Identity, LoginError, LoginProtocol, LoginThrottle, StoredHash, VhostAccess,
+    Identity, LoginError, LoginProtocol, LoginSource, LoginThrottle, StoredHash, VhostAccess,
 };
-use crate::node::clients::client_endpoint::LoginSource;
 
 /// New password of a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,6 @@
 //! Authentication by password, token or certificate, shared by AMQP and the HTTP API.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,12 +8,28 @@ use super::passwords::run_hashing;
 use super::{Identity, LoginError, LoginProtocol, Oauth};
 use crate::broker::topology::User;
 use crate::node::admin::events::emit::text;
-use crate::node::clients::client_endpoint::LoginSource;
 use crate::node::shared::Shared;
 
 /// Maximum time that an attempt waits for others with the same user and address. Together with the delay of a
 /// refusal, it may exceed the handshake timeout, which does not run during a login.
 const TURN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Origin of a login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoginSource {
+    /// Address of the client.
+    pub address: IpAddr,
+    /// A browser may have connected for a web page of another host.
+    pub may_be_foreign_page: bool,
+}
+
+impl LoginSource {
+    /// Returns whether the login comes from this machine. A web page of another host does not, even if the
+    /// browser runs here.
+    pub(crate) fn is_local(self) -> bool {
+        self.address.to_canonical().is_loopback() && !self.may_be_foreign_page
+    }
+}
 
 /// Checks a user name and password. Only refusals are delayed: a correct password is accepted at once, even
 /// while another client behind the same address guesses.
@@ -108,7 +125,7 @@ async fn check_token(
 ///
 /// # Errors
 /// If the user does not exist or may not connect from this address.
-pub(crate) fn authenticate_without_password(
+pub(super) fn authenticate_without_password(
     shared: &Shared,
     name: &str,
     source: LoginSource,

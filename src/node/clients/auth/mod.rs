@@ -1,6 +1,7 @@
 //! Authentication and authorization.
 //!
 //! - `login`: authentication by password, token or certificate
+//! - `mechanisms`: the SASL mechanisms of AMQP clients
 //! - `identity`: the result of a login
 //! - `passwords`, `hashes`: password checks and hash formats
 //! - `oauth`: access tokens
@@ -12,6 +13,7 @@ mod attempts;
 mod hashes;
 mod identity;
 mod login;
+mod mechanisms;
 mod oauth;
 mod passwords;
 
@@ -27,7 +29,9 @@ pub(crate) use attempts::{LoginThrottle, shorten_user_name};
 pub use hashes::rabbitmq_hash;
 pub(crate) use hashes::{HashingAlgorithm, StoredHash};
 pub use identity::{Identity, LoginError};
-pub(crate) use login::{authenticate, authenticate_token, authenticate_without_password};
+pub use login::LoginSource;
+pub(crate) use login::{authenticate, authenticate_token};
+pub(crate) use mechanisms::{additional_mechanisms, authenticate_client};
 pub(crate) use oauth::Oauth;
 pub(crate) use passwords::{Passwords, hash_password, run_hashing};
 

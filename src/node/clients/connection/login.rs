@@ -7,7 +7,6 @@ use amq_protocol::protocol::{AMQPClass, channel};
 use super::context::Context;
 use super::session::Session;
 use crate::broker::topology::{UserLimits, VhostLimits};
-use crate::config::CertificateUser;
 use crate::node::clients::auth;
 use crate::node::clients::auth::{
     LoginError, LoginProtocol, ObjectKind, VhostAccess, shorten_user_name, vhost_access_refused,
@@ -17,25 +16,13 @@ use crate::protocol::error::AmqpError;
 use crate::protocol::inbound::Input;
 use crate::protocol::reply_code::ReplyCode;
 
-/// The client certificate names the user.
-const EXTERNAL: &str = "EXTERNAL";
-/// Clients log in as the configured anonymous user.
-const ANONYMOUS: &str = "ANONYMOUS";
-
 impl Session {
     pub(super) async fn login(&mut self, mechanism: &'static str, user: String, password: Vec<u8>) {
-        let (shared, source) = (&self.context.shared, self.context.endpoint.login_source());
-        let found = match (self.context.endpoint.identity.take(), mechanism) {
-            (Some(identity), _) => Ok(*identity),
-            (None, EXTERNAL) => match self.certificate_name() {
-                Some(name) => auth::authenticate_without_password(shared, &name, source),
-                None => Err(LoginError::new("the certificate contains no user name")),
-            },
-            (None, ANONYMOUS) => match &shared.config.security.anonymous_user {
-                Some(name) => auth::authenticate_without_password(shared, name, source),
-                None => Err(LoginError::new("anonymous login is disabled")),
-            },
-            _ => auth::authenticate(shared, LoginProtocol::Amqp, &user, &password, source).await,
+        let Context { shared, endpoint, .. } = &mut self.context;
+        let found = match endpoint.identity.take() {
+            Some(identity) => Ok(*identity),
+            // Boxed, so that its state does not stay in the task of every connection.
+            None => Box::pin(auth::authenticate_client(shared, endpoint, mechanism, &user, &password)).await,
         };
         self.refresh_time();
         match found {
@@ -62,24 +49,9 @@ impl Session {
         shared.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *now_ms)
     }
 
-    /// Offers the mechanisms that this client may use in addition to user name and password.
     pub(super) fn offer_mechanisms(&mut self) {
-        if self.certificate_name().is_some() {
-            self.connection.offer_mechanism(EXTERNAL);
-        }
-        if self.context.shared.config.security.anonymous_user.is_some() {
-            self.connection.offer_mechanism(ANONYMOUS);
-        }
-    }
-
-    /// Returns the user name in the client certificate.
-    fn certificate_name(&self) -> Option<String> {
-        let certificate = self.context.endpoint.tls.as_ref()?.certificate.as_ref()?;
-        match self.context.shared.config.security.certificate_user {
-            CertificateUser::CommonName => certificate.common_name.clone(),
-            CertificateUser::Subject => Some(certificate.subject.clone()),
-            CertificateUser::DnsName => certificate.dns_names.first().cloned(),
-            CertificateUser::Email => certificate.emails.first().cloned(),
+        for mechanism in auth::additional_mechanisms(&self.context.shared, &self.context.endpoint) {
+            self.connection.offer_mechanism(mechanism);
         }
     }
 
