@@ -162,7 +162,7 @@ impl<'a> Forwarder<'a> {
     fn publish(&mut self, message: ReceivedMessage, now_ms: u64) -> Result<(), String> {
         let end = &self.settings.destination;
         let bytes = |name: &'a Option<ShortString>| name.as_ref().map(|name| name.as_str().as_bytes());
-        let route = match bytes(&end.queue) {
+        let (exchange, routing_key) = match bytes(&end.queue) {
             Some(queue) => (&b""[..], queue),
             None => (
                 bytes(&end.exchange).unwrap_or(&message.exchange),
@@ -173,7 +173,14 @@ impl<'a> Forwarder<'a> {
         let header = header.map_err(|error| error.to_string())?;
         // Without this flag, messages for a deleted queue would be confirmed and lost.
         let mandatory = end.queue.is_some();
-        self.ends.destination.output().publish(CHANNEL, route, mandatory, &header, &message.body);
+        self.ends.destination.output().publish(
+            CHANNEL,
+            exchange,
+            routing_key,
+            mandatory,
+            &header,
+            &message.body,
+        );
         self.window.push(message);
         Ok(())
     }

@@ -244,7 +244,8 @@ impl Outbound {
     pub fn publish(
         &mut self,
         channel: u16,
-        (exchange, routing_key): (&[u8], &[u8]),
+        exchange: &[u8],
+        routing_key: &[u8],
         mandatory: bool,
         header: &[u8],
         body: &[u8],

@@ -216,8 +216,8 @@ impl ClusterStatistics {
         }
         let members = self.group_members(&entries).await;
         let info = |entry: Arc<QueueEntry>| {
-            let found = stats.remove(&entry.id.0);
-            self.queue_info(entry, found, &answered, &members)
+            let (leader, stats) = stats.remove(&entry.id.0).unzip();
+            self.queue_info(entry, leader, stats, &answered, &members)
         };
         entries.into_iter().map(info).collect()
     }
@@ -225,11 +225,11 @@ impl ClusterStatistics {
     fn queue_info(
         &self,
         entry: Arc<QueueEntry>,
-        found: Option<(NodeId, QueueStats)>,
+        leader: Option<NodeId>,
+        stats: Option<QueueStats>,
         answered: &BTreeSet<NodeId>,
         members: &BTreeMap<u16, Vec<NodeId>>,
     ) -> QueueInfo {
-        let (leader, stats) = found.unzip();
         let nodes = match entry.home {
             Home::Node(home) => vec![home],
             Home::Group(group) => members.get(&group).cloned().unwrap_or_default(),

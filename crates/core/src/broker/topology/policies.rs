@@ -45,7 +45,7 @@ impl Policies {
 
     /// Returns the policies that apply to an object.
     pub(super) fn effective(&mut self, kind: ObjectKind, name: &str) -> Option<Arc<EffectivePolicy>> {
-        self.merged.get_or_merge((self.user.find(kind, name), self.operator.find(kind, name)))
+        self.merged.get_or_merge(self.user.find(kind, name), self.operator.find(kind, name))
     }
 
     /// Returns the policies that apply to an object after the latest changes, if they differ from `previous`.
@@ -84,7 +84,8 @@ struct EffectivePolicyCache(Vec<Arc<EffectivePolicy>>);
 impl EffectivePolicyCache {
     fn get_or_merge(
         &mut self,
-        (policy, operator_policy): (MatchedPolicy<'_>, MatchedPolicy<'_>),
+        policy: MatchedPolicy<'_>,
+        operator_policy: MatchedPolicy<'_>,
     ) -> Option<Arc<EffectivePolicy>> {
         // Most objects have no policy and need no search.
         policy.or(operator_policy)?;
@@ -152,14 +153,16 @@ impl Vhost {
         let mut merged = EffectivePolicyCache::default();
         let queues = self.queues.values().filter_map(|queue| {
             let kind = ObjectKind::Queue(queue.settings.queue_type);
-            let found = self.policies.find_changed(kind, &queue.name, queue.effective_policy.as_deref())?;
-            Some(Arc::new(queue.with_policy(merged.get_or_merge(found))))
+            let (user, operator) =
+                self.policies.find_changed(kind, &queue.name, queue.effective_policy.as_deref())?;
+            Some(Arc::new(queue.with_policy(merged.get_or_merge(user, operator))))
         });
         let queues = queues.collect();
         let exchanges = self.exchanges.iter().filter_map(|exchange| {
             let previous = exchange.effective_policy.as_deref();
-            let found = self.policies.find_changed(ObjectKind::Exchange, &exchange.name, previous)?;
-            Some((Arc::clone(&exchange.name), merged.get_or_merge(found)))
+            let (user, operator) =
+                self.policies.find_changed(ObjectKind::Exchange, &exchange.name, previous)?;
+            Some((Arc::clone(&exchange.name), merged.get_or_merge(user, operator)))
         });
         let exchanges = exchanges.collect();
         VhostUpdate { vhost: Arc::clone(&self.name), queues, exchanges, merged }

@@ -3,15 +3,17 @@
 use std::error::Error;
 use std::sync::Arc;
 
+use amq_protocol::types::FieldTable;
+
 use crate::broker::arguments::{QueueSettings, known_arguments};
-use crate::broker::ids::{Home, MailboxLayout, QueueId};
+use crate::broker::ids::{ConnectionId, Home, MailboxLayout, QueueId};
 use crate::broker::policy::{ObjectKind, Policy};
 
 use super::bindings::Binding;
 use super::cluster_version::VersionHistory;
 use super::exchanges::ExchangeEntry;
 use super::memory::exchange_bytes;
-use super::queues::{QueueDeclaration, is_replicated};
+use super::queues::is_replicated;
 use super::vhost::Vhost;
 use super::{Command, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
 
@@ -25,6 +27,17 @@ pub struct RestoreError {
 
 /// Reason why a row cannot be restored.
 type Reason = Box<dyn Error>;
+
+/// The properties in the row of a queue.
+struct StoredQueue {
+    durable: bool,
+    exclusive: Option<ConnectionId>,
+    auto_delete: bool,
+    arguments: FieldTable,
+    home: Option<Home>,
+    paused: bool,
+    migration: Option<MigrationState>,
+}
 
 impl Topology {
     /// Restores a topology from its rows, which may be in any order.
@@ -91,10 +104,9 @@ impl Topology {
                 paused,
                 migration,
             } => {
-                // `generated` only matters when a client declares the queue.
-                let declaration =
-                    QueueDeclaration { generated: false, durable, exclusive, auto_delete, arguments };
-                self.restore_queue(id, &vhost, &name, declaration, (home, paused, migration))?;
+                let stored =
+                    StoredQueue { durable, exclusive, auto_delete, arguments, home, paused, migration };
+                self.restore_queue(id, &vhost, &name, stored)?;
             }
             Row::InternalQueue { vhost, exchange, id, home } => {
                 self.restore_internal_queue(&vhost, &exchange, id, home)?;
@@ -153,15 +165,14 @@ impl Topology {
         id: QueueId,
         vhost: &str,
         name: &str,
-        declaration: QueueDeclaration,
-        (home, paused, migration): (Option<Home>, bool, Option<MigrationState>),
+        stored: StoredQueue,
     ) -> Result<(), Reason> {
+        let StoredQueue { durable, exclusive, auto_delete, arguments, home, paused, migration } = stored;
         let predecessor = migration.and_then(|migration| migration.predecessor).map(|(id, _)| id);
         let is_used = |id: QueueId| self.queues.get(id).is_some();
         if is_used(id) || predecessor.is_some_and(is_used) || self.queue(vhost, name).is_some() {
             return Err("its ID or name is in use".into());
         }
-        let QueueDeclaration { durable, exclusive, auto_delete, arguments, .. } = declaration;
         let known = known_arguments(&arguments, self.versions.of_queue(id));
         let mut settings = QueueSettings::parse(&known, name, vhost)?;
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;

@@ -171,7 +171,7 @@ impl TestQueue {
     pub(super) fn step(&mut self, step: Step, checkpoint_start: &mut Option<usize>) {
         match step {
             Step::Publish { count, size, persistent, after_ms, priorities } => {
-                self.publish_random((count, size), persistent, after_ms, priorities);
+                self.publish_random(count, size, persistent, after_ms, priorities);
             }
             Step::Consume { prefetch, no_ack, priority, shares, window_bytes } => {
                 let id = self.specs.len() as u64 + 1;
@@ -192,7 +192,7 @@ impl TestQueue {
                 self.apply(QueueCommand::Credit(self.pick(pick), bytes));
             }
             Step::Reserve { count, size, persistent, after_ms, priorities } => {
-                self.reserve_random((count, size), persistent, after_ms, priorities);
+                self.reserve_random(count, size, persistent, after_ms, priorities);
             }
             Step::Commit(pick) => self.commit(pick),
             Step::Fill => drop(self.fill()),
@@ -230,7 +230,8 @@ impl TestQueue {
 
     fn publish_random(
         &mut self,
-        (count, size): (usize, usize),
+        count: usize,
+        size: usize,
         persistent: u8,
         after_ms: Option<u64>,
         priorities: u32,

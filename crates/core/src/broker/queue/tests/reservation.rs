@@ -55,7 +55,8 @@ impl TestQueue {
 
     pub(super) fn reserve_random(
         &mut self,
-        (count, size): (usize, usize),
+        count: usize,
+        size: usize,
         persistent: u8,
         after_ms: Option<u64>,
         priorities: u32,

@@ -159,19 +159,26 @@ impl TestQueue {
             let (message, length) = batch::read(&delivery.data[entry.offset as usize..]).unwrap();
             let record = &delivery.data[entry.offset as usize..entry.offset as usize + length];
             self.delivered.push((delivery.consumer, message.body.to_vec(), entry.redelivered));
-            let flags = (entry.redelivered, u32::from(entry.requeues));
-            self.record_delivery(entry.seq, record, flags, (delivery.consumer, no_ack));
+            let (requeues, holder) = (u32::from(entry.requeues), (!no_ack).then_some(delivery.consumer));
+            self.record_delivery(entry.seq, record, entry.redelivered, requeues, holder);
         }
     }
 
     fn record_get_reply(&mut self, reply: GetReply) {
         if let GetReply::Message { seq, record, redelivered, requeues, .. } = &reply {
-            self.record_delivery(*seq, record, (*redelivered, *requeues), (BASIC_GET_CONSUMER, false));
+            self.record_delivery(*seq, record, *redelivered, *requeues, Some(BASIC_GET_CONSUMER));
         }
         self.get_replies.push(reply);
     }
 
-    fn record_delivery(&mut self, seq: u64, record: &[u8], flags: (bool, u32), to: (ConsumerId, bool)) {
+    fn record_delivery(
+        &mut self,
+        seq: u64,
+        record: &[u8],
+        redelivered: bool,
+        requeues: u32,
+        holder: Option<ConsumerId>,
+    ) {
         let expected = self.model.get_mut(&seq).unwrap();
         assert_eq!(expected.record, record, "message {seq}");
         let retry_ended =
@@ -183,11 +190,11 @@ impl TestQueue {
         );
         assert_eq!(
             (expected.was_delivered, expected.requeues),
-            flags,
+            (redelivered, requeues),
             "redelivered flag and requeue count of message {seq}"
         );
         expected.was_delivered = true;
-        expected.state = if to.1 { ExpectedState::Settled } else { ExpectedState::Unacked(to.0) };
+        expected.state = holder.map_or(ExpectedState::Settled, ExpectedState::Unacked);
         self.last_delivered.push(seq);
     }
 
