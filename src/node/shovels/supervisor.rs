@@ -83,13 +83,14 @@ impl RunningShovels {
 /// Supervises the shovels until the node stops.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let (shovels, control) = (&shared.shovels, Control::new(Arc::clone(&shared)));
-    let mut may_run_until_ms = 0;
+    let mut may_run_until_ms = None;
     while !shared.is_stopping() {
         let now_ms = shared.clock.now_ms();
         if shared.is_up_to_date(now_ms) {
-            may_run_until_ms = now_ms + ISOLATION_MS_MAX;
+            may_run_until_ms = Some(now_ms + ISOLATION_MS_MAX);
         }
-        let wanted = if now_ms < may_run_until_ms { own_shovels(&shared).await } else { Vec::new() };
+        let may_run = may_run_until_ms.is_some_and(|until_ms| now_ms < until_ms);
+        let wanted = if may_run { own_shovels(&shared).await } else { Vec::new() };
         let mut missing = shovels.stop_unwanted(wanted);
         if !missing.is_empty() {
             // A shovel that moves waits until its previous node has stopped it. This keeps the messages in order.

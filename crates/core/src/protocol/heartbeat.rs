@@ -1,10 +1,12 @@
 //! Timing of heartbeats, and detection of dead peers (AMQP 0-9-1, section 4.2.7).
 
+use std::num::NonZeroU64;
+
 /// The heartbeat timer of one connection. All times are milliseconds of the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heartbeat {
-    /// 0 disables heartbeats.
-    interval_ms: u64,
+    /// `None` disables heartbeats.
+    interval_ms: Option<NonZeroU64>,
     received_ms: u64,
     sent_ms: u64,
 }
@@ -12,12 +14,13 @@ pub(super) struct Heartbeat {
 impl Heartbeat {
     /// Creates a disabled timer.
     pub(super) fn new(now_ms: u64) -> Self {
-        Self { interval_ms: 0, received_ms: now_ms, sent_ms: now_ms }
+        Self { interval_ms: None, received_ms: now_ms, sent_ms: now_ms }
     }
 
     /// Starts with the negotiated interval; 0 seconds disables heartbeats.
     pub(super) fn start(&mut self, interval_s: u16, now_ms: u64) {
-        *self = Self { interval_ms: u64::from(interval_s) * 1000, received_ms: now_ms, sent_ms: now_ms };
+        let interval_ms = NonZeroU64::new(u64::from(interval_s) * 1000);
+        *self = Self { interval_ms, received_ms: now_ms, sent_ms: now_ms };
     }
 
     #[inline]
@@ -32,25 +35,25 @@ impl Heartbeat {
 
     /// Returns when a heartbeat must be sent or the peer counts as dead, whichever comes first.
     pub(super) fn next_timeout(&self) -> Option<u64> {
-        (self.interval_ms != 0).then(|| self.send_at().min(self.dead_at()))
+        Some(self.send_at()?.min(self.dead_at()?))
     }
 
     /// Returns whether a heartbeat must be sent: nothing was sent for half an interval.
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
-        self.interval_ms != 0 && now_ms >= self.send_at()
+        self.send_at().is_some_and(|at_ms| now_ms >= at_ms)
     }
 
     /// Returns whether nothing was received for two and a half intervals.
     pub(super) fn is_dead(&self, now_ms: u64) -> bool {
-        self.interval_ms != 0 && now_ms >= self.dead_at()
+        self.dead_at().is_some_and(|at_ms| now_ms >= at_ms)
     }
 
-    fn send_at(&self) -> u64 {
-        self.sent_ms + self.interval_ms / 2
+    fn send_at(&self) -> Option<u64> {
+        Some(self.sent_ms + self.interval_ms?.get() / 2)
     }
 
-    fn dead_at(&self) -> u64 {
-        self.received_ms + self.interval_ms * 5 / 2
+    fn dead_at(&self) -> Option<u64> {
+        Some(self.received_ms + self.interval_ms?.get() * 5 / 2)
     }
 }
 

@@ -1,6 +1,7 @@
 //! History of metrics in three resolutions: the last minute, the last hour and the last eight hours.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
@@ -198,15 +199,15 @@ pub(crate) enum ObjectHistory<const N: usize> {
 /// Latest sample, and the rates between the last two.
 #[derive(Debug)]
 pub(crate) struct LatestSample<const N: usize> {
-    /// 0 before the first sample.
-    at_ms: u64,
+    /// `None` before the first sample.
+    at_ms: Option<NonZeroU64>,
     values: [u64; N],
     rates: [f32; N],
 }
 
 impl<const N: usize> Default for ObjectHistory<N> {
     fn default() -> Self {
-        Self::Latest(Box::new(LatestSample { at_ms: 0, values: [0; N], rates: [0.0; N] }))
+        Self::Latest(Box::new(LatestSample { at_ms: None, values: [0; N], rates: [0.0; N] }))
     }
 }
 
@@ -235,23 +236,24 @@ impl<const N: usize> ObjectHistory<N> {
                 samples.record(now_ms, values);
                 *active_ms = if is_active { now_ms } else { *active_ms };
                 if !slots.keep(now_ms.saturating_sub(*active_ms)) {
-                    *self = Self::Latest(Box::new(LatestSample { at_ms: now_ms, values, rates: [0.0; N] }));
+                    let at_ms = NonZeroU64::new(now_ms);
+                    *self = Self::Latest(Box::new(LatestSample { at_ms, values, rates: [0.0; N] }));
                 }
             }
             Self::Latest(latest) if is_active && slots.take() => {
                 let mut samples = Box::<History<N>>::default();
-                if latest.at_ms > 0 {
-                    samples.record(latest.at_ms, latest.values);
+                if let Some(at_ms) = latest.at_ms {
+                    samples.record(at_ms.get(), latest.values);
                 }
                 samples.record(now_ms, values);
                 *self = Self::Full { samples, active_ms: now_ms };
             }
             Self::Latest(latest) => {
-                let passed_ms = if latest.at_ms == 0 { 0 } else { now_ms.saturating_sub(latest.at_ms) };
+                let passed_ms = latest.at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms.get()));
                 let before = latest.values;
                 latest.rates =
                     std::array::from_fn(|at| rate(values[at].saturating_sub(before[at]), passed_ms));
-                (latest.at_ms, latest.values) = (now_ms, values);
+                (latest.at_ms, latest.values) = (NonZeroU64::new(now_ms), values);
             }
         }
     }

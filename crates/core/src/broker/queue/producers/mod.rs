@@ -191,8 +191,8 @@ pub(super) struct AcceptedRun<'b> {
     pub(super) batch: Batch,
     /// Position of the first message in the original batch.
     pub(super) position: u32,
-    /// Their producer, and when its previous new number arrived; 0 if it is new.
-    producer: Option<(&'b [u8], u64)>,
+    /// Their producer, and when its previous new number arrived, unless it is new.
+    producer: Option<(&'b [u8], Option<u64>)>,
 }
 
 /// Checks and records the sequence numbers of one command.
@@ -264,7 +264,7 @@ impl Sequences<'_> {
                 continue;
             }
             let previous_ms = self.producer(name).map(Producer::last_new_ms);
-            let producer = Some((name, previous_ms.unwrap_or(0)));
+            let producer = Some((name, previous_ms));
             match self.split_accepted(rest, name, previous_ms.is_some(), now_ms) {
                 Ok(batch) => return Some(AcceptedRun { batch, position, producer }),
                 Err(reason) => {
@@ -320,7 +320,7 @@ impl Sequences<'_> {
     fn note_connection(
         &mut self,
         name: &[u8],
-        previous_ms: u64,
+        previous_ms: Option<u64>,
         connection: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
@@ -469,7 +469,7 @@ impl Sequences<'_> {
                     duplicates.push(seq);
                 }
                 Ok((name, number)) => {
-                    let previous_ms = self.producer(name).map_or(0, Producer::last_new_ms);
+                    let previous_ms = self.producer(name).map(Producer::last_new_ms);
                     self.record_numbers(name, &[(number, 1)], now_ms);
                     self.note_connection(name, previous_ms, batch.publisher, now_ms, effects);
                 }

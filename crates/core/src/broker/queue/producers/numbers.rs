@@ -157,10 +157,10 @@ impl Producer {
 
     /// Notes the connection of new numbers, when the ones before arrived at `previous_ms`. Returns true if the name
     /// has just turned out to be shared.
-    pub(super) fn set_connection(&mut self, connection: u32, previous_ms: u64, now_ms: u64) -> bool {
+    pub(super) fn set_connection(&mut self, connection: u32, previous_ms: Option<u64>, now_ms: u64) -> bool {
         let previous = std::mem::replace(&mut self.connection, connection);
-        let is_shared =
-            previous != connection && previous != 0 && connection != 0 && now_ms < previous_ms + SHARING_MS;
+        let is_recent = previous_ms.is_some_and(|previous_ms| now_ms < previous_ms + SHARING_MS);
+        let is_shared = previous != connection && previous != 0 && connection != 0 && is_recent;
         is_shared && std::mem::replace(&mut self.shared_until_ms, now_ms + SHARING_MS) <= now_ms
     }
 }
