@@ -10,6 +10,7 @@ use super::cluster::SimulatedCluster;
 use super::history::{MessageId, Observation};
 use super::random::Random;
 use crate::broker::batch::{Batch, Message};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::ids::QueueId;
 use crate::node::inputs::{ClientInput, ShardInput};
@@ -114,7 +115,8 @@ impl Publisher {
         }
         let count_32 = u32::try_from(count).unwrap();
         let batch = Batch::new(records, count_32, count_32);
-        let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(self.published + 1, count)] };
+        let confirm =
+            PendingConfirms { channel: ChannelId::default(), ranges: vec![(self.published + 1, count)] };
         let reply_to = ReplyTo::Publisher(Arc::clone(&connection.link), confirm);
         connection.send(cluster, queue, ShardInput::publish(queue, batch, reply_to));
         for message in messages {

@@ -8,9 +8,9 @@ use super::counters::SessionCounters;
 use super::output::Output;
 use super::permissions::UserAccess;
 use crate::broker::batch::Message;
-use crate::broker::channel::Channel;
 use crate::broker::channel::channels::Channels;
 use crate::broker::channel::confirm::ConfirmReply;
+use crate::broker::channel::{Channel, ChannelId};
 use crate::broker::queue::SeqRange;
 use crate::broker::topology::{QueueEntry, without_line_breaks};
 use crate::node::clients::auth::ObjectKind;
@@ -89,12 +89,12 @@ impl Context {
         found.queue.ok_or_else(|| queue_not_found(&name, self.access.vhost()))
     }
 
-    /// Records one result for these publishes, unless the channel with this number and epoch was closed.
-    pub(super) fn on_confirmed(&mut self, (number, epoch): (u16, u32), ranges: &[SeqRange], accepted: bool) {
-        let channel = self.channels.get_mut(number).filter(|channel| channel.epoch == epoch);
+    /// Records one result for these publishes, unless their channel was closed.
+    pub(super) fn on_confirmed(&mut self, id: ChannelId, ranges: &[SeqRange], accepted: bool) {
+        let channel = self.channels.get_mut(id.number).filter(|channel| channel.epoch == id.epoch);
         if let Some(confirms) = channel.and_then(|channel| channel.confirms.as_mut()) {
             confirms.complete(ranges, accepted);
-            self.write_confirms(number);
+            self.write_confirms(id.number);
         }
     }
 

@@ -20,6 +20,14 @@ use routes::RouteCache;
 use transaction::Transaction;
 use unacked::Unacked;
 
+/// Identifies a channel of a connection, also after its number was used again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ChannelId {
+    pub number: u16,
+    /// See [`Channel::epoch`].
+    pub epoch: u32,
+}
+
 #[derive(Debug, Default)]
 pub struct Channel {
     /// Distinguishes this channel from earlier ones with the same number.

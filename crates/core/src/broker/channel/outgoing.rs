@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::ChannelId;
 use super::routes::Route;
 use crate::broker::batch::Batch;
 use crate::broker::ids::{QueueId, TargetQueue};
@@ -11,9 +12,7 @@ use crate::broker::queue::SeqRange;
 /// Publishes that are confirmed when a queue has stored their batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingConfirms {
-    pub channel: u16,
-    /// Distinguishes channels that used the same number.
-    pub epoch: u32,
+    pub channel: ChannelId,
     /// Publish numbers.
     pub ranges: Vec<SeqRange>,
 }
@@ -80,21 +79,19 @@ const PREALLOCATED_BYTES_MAX: usize = 256 * 1024;
 #[derive(Debug)]
 struct OpenBatch {
     target: TargetQueue,
-    channel: u16,
-    epoch: u32,
+    channel: ChannelId,
     records: Vec<u8>,
     count: u32,
     persistent: u32,
     ranges: Vec<SeqRange>,
 }
 
-/// Queue, channel number and channel epoch.
-type BatchKey = (QueueId, u16, u32);
+type BatchKey = (QueueId, ChannelId);
 
 impl OpenBatch {
     #[inline]
     fn key(&self) -> BatchKey {
-        (self.target.id, self.channel, self.epoch)
+        (self.target.id, self.channel)
     }
 
     /// Appends a message and returns the length of its record.
@@ -110,13 +107,13 @@ impl OpenBatch {
         self.records.len() - before
     }
 
-    fn new(channel: u16, epoch: u32, target: TargetQueue, records: Vec<u8>) -> Self {
-        Self { target, channel, epoch, records, count: 0, persistent: 0, ranges: Vec::new() }
+    fn new(channel: ChannelId, target: TargetQueue, records: Vec<u8>) -> Self {
+        Self { target, channel, records, count: 0, persistent: 0, ranges: Vec::new() }
     }
 
     fn close(self) -> ClosedBatch {
-        let Self { target, channel, epoch, records, count, persistent, ranges } = self;
-        let confirm = (!ranges.is_empty()).then_some(PendingConfirms { channel, epoch, ranges });
+        let Self { target, channel, records, count, persistent, ranges } = self;
+        let confirm = (!ranges.is_empty()).then_some(PendingConfirms { channel, ranges });
         ClosedBatch { target, batch: Batch::new(records, count, persistent), confirm }
     }
 }
@@ -136,12 +133,11 @@ pub struct OutgoingBatches {
 }
 
 impl OutgoingBatches {
-    /// Appends a message that `encode` writes. `channel` contains the channel number and epoch. `number` is
-    /// the publish number in confirm mode.
+    /// Appends a message that `encode` writes. `number` is the publish number in confirm mode.
     #[inline]
     pub fn append(
         &mut self,
-        channel: (u16, u32),
+        channel: ChannelId,
         target: TargetQueue,
         persistent: bool,
         number: Option<u64>,
@@ -155,15 +151,15 @@ impl OutgoingBatches {
     pub fn append_at_hint(
         &mut self,
         at: &mut usize,
-        (channel, epoch): (u16, u32),
+        channel: ChannelId,
         target: TargetQueue,
         persistent: bool,
         number: Option<u64>,
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
-        let key = (target.id, channel, epoch);
+        let key = (target.id, channel);
         if self.open.get(*at).is_none_or(|open| open.key() != key) {
-            *at = self.position(key).unwrap_or_else(|| self.open_batch(channel, epoch, target));
+            *at = self.position(key).unwrap_or_else(|| self.open_batch(channel, target));
         }
         if let Some(open) = self.open.get_mut(*at) {
             self.bytes += open.append(persistent, number, encode);
@@ -175,7 +171,7 @@ impl OutgoingBatches {
     #[inline]
     pub fn append_to_all(
         &mut self,
-        (channel, epoch): (u16, u32),
+        channel: ChannelId,
         route: &Route,
         persistent: bool,
         number: Option<u64>,
@@ -183,23 +179,23 @@ impl OutgoingBatches {
     ) {
         let first = match &**route {
             [] => return,
-            [only] => return self.append((channel, epoch), *only, persistent, number, encode),
+            [only] => return self.append(channel, *only, persistent, number, encode),
             [first, ..] => first,
         };
         if self.open.is_empty() {
             let (targets, open) = self.shared.get_or_insert_with(|| {
                 let records = Vec::with_capacity(self.expected_bytes.min(PREALLOCATED_BYTES_MAX));
-                (Arc::clone(route), OpenBatch::new(channel, epoch, *first, records))
+                (Arc::clone(route), OpenBatch::new(channel, *first, records))
             });
             let is_same = Arc::ptr_eq(targets, route) || **targets == **route;
-            if is_same && (open.channel, open.epoch) == (channel, epoch) {
+            if is_same && open.channel == channel {
                 self.bytes +=
                     open.append(persistent, number, encode) * (1 + route.len() / QUEUES_PER_EXTRA_COUNT);
                 return;
             }
         }
         for target in &**route {
-            self.append((channel, epoch), *target, persistent, number, &mut encode);
+            self.append(channel, *target, persistent, number, &mut encode);
         }
     }
 
@@ -212,10 +208,10 @@ impl OutgoingBatches {
         }
     }
 
-    fn open_batch(&mut self, channel: u16, epoch: u32, target: TargetQueue) -> usize {
+    fn open_batch(&mut self, channel: ChannelId, target: TargetQueue) -> usize {
         let share = PREALLOCATED_BYTES_MAX / (self.open.len() + 1);
         let records = Vec::with_capacity(self.expected_bytes.min(share));
-        self.open.push(OpenBatch::new(channel, epoch, target, records));
+        self.open.push(OpenBatch::new(channel, target, records));
         if self.open.len() > SCANNED_BATCHES_MAX {
             let unknown = self.index_by_key.len()..self.open.len();
             self.index_by_key.extend(unknown.filter_map(|at| Some((self.open.get(at)?.key(), at))));
@@ -272,6 +268,8 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
+    const CHANNEL: ChannelId = ChannelId { number: 1, epoch: 1 };
+
     proptest! {
         #[test]
         fn each_queue_receives_one_ordered_batch(
@@ -283,7 +281,7 @@ mod tests {
                 let mut expected: Vec<((u64, u16), Vec<u8>)> = Vec::new();
                 for (at, key) in (0u8..).zip(&publishes) {
                     let target = TargetQueue { shard: 0, id: QueueId(key.0), durable: false, drops_duplicates: false };
-                    outgoing.append((key.1, 1), target, false, None, |records| records.push(at));
+                    outgoing.append(ChannelId { number: key.1, epoch: 1 }, target, false, None, |records| records.push(at));
                     match expected.iter_mut().find(|(batch_key, _)| batch_key == key) {
                         Some((_, records)) => records.push(at),
                         None => expected.push((*key, vec![at])),
@@ -314,7 +312,8 @@ mod tests {
                 })
                 .collect();
             let count = unnumbered + u32::try_from(numbers.len()).unwrap();
-            let mut confirm = PendingConfirms { channel: 3, epoch: 4, ranges: Vec::new() };
+            let channel = ChannelId { number: 3, epoch: 4 };
+            let mut confirm = PendingConfirms { channel, ranges: Vec::new() };
             numbers.iter().for_each(|number| push_range(&mut confirm.ranges, (*number, 1)));
             // Adjacent runs are allowed.
             let rejected: Vec<_> =
@@ -329,7 +328,7 @@ mod tests {
                     .map(|(number, _)| *number)
                     .collect();
                 prop_assert_eq!(found, expected);
-                prop_assert_eq!((part.channel, part.epoch), (3, 4));
+                prop_assert_eq!(part.channel, channel);
             }
         }
     }
@@ -349,11 +348,11 @@ mod tests {
                 let route = &routes[*route];
                 let encode = |records: &mut Vec<u8>| records.push(at);
                 if *is_shared {
-                    outgoing.append_to_all((1, 1), route, false, Some(at.into()), encode);
+                    outgoing.append_to_all(CHANNEL, route, false, Some(at.into()), encode);
                 } else {
                     route
                         .iter()
-                        .for_each(|target| outgoing.append((1, 1), *target, false, Some(at.into()), encode));
+                        .for_each(|target| outgoing.append(CHANNEL, *target, false, Some(at.into()), encode));
                 }
                 route.iter().for_each(|target| expected.entry(target.id.0).or_default().push(at));
             }
@@ -379,7 +378,7 @@ mod tests {
             .collect();
         let mut outgoing = OutgoingBatches::default();
         for _ in 0..2 {
-            outgoing.append_to_all((1, 1), &route, false, None, |records| records.push(7));
+            outgoing.append_to_all(CHANNEL, &route, false, None, |records| records.push(7));
         }
         assert_eq!(outgoing.bytes(), 2);
         let addresses: Vec<_> = outgoing.close_all().map(|closed| closed.batch.records.as_ptr()).collect();
@@ -391,10 +390,10 @@ mod tests {
         let target =
             |number| TargetQueue { shard: 0, id: QueueId(number), durable: false, drops_duplicates: false };
         let mut outgoing = OutgoingBatches::default();
-        outgoing.append((1, 1), target(0), false, None, |records| records.resize(8 << 20, 0));
+        outgoing.append(CHANNEL, target(0), false, None, |records| records.resize(8 << 20, 0));
         assert_eq!(outgoing.close_all().count(), 1);
         for number in 0..100 {
-            outgoing.append((1, 1), target(number), false, None, |records| records.resize(100, 0));
+            outgoing.append(CHANNEL, target(number), false, None, |records| records.resize(100, 0));
         }
         let allocated: usize = outgoing.open.iter().map(|open| open.records.capacity()).sum();
         assert!(allocated < 2 << 20, "{allocated} bytes are allocated");

@@ -3,6 +3,7 @@
 
 use super::{OPEN_BATCH_BYTES_MAX, Publisher};
 use crate::broker::batch::{Message, RecordTemplate};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::routes::{Route, RouteIndex};
 use crate::node::clients::connection::context::Context;
 use crate::protocol::frame_templates::{FrameTemplate, FrameTemplates};
@@ -34,8 +35,7 @@ pub(super) struct PublishCache {
 
 /// Properties shared by all publishes that match a template.
 struct CachedPublish {
-    /// Channel number and epoch.
-    channel: (u16, u32),
+    channel: ChannelId,
     route: Route,
     template: RecordTemplate,
     persistent: bool,
@@ -110,7 +110,7 @@ impl Publisher {
             self.cache.version = channel.routes.version();
         }
         self.cache.pending = Some(Box::new(CachedPublish {
-            channel: (number, channel.epoch),
+            channel: ChannelId { number, epoch: channel.epoch },
             route: route.clone(),
             template,
             persistent: message.persistent,
@@ -159,7 +159,7 @@ impl Publisher {
         let CachedPublish { channel, route, template, persistent, batch, .. } = cached;
         let mut number = None;
         if cached.confirms {
-            let confirms = channels.get_mut(channel.0).and_then(|channel| channel.confirms.as_mut());
+            let confirms = channels.get_mut(channel.number).and_then(|channel| channel.confirms.as_mut());
             number = confirms.map(|confirms| confirms.publish(route.len()));
         }
         let encode = |records: &mut Vec<u8>| template.encode(body, *now_ms, records);
@@ -175,7 +175,7 @@ impl Publisher {
             let Some(cached) = cache.publishes.get_mut(index) else { continue };
             let count = std::mem::take(&mut cached.count);
             cache.loss = cache.loss.saturating_sub(u32::try_from(count).unwrap_or(u32::MAX));
-            if let Some(channel) = channels.get_mut(cached.channel.0) {
+            if let Some(channel) = channels.get_mut(cached.channel.number) {
                 counters.count_cached(channel, cached.exchange, cached.route.len(), count);
             }
         }

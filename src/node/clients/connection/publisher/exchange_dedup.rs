@@ -4,6 +4,7 @@
 use super::routing::UncachedRoute;
 use super::{Publisher, RoutedPublish, reply_to, text};
 use crate::broker::batch::Batch;
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::topology::DedupCheck;
 use crate::broker::versions;
@@ -40,18 +41,18 @@ impl Publisher {
             )?;
         }
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
-        let (number, epoch) = (publish.channel, channel.epoch);
+        let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1));
         if let (Some(confirm), Some(_)) = (confirm, self.unverified.version()) {
             // If the message had to be repeated later, it would be dropped as a duplicate.
-            context.on_confirmed((number, epoch), &[(confirm, 1)], false);
+            context.on_confirmed(channel_id, &[(confirm, 1)], false);
             return Ok(());
         }
         let is_returned = publish.mandatory && route.is_unroutable();
         let confirm = if is_returned {
-            self.mandatory_requests.begin(queue, message, (number, epoch), confirm).confirm
+            self.mandatory_requests.begin(queue, message, channel_id, confirm).confirm
         } else {
-            confirm.map(|confirm| PendingConfirms { channel: number, epoch, ranges: vec![(confirm, 1)] })
+            confirm.map(|confirm| PendingConfirms { channel: channel_id, ranges: vec![(confirm, 1)] })
         };
         let reply_to = reply_to(context, confirm);
         let headers = properties::headers(message.header);

@@ -8,6 +8,7 @@ use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 
 use super::Publisher;
 use crate::broker::batch::{self, Message};
+use crate::broker::channel::ChannelId;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::Delivery;
 use crate::node::admin::events::tracing::TRACE_EXCHANGE;
@@ -124,8 +125,9 @@ impl Publisher {
             enqueued_ms: context.now_ms,
             ..Message::default()
         };
+        let channel = ChannelId { number, epoch };
         for target in targets {
-            self.outgoing.append((number, epoch), target, false, None, |records| message.encode(records));
+            self.outgoing.append(channel, target, false, None, |records| message.encode(records));
         }
     }
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::broker::batch::{Batch, Message, PREFIX_BYTES_MAX};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
 use crate::broker::ids::TargetQueue;
 use crate::protocol::inbound::LARGE_PUBLISH_HEADROOM;
@@ -14,8 +15,7 @@ const _: () =
 /// A large publish that was checked and routed. Its body is still in the receive buffer.
 #[derive(Debug)]
 pub(super) struct PreparedPublish {
-    /// Channel number and epoch.
-    channel: (u16, u32),
+    channel: ChannelId,
     targets: Vec<TargetQueue>,
     persistent: bool,
     number: Option<u64>,
@@ -25,7 +25,7 @@ pub(super) struct PreparedPublish {
 impl PreparedPublish {
     pub(super) fn of(
         message: &Message<'_>,
-        channel: (u16, u32),
+        channel: ChannelId,
         targets: &[TargetQueue],
         number: Option<u64>,
     ) -> Self {
@@ -36,7 +36,7 @@ impl PreparedPublish {
 
     /// Builds the record in the receive buffer. Returns its size, and a batch for each target.
     pub(super) fn into_batches(self, mut bytes: Vec<u8>) -> (usize, impl Iterator<Item = ClosedBatch>) {
-        let Self { channel: (channel, epoch), targets, persistent, number, prefix } = self;
+        let Self { channel, targets, persistent, number, prefix } = self;
         let start = LARGE_PUBLISH_HEADROOM.saturating_sub(prefix.len());
         if let Some(headroom) = bytes.get_mut(start..LARGE_PUBLISH_HEADROOM) {
             headroom.copy_from_slice(&prefix);
@@ -44,7 +44,7 @@ impl PreparedPublish {
         let records = share(Bytes::from(bytes).slice(start..), targets.len());
         let length = records.len();
         let batches = targets.into_iter().map(move |target| {
-            let confirm = number.map(|number| PendingConfirms { channel, epoch, ranges: vec![(number, 1)] });
+            let confirm = number.map(|number| PendingConfirms { channel, ranges: vec![(number, 1)] });
             let batch = Batch {
                 records: records.clone(),
                 count: 1,

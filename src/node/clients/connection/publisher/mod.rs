@@ -36,6 +36,7 @@ use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
 use super::context::{Context, channel_not_open};
 use crate::broker::batch::{Batch, Message, Role};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::ClosedBatch;
 use crate::broker::channel::outgoing::{OutgoingBatches, PendingConfirms};
 use crate::broker::channel::routes::RouteCache;
@@ -173,7 +174,7 @@ impl Publisher {
         if confirm.channel == REQUEST_CHANNEL {
             self.mandatory_requests.on_result(context, confirm, is_accepted);
         } else {
-            context.on_confirmed((confirm.channel, confirm.epoch), &confirm.ranges, is_accepted);
+            context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);
         }
     }
 
@@ -304,35 +305,35 @@ impl Publisher {
         let is_unverified = self.unverified.version().is_some();
         let results = targets.len() + delay_queues.len() + usize::from(is_unverified);
         let number = channel.confirms.as_mut().map(|confirms| confirms.publish(results));
-        let channel_epoch = (publish.channel, channel.epoch);
+        let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
         if let (Some(number), Some(confirms)) = (number.filter(|_| is_unverified), &mut channel.confirms) {
             if is_unroutable {
                 // A matching queue may exist.
                 confirms.complete(&[(number, 1)], false);
             } else {
-                self.unverified.add(channel_epoch, number);
+                self.unverified.add(channel_id, number);
             }
         }
         let encode = |records: &mut Vec<u8>| message.encode(records);
         // If the header was changed, the record cannot be built in the receive buffer.
         let mut prepared = None;
         if is_large && message.header.as_ptr() == publish.header.as_ptr() {
-            prepared = Some(Box::new(PreparedPublish::of(message, channel_epoch, targets, number)));
+            prepared = Some(Box::new(PreparedPublish::of(message, channel_id, targets, number)));
         } else if let ([target], true) =
             (delay_queues, publish.mandatory && route.waiting().is_some_and(Waiting::is_only_request))
         {
-            let request = self.mandatory_requests.begin(*target, delayed, channel_epoch, number);
+            let request = self.mandatory_requests.begin(*target, delayed, channel_id, number);
             self.send_batches(context);
             send_batch(context, &mut self.full_receivers, request);
             return Ok(None);
         } else {
             for target in delay_queues {
-                self.outgoing.append(channel_epoch, *target, delayed.persistent, number, |records| {
+                self.outgoing.append(channel_id, *target, delayed.persistent, number, |records| {
                     delayed.encode(records);
                 });
             }
             if let Some(route) = route.route(&channel.routes) {
-                self.outgoing.append_to_all(channel_epoch, route, message.persistent, number, encode);
+                self.outgoing.append_to_all(channel_id, route, message.persistent, number, encode);
             }
         }
         self.send_replies(&context.shared, context.access.vhost(), replies, message.enqueued_ms, encode);

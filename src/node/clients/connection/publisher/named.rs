@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::text;
 use crate::broker::arguments::describe_object;
 use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
 use crate::broker::ids::TargetQueue;
 use crate::broker::named::{self, Failure, InvalidHeader};
@@ -19,7 +20,7 @@ use crate::protocol::properties::{self, Properties};
 use crate::protocol::reply_code::ReplyCode;
 
 /// Marks the results of mandatory requests among the confirms. Clients cannot publish on this channel.
-pub(super) const REQUEST_CHANNEL: u16 = 0;
+pub(super) const REQUEST_CHANNEL: ChannelId = ChannelId { number: 0, epoch: 0 };
 /// The request and its reasons.
 const RECORDS: u64 = Failure::RESULTS as u64;
 
@@ -176,28 +177,21 @@ impl MandatoryRequests {
         &mut self,
         target: TargetQueue,
         request: &Message<'_>,
-        (channel, epoch): (u16, u32),
+        channel: ChannelId,
         number: Option<u64>,
     ) -> ClosedBatch {
         let reasons =
             Failure::ALL.map(|_| Message { role: Role::Reason, persistent: true, ..Message::default() });
         let batch = Batch::of(std::iter::once(*request).chain(reasons));
-        let confirm = PendingConfirms {
-            channel,
-            epoch,
-            ranges: number.into_iter().map(|number| (number, 1)).collect(),
-        };
+        let confirm =
+            PendingConfirms { channel, ranges: number.into_iter().map(|number| (number, 1)).collect() };
         self.last_number += 1;
         self.pending.insert(
             self.last_number,
             MandatoryRequest { records: batch.records.clone(), confirm, results: Default::default() },
         );
         let ranges = vec![(self.last_number * RECORDS, RECORDS)];
-        ClosedBatch {
-            target,
-            batch,
-            confirm: Some(PendingConfirms { channel: REQUEST_CHANNEL, epoch: 0, ranges }),
-        }
+        ClosedBatch { target, batch, confirm: Some(PendingConfirms { channel: REQUEST_CHANNEL, ranges }) }
     }
 
     /// Records results, and returns their request when it has all of them.
@@ -214,16 +208,16 @@ impl MandatoryRequests {
         let Some(MandatoryRequest { records, confirm, results }) = self.complete(confirm, is_accepted) else {
             return;
         };
-        let is_open =
-            context.channels.get(confirm.channel).is_some_and(|channel| channel.epoch == confirm.epoch);
+        let ChannelId { number, epoch } = confirm.channel;
+        let is_open = context.channels.get(number).is_some_and(|channel| channel.epoch == epoch);
         let Some((request, _)) = batch::read(&records).filter(|_| is_open) else { return };
         let is_executed = results[0] == Some(true);
         let failure =
             Failure::ALL.into_iter().find(|failure| is_executed && results[*failure as usize] == Some(false));
         if let Some(failure) = failure {
-            context.output.return_message(confirm.channel, failure.reply_text(request.role), &request);
+            context.output.return_message(number, failure.reply_text(request.role), &request);
         }
         let is_accepted = is_executed && (failure.is_none() || !request.role.is_transactional());
-        context.on_confirmed((confirm.channel, confirm.epoch), &confirm.ranges, is_accepted);
+        context.on_confirmed(confirm.channel, &confirm.ranges, is_accepted);
     }
 }

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::channel::ChannelId;
 use crate::config::Minority;
 use crate::node::clients::connection::context::Context;
 use crate::node::shared::Shared;
@@ -28,8 +29,7 @@ pub(super) struct UnverifiedPublishes {
 
 /// Consecutive publishes of a channel.
 struct UnverifiedRange {
-    /// Channel number and epoch.
-    channel: (u16, u32),
+    channel: ChannelId,
     version: u64,
     first: u64,
     count: u64,
@@ -58,7 +58,7 @@ impl UnverifiedPublishes {
 
     /// Adds a publish if it was routed with possibly outdated declarations. Its confirm waits for one result more
     /// than it has queues.
-    pub(super) fn add(&mut self, channel: (u16, u32), number: u64) {
+    pub(super) fn add(&mut self, channel: ChannelId, number: u64) {
         let Some(version) = self.version else { return };
         let continues = |last: &&mut UnverifiedRange| {
             (last.channel, last.version, last.first + last.count) == (channel, version, number)

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::test_group::{BUSY_BATCHES, FakePeers, QUEUE, batch, client, consumer_spec, shared};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::NodeId;
@@ -60,7 +61,7 @@ impl TestClient {
 
     pub(super) fn publish(&self, ids: std::ops::Range<u64>) {
         let ranges = vec![(ids.start, ids.end - ids.start)];
-        let confirm = PendingConfirms { channel: 1, epoch: 1, ranges };
+        let confirm = PendingConfirms { channel: ChannelId::default(), ranges };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
         self.request(ShardInput::publish(QUEUE, batch(ids, true), reply_to));
     }
@@ -162,7 +163,7 @@ fn messages_are_persistent_in_groups_and_unchanged_on_home_nodes() {
 fn publishes_contain_their_source() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     let client = || Arc::clone(&test.client);
-    let confirm = |number| PendingConfirms { channel: 1, epoch: 1, ranges: vec![(number, 1)] };
+    let confirm = |number| PendingConfirms { channel: ChannelId::default(), ranges: vec![(number, 1)] };
     let reply_tos = [
         ReplyTo::Publisher(client(), confirm(1)),
         ReplyTo::Publisher(client(), confirm(2)),
@@ -471,7 +472,7 @@ fn a_commit_is_sent_in_one_batch() {
 fn a_message_for_deduplication_is_repeated_under_a_new_number_and_marked() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(2, 1);
-    let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(7, 1)] };
+    let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(7, 1)] };
     let check =
         Box::new(DedupRequest { id: None, id_expires_at_ms: 0, targets: Vec::new(), is_returned: false });
     let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check };

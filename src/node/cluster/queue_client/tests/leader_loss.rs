@@ -7,6 +7,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::harness::{TestClient, confirms, dead_letter_ticket};
 use super::test_group::{QUEUE, batch, client, consumer_spec};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
@@ -57,7 +58,7 @@ fn the_rejection_of_a_former_leader_does_not_count_for_repeated_deduplication() 
     let check =
         DedupRequest { id: None, id_expires_at_ms: 0, targets: vec![vec![QUEUE]], is_returned: false };
     let request = QueueRequest::Deduplicate { batch: batch(0..1, true), check: Box::new(check) };
-    let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(0, 1)] };
+    let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(0, 1)] };
     test.request(ShardInput::Request(QUEUE, request, ReplyTo::Publisher(Arc::clone(&test.client), confirm)));
     for (term, response) in [(1, Response::Rejected(1, vec![(0, 1)])), (2, Response::Done(2, 2))] {
         test.announce_leader(1, term);
@@ -282,7 +283,7 @@ fn closing_connections_do_not_wait_for_a_new_leader() {
 #[test]
 fn a_dead_node_is_treated_like_a_broken_link() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
-    let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(0, 1)] };
+    let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(0, 1)] };
     let reply_to = ReplyTo::Publisher(Arc::clone(&test.client), confirm);
     test.request(ShardInput::publish(QUEUE, batch(0..1, true), reply_to));
     test.round(0);

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 
 use crate::broker::batch::{self, Batch, Message};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{MailboxLayout, NodeId, QueueId};
@@ -202,7 +203,7 @@ impl TestGroup {
     pub(in crate::node::cluster) fn publish(&mut self, count: u64) {
         let first = self.messages;
         self.messages += count;
-        let confirm = PendingConfirms { channel: 1, epoch: 1, ranges: vec![(first, count)] };
+        let confirm = PendingConfirms { channel: ChannelId::default(), ranges: vec![(first, count)] };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
         let batch = batch(first..first + count, first.is_multiple_of(2));
         self.queues().push(ShardInput::publish(QUEUE, batch, reply_to));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::consumers::settlement;
 use super::{RemoteSession, ServerStatus, ShardRequest, ToShard};
+use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
@@ -70,7 +71,8 @@ impl RemoteSession {
         let reply_to = if request.has_dead_letters() {
             self.dead_letters.begin(number, first, 0..count)
         } else {
-            let confirm = PendingConfirms { channel: 0, epoch: 0, ranges: vec![(first, count.into())] };
+            let confirm =
+                PendingConfirms { channel: ChannelId::default(), ranges: vec![(first, count.into())] };
             ReplyTo::Publisher(Arc::clone(&self.link), confirm)
         };
         send(ShardInput::Request(queue, request, reply_to));
