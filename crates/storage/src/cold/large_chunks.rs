@@ -18,6 +18,7 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     ops::Range,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
         Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
@@ -318,8 +319,8 @@ impl LargeChunks {
                     lock(&self.kept_chunks).push(key);
                 } else if self.keeps_settled {
                     lock(&self.kept_chunks).push(key);
-                    // A missing file takes no space.
-                    let bytes = fs::metadata(&path).map_or(0, |file| file.len());
+                    // A missing file takes no space, and the queues of a fanout share theirs.
+                    let bytes = fs::metadata(&path).map_or(0, |file| file.len() / file.nlink().max(1));
                     self.kept_bytes.fetch_add(bytes, Ordering::Relaxed);
                 } else {
                     remove(&path)?;
@@ -455,7 +456,6 @@ mod tests {
 
     #[test]
     fn chunks_with_the_same_records_share_a_file() {
-        use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
         let shared = share(vec![7; SHARED_CHUNK_BYTES].into(), 11);
