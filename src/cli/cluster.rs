@@ -61,6 +61,9 @@ enum ClusterCommand {
     Forget {
         /// Name or number
         node: String,
+        /// Forget it even if a group loses its majority for good; the queues of that group stay unavailable
+        #[arg(long)]
+        force: bool,
     },
     /// Lets the connected node continue alone after most nodes were lost for good
     ///
@@ -116,9 +119,9 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
             access.confirm(&format!("remove {name} from the cluster"))?;
             leave(&access.client()?, node.as_deref(), force, no_wait)?
         }
-        ClusterCommand::Forget { node } => {
+        ClusterCommand::Forget { node, force } => {
             access.confirm(&format!("remove {node} from the cluster permanently"))?;
-            send("forget", json!({"node": node}))?
+            send("forget", json!({"node": node, "force": force}))?
         }
         ClusterCommand::ContinueAlone => {
             let loss = "remove all other nodes, and lose everything that the connected node did not receive";

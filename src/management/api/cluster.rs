@@ -46,7 +46,7 @@ async fn leave(State(api): State<Api>, caller: Administrator, body: Body) -> Api
 
 async fn forget(caller: Administrator, body: Body) -> ApiResult {
     body.require(&["node"])?;
-    execute(caller, AdminRequest::Forget { node: node(&body)? }).await
+    execute(caller, AdminRequest::Forget { node: node(&body)?, force: body.boolean("force")? }).await
 }
 
 fn node(body: &Body) -> Result<String, ApiError> {

@@ -31,6 +31,9 @@ pub(crate) enum AdminRequest {
     /// Removes a node that is permanently lost.
     Forget {
         node: String,
+        /// Also if a group then never has a majority again.
+        #[serde(default)]
+        force: bool,
     },
     /// Lets the receiving node continue alone after the others were lost for good.
     ContinueAlone,

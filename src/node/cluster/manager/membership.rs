@@ -189,6 +189,7 @@ impl<E: Environment> MemberChanges<E> {
     pub(super) async fn forget(
         &self,
         name_or_id: &str,
+        force: bool,
         status: impl Future<Output = ClusterStatus>,
     ) -> Result<AdminResponse, Rejection> {
         let (node, known) = self.local.find_node(name_or_id)?;
@@ -199,7 +200,9 @@ impl<E: Environment> MemberChanges<E> {
                 known.name
             )));
         }
-        check_majorities_without(node, &known, &status.await)?;
+        if !force {
+            check_majorities_without(node, &known, &status.await)?;
+        }
         let queues = self.local.environment.unreplicated_queues(node);
         self.propose(MetadataCommand::RemoveMember { node }).await?;
         tracing::info!(
@@ -268,7 +271,9 @@ fn check_majorities_without(
     known: &MemberNode,
     status: &ClusterStatus,
 ) -> Result<(), Rejection> {
-    let remains = |voter: NodeId| voter != node && status.nodes.iter().any(|member| member.node == voter);
+    let remains = |voter: NodeId| {
+        voter != node && status.nodes.iter().any(|member| member.node == voter && member.is_up)
+    };
     for group in &status.groups {
         let voters = group.members.iter().filter(|member| member.is_voter);
         if voters.clone().filter(|voter| remains(voter.node)).count() <= voters.count() / 2 {
@@ -276,7 +281,8 @@ fn check_majorities_without(
             return Err(Rejection::temporary(format!(
                 "{} cannot be removed or replaced now: group {} has no leader or needs it for a majority. \
                  Start the nodes that are down with their data, and try again. If they are lost for good, \
-                 stop all nodes but one and use: warren cluster continue-alone",
+                 give up the queues of this group with `warren cluster forget --force`, or stop all nodes but \
+                 one and use: warren cluster continue-alone",
                 describe_node(node, known),
                 group.group
             )));

@@ -106,7 +106,9 @@ impl<E: Environment> Manager<E> {
         let answer = match request {
             AdminRequest::Join(joining_node) => self.members.join(joining_node, self.status(false)).await,
             AdminRequest::Leave { node, force } => self.members.start_leave(&node, force).await,
-            AdminRequest::Forget { node } => self.members.forget(&node, self.status(false)).await,
+            AdminRequest::Forget { node, force } => {
+                self.members.forget(&node, force, self.status(false)).await
+            }
             AdminRequest::AddressesChanged { node, name, peer_address, client_address } => {
                 self.members.update_address(node, &name, peer_address, client_address).await
             }

@@ -13,7 +13,8 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
         "{problem}"
     );
     assert!(cluster.state().members.contains_key(&3));
-    let text = cluster.command(1, AdminRequest::Forget { node: "node3".to_owned() }).await.unwrap();
+    let text =
+        cluster.command(1, AdminRequest::Forget { node: "node3".to_owned(), force: false }).await.unwrap();
     assert!(text.ends_with("2 durable queues without other replicas were deleted"), "{text}");
     assert_eq!(cluster.join("node3", 33).await.unwrap().node, 4);
 }
@@ -21,7 +22,9 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
 #[tokio::test(start_paused = true)]
 async fn a_node_that_a_group_needs_for_its_majority_is_neither_forgotten_nor_replaced() {
     let cluster = TestCluster::with_nodes(5).await;
-    let forget = async |node: &str| cluster.command(1, AdminRequest::Forget { node: node.to_owned() }).await;
+    let forget = async |node: &str| {
+        cluster.command(1, AdminRequest::Forget { node: node.to_owned(), force: false }).await
+    };
     let assert_refused = |problem: String| {
         assert!(
             problem.contains("group 1 ") && problem.ends_with("warren cluster continue-alone"),
@@ -34,9 +37,10 @@ async fn a_node_that_a_group_needs_for_its_majority_is_neither_forgotten_nor_rep
     cluster.stop(5);
     assert_refused(forget("node4").await.unwrap_err());
     assert_refused(cluster.join("node5", 55).await.unwrap_err());
-    // A leader that has not noticed its missing majority yet reports the voters. One of them may go.
+    // A leader that has not noticed its missing majority yet reports the voters.
     cluster.state().groups[1].0 = 1;
-    forget("node4").await.unwrap();
+    assert_refused(forget("node4").await.unwrap_err());
+    cluster.command(1, AdminRequest::Forget { node: "node4".to_owned(), force: true }).await.unwrap();
     assert_refused(forget("node5").await.unwrap_err());
     cluster.stop(2);
     cluster.stop(3);
@@ -49,7 +53,7 @@ async fn a_forgotten_node_detects_its_removal_when_it_returns() {
     let cluster = TestCluster::with_nodes(3).await;
     let old = KnownNodes::clone(&cluster.state().members);
     cluster.stop(3);
-    cluster.command(1, AdminRequest::Forget { node: "node3".to_owned() }).await.unwrap();
+    cluster.command(1, AdminRequest::Forget { node: "node3".to_owned(), force: false }).await.unwrap();
     // The node restarts with the metadata from before its removal.
     let back = Arc::new(Mutex::new(ClusterState {
         members: old,
