@@ -1,6 +1,6 @@
 //! A node in this process, and a client of it.
 
-use std::path::Path;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use lapin::options::{
@@ -8,6 +8,9 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use tempfile::TempDir;
+use tokio::runtime::Handle;
+use tokio::task::block_in_place;
 use warren::broker::policy::{EffectivePolicy, PolicyScope, PolicySpec};
 use warren::broker::rights::PermissionSpec;
 use warren::broker::topology::Command;
@@ -18,35 +21,43 @@ use warren::node::{Control, FileLimits, Node};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct TestBroker {
-    pub(crate) node: Node,
+    node: RunningNode,
     pub(crate) control: Control,
+    pub(crate) address: SocketAddr,
     /// Deleted when the test ends.
-    pub(crate) dir: tempfile::TempDir,
+    pub(crate) dir: TempDir,
 }
 
-/// Starts a node with this data directory.
-pub(crate) async fn start(dir: &Path) -> Node {
-    let mut config = Config::load(None).unwrap();
-    config.node.data_dir = dir.to_owned();
-    config.listener.bind = "127.0.0.1:0".parse().unwrap();
-    let mut node = Node::start(config, false, None, FileLimits::acquire(), false).await.unwrap();
-    node.accept_clients().unwrap();
-    node
+/// Stops the node when it is dropped. RocksDB aborts a process that exits while a thread still writes.
+struct RunningNode(Option<Node>);
+
+impl Drop for RunningNode {
+    fn drop(&mut self) {
+        let Some(node) = self.0.take() else { return };
+        let stopped = block_in_place(|| Handle::current().block_on(node.stop()));
+        assert!(stopped.is_ok() || std::thread::panicking(), "{stopped:?}");
+    }
 }
 
 impl TestBroker {
     pub(crate) async fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let node = start(dir.path()).await;
-        Self { control: node.control(), node, dir }
+        Self::start(tempfile::tempdir().unwrap()).await
+    }
+
+    /// Starts a node with this data directory.
+    pub(crate) async fn start(dir: TempDir) -> Self {
+        let mut config = Config::load(None).unwrap();
+        config.node.data_dir = dir.path().to_owned();
+        config.listener.bind = "127.0.0.1:0".parse().unwrap();
+        let mut node = Node::start(config, false, None, FileLimits::acquire(), false).await.unwrap();
+        node.accept_clients().unwrap();
+        Self { control: node.control(), address: node.addresses()[0].0, node: RunningNode(Some(node)), dir }
     }
 
     /// Stops the node and starts it again.
     pub(crate) async fn restart(self) -> Self {
-        let Self { node, dir, .. } = self;
-        node.stop().await.unwrap();
-        let node = start(dir.path()).await;
-        Self { control: node.control(), node, dir }
+        drop(self.node);
+        Self::start(self.dir).await
     }
 
     pub(crate) async fn connect(&self) -> Connection {
@@ -59,7 +70,7 @@ impl TestBroker {
         password: &str,
         vhost: &str,
     ) -> lapin::Result<Connection> {
-        let uri = format!("amqp://{user}:{password}@{}/{vhost}", self.node.addresses()[0].0);
+        let uri = format!("amqp://{user}:{password}@{}/{vhost}", self.address);
         Connection::connect(&uri, ConnectionProperties::default()).await
     }
 

@@ -135,7 +135,7 @@ async fn unopened_channels_do_not_count_towards_the_limit() {
     let broker = TestBroker::new().await;
     let limits = UserLimits { max_connections: None, max_channels: Some(1) };
     broker.control.apply(Command::SetUserLimits { name: "guest".into(), limits }).await.unwrap();
-    let mut socket = TcpStream::connect(broker.node.addresses()[0].0).await.unwrap();
+    let mut socket = TcpStream::connect(broker.address).await.unwrap();
     socket.write_all(b"AMQP\0\0\x09\x01").await.unwrap();
     assert_eq!(receive(&mut socket).await, (10, 10));
     let login = b"\0\0\0\0\x05PLAIN\0\0\0\x0c\0guest\0guest\x05en_US";

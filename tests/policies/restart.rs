@@ -6,7 +6,7 @@ use std::path::Path;
 use warren::broker::policy::PolicyScope;
 use warren::broker::topology::{Command, UserLimits, VhostLimits};
 
-use super::broker::{TestBroker, clear_policy, int, start, text, vhost_metadata};
+use super::broker::{TestBroker, clear_policy, int, text, vhost_metadata};
 
 const USER_LIMITS: UserLimits = UserLimits { max_connections: Some(4), max_channels: Some(5) };
 const VHOST_LIMITS: VhostLimits = VhostLimits { max_connections: Some(6), max_queues: Some(7) };
@@ -61,8 +61,7 @@ async fn settings_survive_a_crash() {
     declare(&broker).await;
     let dir = tempfile::tempdir().unwrap();
     copy(broker.dir.path(), dir.path());
-    let node = start(dir.path()).await;
-    let copy_broker = TestBroker { control: node.control(), node, dir };
+    let copy_broker = TestBroker::start(dir).await;
     check(&copy_broker).await;
     assert_eq!(
         broker.control.topology().policies("/", PolicyScope::User).len(),
