@@ -23,6 +23,7 @@ fn run_checks(history: &History, is_whole: bool) -> Vec<String> {
     let mut checker = Checker {
         dead_letter_targets: history.dead_letter_targets.clone(),
         is_keyed: history.is_keyed,
+        has_skewed_clocks: history.has_skewed_clocks,
         ..Checker::default()
     };
     for (at_us, observation) in &history.observations {
@@ -43,6 +44,7 @@ type PublishedMessages = Vec<(usize, u64, MessageId)>;
 struct Checker {
     problems: Vec<String>,
     is_keyed: bool,
+    has_skewed_clocks: bool,
     sent: BTreeMap<MessageId, Sent>,
     confirmed: BTreeMap<MessageId, u64>,
     rejected: BTreeSet<MessageId>,
@@ -143,7 +145,7 @@ impl Checker {
             positions.insert(position);
             let is_first_copy = positions.first() == Some(&position);
             // A delivered message may be rejected before a crash and expire after it: these are different dead letters.
-            if !redelivered && !self.positions.contains_key(&message) {
+            if !redelivered && !self.has_skewed_clocks && !self.positions.contains_key(&message) {
                 let is_first = self.first_dead_letters.insert(message);
                 self.require(is_first, || format!("{message:?} expired twice without the redelivered flag"));
                 self.require(is_first_copy, || {

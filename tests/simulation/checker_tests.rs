@@ -29,7 +29,7 @@ fn problems(observations: impl IntoIterator<Item = Observation>) -> String {
     let observations =
         observations.into_iter().enumerate().map(|(at, observation)| (at as u64, observation)).collect();
     let dead_letter_targets = [(QUEUE, DEAD_LETTERS)].into();
-    check(&History { observations, dead_letter_targets, is_keyed: false }).join("; ")
+    check(&History { observations, dead_letter_targets, ..History::default() }).join("; ")
 }
 
 #[track_caller]

@@ -101,6 +101,7 @@ pub(super) fn run<P: Broker>(
     let mut context = ClientContext::new(queues.clone());
     context.history.dead_letter_targets = dead_letter_targets;
     context.history.is_keyed = workload.is_keyed;
+    context.history.has_skewed_clocks = !P::has_synchronized_clocks(&cluster.setup);
     let mut clients: Vec<Box<dyn Client<P>>> = Vec::new();
     for number in 1..=workload.publishers {
         clients.push(Box::new(Publisher::new(number, cluster.random.fork())));
