@@ -31,21 +31,31 @@ pub(super) async fn run(
         if seqs.is_empty() {
             return Ok(OperationResult::NotFound);
         }
-        let (mut pages, mut done) = (MessagePages::new(queue.clone(), FIRST_PAGE), 0);
-        while let Some(page) = pages.next(Some(&seqs)).await? {
-            let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
-            match queue.operate(operation.clone(), records).await? {
-                OperationResult::Done(count) => done += count,
-                // The messages of this page have left.
-                OperationResult::NeedsRecords(_) => {}
-                other => return Ok(other),
-            }
-        }
-        if done > 0 {
-            return Ok(OperationResult::Done(done));
+        match run_on_messages(&queue, &operation, &seqs).await? {
+            OperationResult::Done(0) => {}
+            result => return Ok(result),
         }
     }
     Ok(OperationResult::Conflict("the message is being changed: try again".to_owned()))
+}
+
+/// Runs an operation with the records of these messages. Messages that have left the queue are not counted.
+async fn run_on_messages(
+    queue: &QueueAccess,
+    operation: &Operation,
+    seqs: &[u64],
+) -> Result<OperationResult, String> {
+    let (mut pages, mut done) = (MessagePages::new(queue.clone(), FIRST_PAGE), 0);
+    while let Some(page) = pages.next(Some(seqs)).await? {
+        let records = page.into_iter().map(|message| (message.seq, message.record)).collect();
+        match queue.operate(operation.clone(), records).await? {
+            OperationResult::Done(count) => done += count,
+            // The messages of this page have left.
+            OperationResult::NeedsRecords(_) => {}
+            other => return Ok(other),
+        }
+    }
+    Ok(OperationResult::Done(done))
 }
 
 /// Returns the first message of a stream that arrived at this time of the system clock, or later.
