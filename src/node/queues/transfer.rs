@@ -293,7 +293,7 @@ impl TaskTransfers {
     }
 
     /// Sends the messages. Returns for each of them whether all its targets have stored it, so that its source may
-    /// settle it. `interrupted` ends the wait for capacity, and limits that for responses to `grace_period`.
+    /// settle it. `interrupted` ends the wait for capacity at once, and the wait for responses after `grace_period`.
     pub(crate) async fn store(
         mut self,
         shared: &Shared,

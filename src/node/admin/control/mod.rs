@@ -6,7 +6,7 @@
 //! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
 //! - `permissions`: checks of the user's permissions
 //! - `policies`: checks and side effects of changes of policies
-//! - `cluster`, `statistics`: one handle each, which [`Control`] provides, as it does [`Messages`]
+//! - `cluster`, `statistics`: one handle each. [`Control`] provides them, and also [`Messages`].
 
 mod cluster;
 mod permissions;

@@ -39,8 +39,8 @@ impl Queue {
         self.cold_storage().checkpoint()
     }
 
-    /// Whether chunks may be written only after the log is synced. They may lack a replaced message, or have a
-    /// message whose ID or sequence number is only in the log.
+    /// Whether chunks may be written only after the log is synced. Otherwise a crash could keep a message
+    /// without its ID or sequence number, or the removal of a message without its replacement.
     #[must_use]
     pub fn chunks_wait_for_log(&self) -> bool {
         self.has_features() || self.drops_duplicates()

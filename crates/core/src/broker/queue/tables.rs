@@ -163,8 +163,8 @@ impl QueueTables {
         }
     }
 
-    /// This is logged, because their IDs may be used again. A new leader whose clock is behind would otherwise apply an
-    /// old outcome to a new half message.
+    /// Forgets expired outcomes, and logs that. Clients may then use their IDs again, and a new leader whose clock is
+    /// behind must not apply an old outcome to a new half message.
     pub(super) fn forget_old_outcomes(&mut self, states: &mut MessageStates, options: &Options, now_ms: u64) {
         if self.0.as_ref().is_some_and(|tables| tables.outcomes.has_old(now_ms)) {
             self.change(states, options, Change::ForgetOutcomes(now_ms));

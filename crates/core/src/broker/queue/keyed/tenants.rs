@@ -25,6 +25,7 @@ pub(super) const LANES: RangeInclusive<u8> = 8..=127;
 /// Limits the memory for tenants with messages. Further ones share a lane, and only a hash of their names is kept.
 const TENANTS_MAX: usize = 100_000;
 pub(in crate::broker::queue) const OVERFLOW_LANE: u8 = 7;
+/// The set of these hashes takes at most 128 KiB.
 const OVERFLOW_HASH_BITS: u32 = 20;
 /// Tenants without messages are forgotten when there are this many, or twice as many as after the last time.
 const CLEANUP_TENANTS_MIN: usize = 1024;
