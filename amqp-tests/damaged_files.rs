@@ -59,8 +59,8 @@ fn each_missing_or_damaged_file_is_reported_and_salvage_keeps_the_rest() {
         }
     }
     drop(conn);
-    // The log notes that the newest message is synced right after its confirm.
-    std::thread::sleep(Duration::from_millis(100));
+    // The log notes that the newest message is synced 10 ms after its confirm.
+    std::thread::sleep(Duration::from_millis(500));
     broker.kill();
     let (data, copy) = (broker.data_dir(), tempfile::tempdir().expect("a directory"));
     let copy = copy.path().join("data");

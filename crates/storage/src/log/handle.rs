@@ -157,8 +157,8 @@ struct AppendQueueState {
 pub(super) enum WakeReason {
     /// There are records to write.
     Appends,
-    /// The interval until the next sync has passed.
-    SyncDue,
+    /// The time that the writer has asked for has come.
+    Due,
     /// The log was stopped, and all records are written.
     Stopped,
 }
@@ -214,7 +214,7 @@ impl AppendQueue {
             }
             let left = due.map(|due| due.saturating_duration_since(Instant::now()));
             if left == Some(Duration::ZERO) {
-                return WakeReason::SyncDue;
+                return WakeReason::Due;
             }
             state.is_writer_idle = true;
             state = self.sleep(state, left);

@@ -35,6 +35,10 @@ const SCRATCH_BYTES_MAX: usize = 1 << 20;
 /// Space for records that refer to a shared body, in a segment that is created for a very large one.
 const REFERENCES_BYTES: u64 = 256 << 10;
 
+/// The state file is updated after this time without a group. Without the delay, a publisher that awaits each confirm
+/// would cause two writes per message.
+const RECORD_DELAY: Duration = Duration::from_millis(10);
+
 pub(super) type OnSynced = Box<dyn Fn(&[LogPosition]) + Send>;
 type OnFailure = Box<dyn FnOnce(StorageError) + Send>;
 
@@ -161,12 +165,11 @@ impl LogWriter {
     fn run(&mut self, queue: &AppendQueue, on_synced: &OnSynced) -> Result<(), StorageError> {
         let mut group = Vec::new();
         loop {
-            if queue.is_empty() {
-                self.record_sync();
-            }
-            match queue.take(&mut group, self.sync_due()) {
+            let sync_due = self.sync_due();
+            match queue.take(&mut group, sync_due.or_else(|| self.record_due())) {
                 WakeReason::Appends => self.commit(&group, on_synced)?,
-                WakeReason::SyncDue => self.sync()?,
+                WakeReason::Due if sync_due.is_some() => self.sync()?,
+                WakeReason::Due => self.record_sync(),
                 WakeReason::Stopped => return self.finish(),
             }
             group.clear();
@@ -199,6 +202,11 @@ impl LogWriter {
             SyncPolicy::Interval { ms } => since.checked_add(Duration::from_millis(ms)),
             SyncPolicy::Os => None,
         }
+    }
+
+    /// Returns the time for [`Self::record_sync`] if no group arrives before it.
+    fn record_due(&self) -> Option<Instant> {
+        (self.active.recorded_end < self.active.synced_end).then(|| Instant::now() + RECORD_DELAY)
     }
 
     pub(super) fn write(&mut self, group: &[Vec<Append>]) -> Result<(), StorageError> {

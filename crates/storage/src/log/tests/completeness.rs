@@ -63,6 +63,22 @@ fn damage_to_the_newest_synced_record_is_not_a_torn_tail() {
 }
 
 #[test]
+fn idle_writer_records_its_last_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = TestLog::start(recover(dir.path(), &options(1 << 16), false).unwrap().1);
+    let state = state::LogState::open(dir.path()).unwrap();
+    for index in 1..=2 {
+        let before = state.read().newest.unwrap().synced_end;
+        log.append(records(index, 1));
+        let is_recorded = (0..3000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            state.read().newest.is_some_and(|newest| newest.synced_end > before)
+        });
+        assert!(is_recorded, "the state file must name group {index}");
+    }
+}
+
+#[test]
 fn records_of_a_segment_without_its_header_are_salvaged() {
     let (mut image, all) = killed(1 << 16);
     let dir = tempfile::tempdir().unwrap();
