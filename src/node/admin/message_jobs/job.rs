@@ -111,8 +111,10 @@ impl JobRun<'_> {
         }
         // A failure must not bring back the messages that a finished job has removed.
         tokio::select! {
+            biased;
+            () = self.job.cancelled() => Ok(()),
+            () = self.shared.stopped() => Err("the node has stopped; start the job again".to_owned()),
             result = self.queue.sync() => result,
-            () = self.interrupted() => Ok(()),
         }
     }
 

@@ -246,7 +246,7 @@ async fn messages_taken_by_consumers_do_not_count_towards_the_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_in_flight_are_not_duplicated_when_a_job_is_interrupted() {
-    for stops in [false, true] {
+    for (stops, state) in [(false, JobState::Cancelled), (true, JobState::Failed)] {
         let mut queues = TestQueues::new();
         queues.fill(0..3, 8);
         let job = queues.begin(move_all(), None);
@@ -254,7 +254,8 @@ async fn messages_in_flight_are_not_duplicated_when_a_job_is_interrupted() {
         queues.on_publish =
             Some(Box::new(move || if stops { shared.begin_stop() } else { cancelled.cancel() }));
         queues.run(&job).await;
-        assert_eq!(job.status().done, 3);
+        let progress = job.status().clone();
+        assert_eq!((progress.done, progress.state), (3, state));
         assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![0, 1, 2], vec![]));
     }
 }
