@@ -302,6 +302,7 @@ impl TaskTransfers {
     ) -> Vec<bool> {
         let mut interrupted = pin!(interrupted);
         tokio::select! {
+            biased;
             () = self.send(shared) => {}
             () = &mut interrupted => return vec![false; self.outcomes.len()],
         }

@@ -91,6 +91,7 @@ pub(in crate::node::admin) async fn ask_manager(
     cluster.manager.push(ManagerInput::LocalRequest(encode(request).into(), reply));
     let stopped = shared.stopped();
     let answer = tokio::select! {
+        biased;
         answer = answer => answer.ok(),
         () = stopped => None,
     };

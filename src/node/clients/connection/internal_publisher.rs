@@ -54,6 +54,7 @@ pub(crate) async fn publish(
         }
     };
     tokio::select! {
+        biased;
         outcome = outcome => outcome,
         () = shared.stopped() => Err(shutdown_error()),
         () = tokio::time::sleep(CONFIRM_TIMEOUT) => {
