@@ -50,8 +50,8 @@ fn follower_api(nodes: &Nodes, queue: &str) -> (HttpApi, usize) {
 pub(super) fn await_job(api: &HttpApi, job: &Value) -> Value {
     let id = job["id"].as_str().expect("an id").to_owned();
     eventually("the job to end", || {
-        let (_, job) = api.get(&format!("/jobs/{id}"));
-        (job["state"] != "running" && !job.is_null()).then_some(job)
+        let (status, job) = api.get(&format!("/jobs/{id}"));
+        (status == 200 && job["state"] != "running").then_some(job)
     })
 }
 

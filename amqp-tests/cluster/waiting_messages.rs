@@ -28,6 +28,18 @@ fn start() -> Nodes {
     nodes
 }
 
+/// Waits until the first node, which leads all groups of a new cluster, has handed over the others' share.
+fn await_balanced_leaders(nodes: &Nodes) {
+    let api = http_api::HttpApi::at(&nodes.management()[0]);
+    eventually("balanced leaders", || {
+        let (_, status) = api.get("/cluster");
+        let led: Vec<_> =
+            status["nodes"].as_array()?.iter().filter_map(|node| node["leaders"].as_u64()).collect();
+        let have_leaders = status["groups"].as_array()?.iter().all(|group| group["leader"] != 0);
+        (have_leaders && led.iter().max()? - led.iter().min()? <= 1).then_some(())
+    });
+}
+
 /// Returns the node with samples of a metric, which only the leader has.
 fn leader(nodes: &Nodes, metric: &str) -> usize {
     let has_samples = |address: &String| {
@@ -70,6 +82,7 @@ fn confirmed_cancellations_hold_when_leaders_are_killed() {
 /// clients of a node that does not lead the exchange.
 fn start_with_follower() -> (Nodes, Conn, http_api::HttpApi) {
     let nodes = start();
+    await_balanced_leaders(&nodes);
     let conn = Dial::to(&nodes.addresses()[0]).open();
     let ch = confirming(&conn, 1);
     delayed_exchange(ch, "later").ok();
