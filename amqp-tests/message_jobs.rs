@@ -299,6 +299,37 @@ fn dead_letters_can_be_redriven_to_their_first_queue() {
 }
 
 #[test]
+fn jobs_refuse_overlong_keys_and_internal_exchanges() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    ch.exchange_declare("inner", "fanout").internal().ok();
+    ch.queue_declare("target").durable().ok();
+    ch.queue_declare("dead").durable().ok();
+    ch.queue_bind("target", "inner", "").ok();
+    ch.queue_bind("target", "amq.fanout", "").ok();
+    let long = "k".repeat(256);
+    for (exchange, key, to, reason) in [
+        ("amq.fanout", long.as_str(), "exchange", "255 bytes"),
+        (long.as_str(), "k", "queue", "255 bytes"),
+        ("inner", "k", "exchange", "is internal"),
+    ] {
+        let death = json!({"queue": "target", "exchange": exchange, "routing-keys": [key]});
+        let forged = json!({"properties": {"headers": {"x-death": [death]}}, "routing_key": "dead",
+            "payload": "forged", "payload_encoding": "string"});
+        assert_eq!(api.post("/exchanges/%2F/amq.default/publish", &forged).0, 200);
+        let job = api.job("/queues/%2F/dead/messages/redrive", &json!({"filter": {}, "to": to}));
+        assert_eq!((job["done"].as_u64(), job["failed"].as_u64()), (Some(0), Some(1)), "{job}");
+        assert!(job["reason"].as_str().is_some_and(|text| text.contains(reason)), "{job}");
+        assert_eq!(ch.pull_all("dead"), ["forged"]);
+    }
+    let request = json!({"filter": {}, "destination_exchange": "amq.fanout", "routing_key": long});
+    let (_, refusal) = api.post("/queues/%2F/dead/messages/move", &request);
+    assert!(refusal["reason"].as_str().is_some_and(|text| text.contains("255 bytes")), "{refusal}");
+    assert!(ch.pull("target").is_none());
+}
+
+#[test]
 fn deduplication_accepts_redriven_dead_letters() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));

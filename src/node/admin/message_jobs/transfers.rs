@@ -11,17 +11,23 @@ use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
 
+/// Checks that an exchange name and a routing key fit into short strings (AMQP 4.2.5.3), as in a stored message.
+pub(super) fn check_name_lengths(exchange: &str, key: &str) -> Result<(), String> {
+    if exchange.len().max(key.len()) > usize::from(u8::MAX) {
+        return Err("a name or routing key is longer than 255 bytes".to_owned());
+    }
+    Ok(())
+}
+
 /// Checks that a job's destination exists.
 pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), String> {
     let vhost = &spec.name.vhost;
     match spec.action.destination() {
         Some(TransferDestination::Queue(name)) => queue(shared, vhost, name).map(drop),
-        Some(TransferDestination::Exchange(name, _)) => match shared.topology().exchange(vhost, name) {
+        Some(TransferDestination::Exchange(name, key)) => match shared.topology().exchange(vhost, name) {
             None => Err(format!("no exchange '{name}' in vhost '{vhost}'")),
-            Some(exchange) if exchange.internal => Err(format!(
-                "exchange '{name}' in vhost '{vhost}' is internal: it accepts messages only from other exchanges"
-            )),
-            Some(_) => Ok(()),
+            Some(exchange) if exchange.internal => Err(internal_exchange(vhost, name)),
+            Some(_) => check_name_lengths(name, key.as_deref().unwrap_or_default()),
         },
         _ => Ok(()),
     }
@@ -59,6 +65,8 @@ pub(super) fn prepare_transfer(
             route(shared, vhost, &exchange, &key, &properties)?
         }
     };
+    // Headers about deaths may come from a client.
+    check_name_lengths(&exchange, &key)?;
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
     let message = Message {
         exchange: exchange.as_bytes(),
@@ -69,6 +77,10 @@ pub(super) fn prepare_transfer(
     };
     transfers.add(&targets, &message, 0);
     Ok(())
+}
+
+fn internal_exchange(vhost: &str, name: &str) -> String {
+    format!("exchange '{name}' in vhost '{vhost}' is internal: it accepts messages only from other exchanges")
 }
 
 fn no_death_header() -> String {
@@ -93,13 +105,13 @@ fn route(
     let keys = [key];
     let query = shared.route_query(vhost, exchange, &keys);
     // A requested delay has already passed.
-    let query = RouteQuery { properties: Some(properties), is_delay_over: true, ..query };
+    let query =
+        RouteQuery { properties: Some(properties), is_delay_over: true, allow_internal: false, ..query };
     let mut targets = Vec::new();
     let routed = shared.topology().route(&query, &mut targets);
     let routed = routed.map_err(|error| match error {
-        RouteError::NoExchange | RouteError::InternalExchange => {
-            format!("no exchange '{exchange}' in vhost '{vhost}'")
-        }
+        RouteError::NoExchange => format!("no exchange '{exchange}' in vhost '{vhost}'"),
+        RouteError::InternalExchange => internal_exchange(vhost, exchange),
         RouteError::TooManySteps => shared.too_many_steps(vhost, exchange),
     })?;
     // Exchange history alone is not enough, because it may drop the message.

@@ -62,9 +62,7 @@ impl Messages {
     /// Fails with the error that a client would get, or if a queue rejects the message.
     pub async fn publish(&self, publication: &Publication<'_>) -> Result<bool, ControlError> {
         let Publication { vhost, exchange, routing_key, properties, body } = publication;
-        if exchange.len() > 255 || routing_key.len() > 255 {
-            return Err(ControlError::Invalid("a name or routing key is longer than 255 bytes".to_owned()));
-        }
+        super::transfers::check_name_lengths(exchange, routing_key).map_err(ControlError::Invalid)?;
         let bytes_max = self.shared.config.limits.message_bytes_max;
         if body.len() as u64 > bytes_max {
             let text = format!("message size {} is larger than configured max size {bytes_max}", body.len());
