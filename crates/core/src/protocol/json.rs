@@ -3,8 +3,10 @@
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable, ShortString};
 use serde_json::{Map, Number, Value};
 
-/// Maximum nesting depth of JSON values, the same as for AMQP tables.
-const DEPTH_MAX: usize = 64;
+use super::table::DEPTH_MAX;
+
+/// Levels of nesting that are left inside the outermost table.
+const FIELD_DEPTH_MAX: usize = DEPTH_MAX - 1;
 
 /// Converts a table to a JSON object.
 #[must_use]
@@ -47,7 +49,7 @@ pub fn value_to_json(value: &AMQPValue) -> Value {
 /// Describes the invalid value.
 pub fn table_from_json(value: &Value) -> Result<FieldTable, String> {
     match value {
-        Value::Object(fields) => table(fields, DEPTH_MAX),
+        Value::Object(fields) => table(fields, FIELD_DEPTH_MAX),
         Value::Null => Ok(FieldTable::default()),
         Value::Array(items) if items.is_empty() => Ok(FieldTable::default()),
         _ => Err("arguments must be a JSON object".to_owned()),
@@ -60,7 +62,7 @@ pub fn table_from_json(value: &Value) -> Result<FieldTable, String> {
 /// # Errors
 /// Describes the invalid value.
 pub fn value_from_json(value: &Value) -> Result<AMQPValue, String> {
-    value_at_depth(value, DEPTH_MAX)
+    value_at_depth(value, FIELD_DEPTH_MAX)
 }
 
 fn value_at_depth(value: &Value, depth: usize) -> Result<AMQPValue, String> {
@@ -103,6 +105,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::protocol::table::{from_field_table, to_field_table};
 
     #[test]
     fn numbers_and_texts_become_the_widest_types() {
@@ -123,9 +126,17 @@ mod tests {
     }
 
     #[test]
-    fn deeply_nested_json_is_rejected() {
-        let deep = (0..100).fold(json!(1), |inner, _| json!([inner]));
-        assert!(value_from_json(&deep).is_err());
+    fn json_is_accepted_exactly_if_its_table_can_be_decoded() {
+        let (mut json, mut value) = (json!(1), AMQPValue::LongLongInt(1));
+        for depth in 1..=DEPTH_MAX + 2 {
+            let mut table = FieldTable::default();
+            table.insert("a".into(), value.clone());
+            let decoded = to_field_table(&from_field_table(&table)).ok();
+            assert_eq!(decoded.is_some(), depth <= DEPTH_MAX);
+            assert_eq!(table_from_json(&json!({"a": json})).ok(), decoded, "depth {depth}");
+            assert_eq!(value_from_json(&json).is_ok(), decoded.is_some(), "depth {depth}");
+            (json, value) = (json!([json]), AMQPValue::FieldArray(vec![value].into()));
+        }
     }
 
     fn any_json() -> impl Strategy<Value = Value> {
