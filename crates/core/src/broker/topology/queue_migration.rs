@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::arguments::{Features, QueueSettings};
+use crate::broker::arguments::{Features, QueueSettings, newer_argument};
 use crate::broker::ids::{Home, NodeId, QueueId};
 use crate::broker::queue::MIGRATED_PRIORITY_MAX;
 use crate::broker::versions::{self, ClusterVersion};
@@ -39,6 +39,8 @@ impl QueueEntry {
             && self.delay_queue_of.is_none()
             && self.successor.is_none()
             && is_supported
+            // The successor would obey arguments that were ignored, and never checked, when this queue was declared.
+            && newer_argument(&self.arguments, self.cluster_version).is_none_or(|(_, since)| since > cluster_version)
             && is_replicated(&self.settings, self.durable, self.effective_policy.as_deref())
     }
 

@@ -97,6 +97,17 @@ fn check_eligible_queues(version: ClusterVersion, expected: &[&str]) {
 }
 
 #[test]
+fn a_queue_is_not_migrated_if_an_ignored_argument_would_take_effect() {
+    let mut topology = migrated_topology(1);
+    topology.apply(with_flag(queue("q2"), "durable")).unwrap();
+    let mut queue = QueueEntry::clone(topology.queue("/", "q2").unwrap());
+    queue.home = Home::Node(1);
+    assert!(queue.needs_migration(versions::NEWEST));
+    queue.arguments = table(&[("x-tenant-header", AMQPValue::LongInt(5))]);
+    assert!(queue.needs_migration(versions::FIRST) && !queue.needs_migration(versions::NEWEST));
+}
+
+#[test]
 fn a_predecessor_keeps_its_ids_and_producers() {
     let mut topology = topology_on(1);
     let arguments = [
