@@ -259,6 +259,17 @@ fn imported_objects_are_durable_by_default() {
 }
 
 #[test]
+fn each_default_queue_type_is_imported() {
+    let Some(broker) = Broker::own() else { return };
+    for name in ["classic", "quorum", "stream"] {
+        let file = json!({"vhosts": [{"name": name, "default_queue_type": name}]});
+        let (code, _, problems) = import(&broker, &file.to_string(), &[]);
+        assert_eq!(code, 0, "{problems}");
+        assert_eq!(HttpApi::of(&broker).get(&format!("/vhosts/{name}")).1["default_queue_type"], name);
+    }
+}
+
+#[test]
 fn configured_definitions_are_loaded_at_each_start() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("definitions.json");

@@ -2,11 +2,10 @@
 
 use super::fields::Fields;
 use super::step::{Context, ImportStep};
+use crate::broker::arguments::QueueType;
 use crate::broker::topology::{Command, VhostLimits};
 
 pub(super) const LIMITS: [&str; 2] = ["max-connections", "max-queues"];
-
-const TYPES: [&str; 2] = ["classic", "quorum"];
 
 pub(super) fn vhost(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, String> {
     let name = fields.required("name")?.to_owned();
@@ -22,8 +21,9 @@ pub(super) fn vhost(fields: &Fields<'_>, _: Context<'_>) -> Result<ImportStep, S
     let tags: Vec<String> = sources().map(|fields| fields.tags("tags")).collect::<Result<_, _>>()?;
     let tags = tags.into_iter().find(|tags| !tags.is_empty()).unwrap_or_default();
     let queue_type = text("default_queue_type")?.filter(|name| *name != "undefined");
-    let default_queue_type = queue_type.filter(|name| TYPES.contains(name)).map(str::to_owned);
-    if let Some(name) = queue_type.filter(|name| !TYPES.contains(name)) {
+    let default_queue_type =
+        queue_type.filter(|name| QueueType::from_name(name).is_some()).map(str::to_owned);
+    if let Some(name) = queue_type.filter(|name| QueueType::from_name(name).is_none()) {
         step.notes.push(format!("queue type '{name}' is not supported, the default remains classic"));
     }
     let is_protected = sources().any(|fields| fields.boolean("protected_from_deletion").unwrap_or(false));

@@ -130,7 +130,9 @@ pub enum QueueType {
 impl QueueType {
     pub const ALL: [Self; 3] = [Self::Classic, Self::Quorum, Self::Stream];
 
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
+    /// Returns the type with this value of `x-queue-type`.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|queue_type| queue_type.name() == name)
     }
 
