@@ -19,6 +19,8 @@
 
 use bytes::Bytes;
 
+use crate::protocol::wire::short;
+
 pub(super) const FIXED_LENGTH: usize = 24;
 /// Maximum length of the part before the exchange name.
 pub const PREFIX_BYTES_MAX: usize = FIXED_LENGTH + 8;
@@ -119,17 +121,17 @@ impl Message<'_> {
     #[inline]
     pub fn length(&self) -> usize {
         let due_length = if self.due_at_ms.is_some() { 8 } else { 0 };
-        let names = self.exchange.len() + self.routing_key.len();
+        let names = short(self.exchange).0.len() + short(self.routing_key).0.len();
         FIXED_LENGTH + due_length + names + self.header.len() + self.body.len()
     }
 
-    /// Appends the record.
+    /// Appends the record. Exchange name and routing key are cut after 255 bytes.
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(self.length());
         self.encode_prefix(out);
-        out.extend_from_slice(self.exchange);
-        out.extend_from_slice(self.routing_key);
+        out.extend_from_slice(short(self.exchange).0);
+        out.extend_from_slice(short(self.routing_key).0);
         out.extend_from_slice(self.header);
         out.extend_from_slice(self.body);
     }
@@ -149,8 +151,8 @@ impl Message<'_> {
         out.extend_from_slice(&flags.to_le_bytes());
         out.extend_from_slice(&[
             self.priority.unwrap_or(0),
-            to_u8(self.exchange.len()),
-            to_u8(self.routing_key.len()),
+            short(self.exchange).1,
+            short(self.routing_key).1,
             0,
             0,
             0,
@@ -463,16 +465,20 @@ fn to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-/// AMQP short strings have at most 255 bytes.
-fn to_u8(length: usize) -> u8 {
-    debug_assert!(length <= 255, "a short string has at most 255 bytes");
-    u8::try_from(length).unwrap_or(u8::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn overlong_names_do_not_shift_header_and_body() {
+        let long = [b'k'; 300];
+        let message =
+            Message { exchange: &long, routing_key: &long, header: b"h", body: b"b", ..Message::default() };
+        let batch = Batch::of([message]);
+        let expected = Message { exchange: &long[..255], routing_key: &long[..255], ..message };
+        assert_eq!(messages(&batch.records).collect::<Vec<_>>(), [expected]);
+    }
 
     proptest! {
         #[test]

@@ -104,7 +104,7 @@ pub fn put_long_str(out: &mut Vec<u8>, value: &[u8]) {
 
 /// Returns the part of `value` that fits a short string, and its length.
 #[inline]
-pub(super) fn short(value: &[u8]) -> (&[u8], u8) {
+pub(crate) fn short(value: &[u8]) -> (&[u8], u8) {
     match u8::try_from(value.len()) {
         Ok(length) => (value, length),
         Err(_) => (value.get(..255).unwrap_or(value), 255),

@@ -40,7 +40,7 @@ mod vhost;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::broker::arguments::{CHECK_QUEUE, newer_argument};
+use crate::broker::arguments::{CHECK_QUEUE, newer_argument, text};
 use crate::broker::ids::MailboxLayout;
 use crate::broker::maps::Map;
 use crate::broker::policy::{Pattern, check_version};
@@ -350,10 +350,11 @@ impl Topology {
     /// checked again.
     ///
     /// # Errors
-    /// 406 if an argument needs a newer cluster version, if a pattern is too large, or if a new object does not fit
+    /// 406 if an argument needs a newer cluster version, if a name or pattern is too large, or if a new object does not fit
     /// into `vhost_bytes_max`.
     pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
         self.check_arguments_known(command)?;
+        check_name_lengths(command)?;
         check_pattern_sizes(command).map_err(precondition_failed)?;
         memory::check(self, command, vhost_bytes_max)
     }
@@ -401,6 +402,30 @@ fn check_pattern_sizes(command: &Command) -> Result<(), String> {
             .try_for_each(|text| Pattern::check_size(text)),
         Command::SetTopicPermissions { user, vhost, spec, .. } => {
             spec.patterns(user, vhost).iter().try_for_each(|text| Pattern::check_size(text))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses names that cannot be sent to clients as short strings (AMQP 4.2.5.3). They arrive over HTTP, or grow when
+/// invalid UTF-8 is replaced.
+fn check_name_lengths(command: &Command) -> Result<(), AmqpError> {
+    let check = |what: &str, name: &str| match name.len() {
+        0..=255 => Ok(()),
+        length => Err(precondition_failed(format!("{what} has {length} bytes of UTF-8, allowed are 255"))),
+    };
+    match command {
+        Command::DeclareExchange { name, passive: false, .. } => check("the exchange name", name),
+        Command::DeclareQueue { name, arguments, passive: false, .. } => {
+            check("the queue name", name)?;
+            // A valid key that is too long gets RabbitMQ's error for arguments.
+            let key = text(arguments, "x-dead-letter-routing-key");
+            let repaired = key.filter(|key| key.contains(char::REPLACEMENT_CHARACTER));
+            check("x-dead-letter-routing-key", &repaired.unwrap_or_default())
+        }
+        Command::SetPolicy { spec, .. } => {
+            let key = text(&spec.definition, "dead-letter-routing-key");
+            check("dead-letter-routing-key", &key.unwrap_or_default())
         }
         _ => Ok(()),
     }

@@ -277,9 +277,26 @@ fn names_are_matched_without_changing_the_topology() {
 }
 
 #[test]
+fn names_that_do_not_fit_into_a_message_are_refused() {
+    let (mut fixture, long) = (TestTopology::new(), "k".repeat(256));
+    let not_utf_8 = AMQPValue::LongString(vec![0xff; 100].into());
+    let arguments =
+        table(&[("x-dead-letter-exchange", string("")), ("x-dead-letter-routing-key", not_utf_8)]);
+    for command in [
+        set("p", "", 0, &[("dead-letter-routing-key", string(&long))]),
+        queue_with("q", arguments),
+        queue(&long),
+        exchange(&long, "fanout"),
+    ] {
+        let error = fixture.error_of(command);
+        assert!(error.contains("406") && error.contains("allowed are 255"), "{error}");
+    }
+}
+
+#[test]
 fn the_memory_for_policies_is_limited() {
     let mut fixture = TestTopology::new();
-    let key = |bytes: usize| [("dead-letter-routing-key", string(&"k".repeat(bytes)))];
+    let key = |bytes: usize| [("dead-letter-exchange", string(&"k".repeat(bytes)))];
     for command in [set("p", "", 0, &key(10_000)), set(&"p".repeat(10_000), "", 0, &key(1))] {
         let error = fixture.error_of(command);
         assert!(error.contains("name and definition of a policy must not exceed"), "{error}");
