@@ -22,7 +22,7 @@ pub(super) fn restore(definition: &str, previous: &str) -> Result<Value, String>
     let (mut definition, mut previous) = (parse(definition), parse(previous));
     let mark = format!(":{HIDDEN_PASSWORD}@");
     for key in URI_KEYS {
-        for uri in uris(&mut definition, key).filter(|uri| uri.contains(&mark)) {
+        for uri in uris(&mut definition, key).filter(|uri| without_options(uri).contains(&mark)) {
             let hidden = without_options(uri);
             let mut known = uris(&mut previous, key).map(|known| without_options(known));
             let Some(known) = known.find(|known| hide_password(known) == hidden) else {
