@@ -114,6 +114,19 @@ fn a_shovel_deletes_itself_after_a_count_or_the_queue_length() {
 }
 
 #[test]
+fn a_shovel_without_a_prefetch_limit_does_not_fetch_the_whole_queue_for_one_message() {
+    let Some(broker) = Broker::own() else { return };
+    fill(&broker, "from", 0..10);
+    shovel(&broker, &json!({"src-delete-after": 1, "src-prefetch-count": 0}));
+    eventually("the deletion", || (HttpApi::of(&broker).get(STATUS).0 == 404).then_some(()));
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.await_ready("from", 9);
+    let redelivered = (0..9).filter(|_| ch.pull("from").expect("a message").redelivered).count();
+    assert!(redelivered <= 1, "{redelivered} messages were fetched without being forwarded");
+}
+
+#[test]
 fn a_blocked_destination_gets_only_the_prefetch_count_and_its_crash_loses_nothing() {
     let (Some(mut here), Some(mut there)) = (Broker::own(), Broker::own_with(NO_DISK)) else { return };
     fill(&here, "from", 0..30);

@@ -227,7 +227,10 @@ impl Worker {
         // Messages that the shovel receives but does not forward would be marked as redelivered.
         let remaining = self.status().remaining.and_then(|count| u16::try_from(count).ok());
         let qos = basic::Qos {
-            prefetch_count: settings.prefetch.min(remaining.unwrap_or(u16::MAX)),
+            prefetch_count: match settings.prefetch {
+                0 => remaining.unwrap_or(0),
+                prefetch => prefetch.min(remaining.unwrap_or(u16::MAX)),
+            },
             global: false,
         };
         client.call(AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
