@@ -35,6 +35,10 @@ fn publishing_over_http_returns_whether_the_message_was_routed() {
     for key in ["properties", "payload", "payload_encoding"] {
         assert!(answer["reason"].as_str().is_some_and(|reason| reason.contains(key)), "{answer}");
     }
+    let mut large = message;
+    large["properties"]["headers"]["a"] = json!("x".repeat(200_000));
+    let (status, answer) = api.post("/exchanges/%2F/amq.default/publish", &large);
+    assert!(status == 400 && answer["reason"].to_string().contains("frame_max_bytes"), "{answer}");
     let wrong = json!({"properties": {"user_id": "mallory"}, "routing_key": "posted", "payload": "",
         "payload_encoding": "string"});
     let (status, answer) = api.post("/exchanges/%2F/amq.default/publish", &wrong);

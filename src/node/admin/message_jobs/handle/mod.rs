@@ -24,6 +24,7 @@ use crate::node::clients::connection::internal_publisher;
 use crate::node::clients::connection::internal_publisher::PublishOutcome;
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
+use crate::protocol::frame;
 use crate::protocol::inbound::Publish;
 use crate::protocol::properties::{Properties, encode_header};
 
@@ -69,6 +70,15 @@ impl Messages {
             return Err(control_error(&precondition_failed(text)));
         }
         let header = checked_header(properties, body.len() as u64)?;
+        // A header cannot be split, so consumers would get a frame that they must refuse.
+        let frame_max = self.shared.live_config.load().limits.frame_max_bytes as usize;
+        if header.len() + frame::OVERHEAD > frame_max {
+            let text = format!(
+                "the properties need {} bytes, but limits.frame_max_bytes is {frame_max}",
+                header.len()
+            );
+            return Err(ControlError::Invalid(text));
+        }
         let message = Publish {
             channel: 0,
             exchange: exchange.as_bytes(),
