@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use super::fields::Fields;
 use super::step::{Context, ImportStep};
+use crate::broker::arguments::QueueType;
 use crate::broker::topology::{Command, Destination};
 use crate::management::json::table_from_json;
 use crate::node::NO_CONNECTION;
 
 const QUEUE_TYPE: &str = "x-queue-type";
-const TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 const RESERVED_PREFIX: &str = "amq.";
 /// Default for hand-written files without this field, as in RabbitMQ for queues (since 3.13) and exchanges
 /// (since 4.3).
@@ -41,7 +41,8 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
     // Since 3.13, RabbitMQ writes the type into a separate field. It overrides the default type of the
     // virtual host.
     let is_default_type = |kind: &&str| *kind == "classic" && !context.typed_vhosts.contains(&vhost);
-    let queue_type = fields.text("type")?.filter(|kind| TYPES.contains(kind) && !is_default_type(kind));
+    let queue_type =
+        fields.text("type")?.filter(|kind| QueueType::from_name(kind).is_some() && !is_default_type(kind));
     if let Some(kind) = queue_type.filter(|_| !arguments.contains_key(QUEUE_TYPE)) {
         arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
     }
