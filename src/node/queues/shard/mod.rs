@@ -179,25 +179,27 @@ impl Shard {
         self.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
         self.log.flush();
         let mut inputs = Vec::new();
+        let mut now_ms = self.shared.clock.now_ms();
         while self.stop.is_none() {
-            self.wait().await;
+            self.wait(now_ms).await;
             self.mailbox.take(&mut inputs);
             let mut inputs = inputs.drain(..);
-            self.round(&mut inputs);
+            now_ms = self.round(&mut inputs);
             while inputs.len() > 0 {
                 tokio::task::yield_now().await;
-                self.round(&mut inputs);
+                now_ms = self.round(&mut inputs);
             }
             tokio::task::consume_budget().await;
         }
         self.log_clean_stop();
     }
 
-    /// Handles as many inputs as one round may contain, and all due work.
-    fn round(&mut self, inputs: &mut Drain<'_, ShardInput>) {
+    /// Handles as many inputs as one round may contain, and all due work. Returns the time of the round.
+    fn round(&mut self, inputs: &mut Drain<'_, ShardInput>) -> u64 {
         let now_ms = self.shared.clock.now_ms();
         self.process_inputs(inputs, ROUND_MESSAGES_MAX, now_ms);
         self.finish_round(now_ms);
+        now_ms
     }
 
     /// First part of a round: handles inputs with about `messages_max` messages at most, and due timers.
@@ -230,8 +232,8 @@ impl Shard {
         timer_ms.into_iter().chain(memory_ms).chain(appends_ms).chain(self.transfer_retry_ms(now_ms)).min()
     }
 
-    async fn wait(&mut self) {
-        let now_ms = self.shared.clock.now_ms();
+    /// Waits for inputs or due work after the round of `now_ms`.
+    async fn wait(&mut self, now_ms: u64) {
         let round_ms = self.next_round_ms(now_ms);
         if round_ms.is_some_and(|round_ms| round_ms <= now_ms) {
             return tokio::task::yield_now().await;
