@@ -113,10 +113,10 @@ pub(crate) fn short(value: &[u8]) -> (&[u8], u8) {
 
 /// Like [`slice::strip_prefix`], but without a call of `memcmp` for a short prefix. Templates compare four prefixes
 /// for each message, and these calls took 8 % of the time.
-#[inline]
+#[inline(always)]
 #[must_use]
 pub fn strip_prefix<'a>(bytes: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
-    #[inline]
+    #[inline(always)]
     fn have_equal_ends<const N: usize>(one: &[u8], other: &[u8]) -> bool {
         one.first_chunk::<N>() == other.first_chunk() && one.last_chunk::<N>() == other.last_chunk()
     }
