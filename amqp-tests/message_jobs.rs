@@ -303,6 +303,26 @@ fn dead_letters_can_be_redriven_to_their_first_queue() {
 }
 
 #[test]
+fn a_redriven_message_passes_its_former_queues_again() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = conn.channel(1);
+    ch.queue_declare("dead").durable().ok();
+    for (queue, next) in [("wait", "work"), ("work", "dead")] {
+        let call = ch.queue_declare(queue).durable().arg("x-message-ttl", 0);
+        call.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", next).ok();
+    }
+    ch.put("wait", "again");
+    for _ in 0..2 {
+        ch.await_ready("dead", 1);
+        assert_eq!(api.job("/queues/%2F/dead/messages/redrive", &json!({"filter": {}}))["done"], 1);
+    }
+    let got = ch.pull_soon("dead");
+    assert_eq!(got.text(), "again");
+    assert!(!format!("{:?}", got.props).contains("moved"), "new deaths must count for cycles: {got:?}");
+}
+
+#[test]
 fn jobs_refuse_overlong_keys_and_internal_exchanges() {
     let Some(broker) = Broker::own() else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));

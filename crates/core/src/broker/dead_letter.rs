@@ -10,6 +10,8 @@ use crate::protocol::table::{self, Field};
 use crate::protocol::wire::put_long_str;
 
 const X_DEATH: &[u8] = b"x-death";
+/// Field of an event in `x-death` that happened before an operator moved the message.
+const MOVED: &[u8] = b"moved";
 const FIRST_DEATH_HEADERS: [&str; 3] =
     ["x-first-death-queue", "x-first-death-reason", "x-first-death-exchange"];
 const LAST_DEATH_HEADERS: [&str; 3] = ["x-last-death-queue", "x-last-death-reason", "x-last-death-exchange"];
@@ -55,16 +57,38 @@ pub fn dead_letter_header(message: &Message<'_>, death: &Death<'_>) -> Option<Ve
     properties::rewrite(message.header, &edit).ok()
 }
 
-/// Returns the queues that have dead-lettered the message since a consumer last rejected it, sorted. It must
-/// not return to them automatically (RabbitMQ: Dead Letter Exchanges, Automatic Dead-lettering Cycles).
+/// Returns the content header for a dead letter that an operator moves or copies, or `None` if it needs no change.
+/// The message may pass its former queues again; without the marks in this header, it would be dropped as in a cycle.
+#[must_use]
+pub fn moved_header(header: &[u8]) -> Option<Vec<u8>> {
+    let old = properties::headers(header);
+    automatic_events(old).next()?;
+    let marked = events(old).map(|event| {
+        let mut marked = Vec::new();
+        table::put_without(&mut marked, event, MOVED);
+        table::put_field(&mut marked, MOVED, &AMQPValue::Boolean(true));
+        marked
+    });
+    let mut headers = Vec::new();
+    table::put_without(&mut headers, old, X_DEATH);
+    table::put_raw(&mut headers, &Field { name: X_DEATH, kind: b'A', value: &encode_events(marked) });
+    properties::rewrite(header, &Edit { headers: Some(&headers), ..Edit::default() }).ok()
+}
+
+/// Returns the queues that have dead-lettered the message since a consumer last rejected it or an operator moved it,
+/// sorted. It must not return to them automatically (RabbitMQ: Dead Letter Exchanges, Automatic Dead-lettering Cycles).
 #[must_use]
 pub fn queues_since_rejection(headers: &[u8]) -> Vec<&[u8]> {
-    let is_automatic = |event: &&[u8]| !text_is(event, b"reason", DeathReason::Rejected.as_str());
-    let automatic_events = events(headers).take_while(is_automatic);
     let mut queues: Vec<_> =
-        automatic_events.filter_map(|event| table::find(event, b"queue")?.as_bytes()).collect();
+        automatic_events(headers).filter_map(|event| table::find(event, b"queue")?.as_bytes()).collect();
     queues.sort_unstable();
     queues
+}
+
+/// Iterates over the events since the last rejection or move.
+fn automatic_events(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let is_automatic = |event: &&[u8]| !text_is(event, b"reason", DeathReason::Rejected.as_str());
+    events(headers).take_while(is_automatic).filter(|event| table::find(event, MOVED).is_none())
 }
 
 /// Returns the new value of `x-death`, latest event first, with its length. An event with the same queue and
@@ -85,16 +109,23 @@ fn updated_events(
             let count = table::find(event, b"count").and_then(|count| count.as_i64()).unwrap_or(0);
             let mut counted = Vec::with_capacity(event.len());
             table::put_field(&mut counted, b"count", &AMQPValue::LongLongInt(count.saturating_add(1)));
-            table::put_without(&mut counted, event, b"count");
+            let others =
+                table::fields(event).flatten().filter(|field| field.name != b"count" && field.name != MOVED);
+            others.for_each(|field| table::put_raw(&mut counted, &field));
             counted
         }
         None => table::from_field_table(&new_event(headers, message, properties, death)),
     };
     let others = events(headers).enumerate().filter(|(at, _)| Some(*at) != existing).map(|(_, event)| event);
+    encode_events(std::iter::once(latest.as_slice()).chain(others))
+}
+
+/// Encodes raw tables as an array, with its length.
+fn encode_events(events: impl Iterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut items = Vec::new();
-    for event in std::iter::once(latest.as_slice()).chain(others) {
+    for event in events {
         items.push(b'F');
-        put_long_str(&mut items, event);
+        put_long_str(&mut items, event.as_ref());
     }
     let mut value = Vec::with_capacity(items.len() + 4);
     put_long_str(&mut value, &items);
