@@ -525,3 +525,16 @@ fn messages_that_may_have_left_before_a_crash_are_marked_as_redelivered() {
         assert_eq!(ch.pull_soon("fetched").redelivered, is_crash);
     }
 }
+
+#[test]
+fn delayed_messages_that_a_full_queue_refuses_are_counted() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let exchange = declare_delayed(ch, "fanout");
+    ch.queue_declare("full").arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
+    ch.queue_bind("full", &exchange, "").ok();
+    (0..4).for_each(|_| ch.publish(&exchange, "", "m").header("x-delay", 10).send());
+    eventually("three drops", || (broker.metric("warren_dead_letters_dropped_total") == 3).then_some(()));
+    ch.await_ready("full", 1);
+}

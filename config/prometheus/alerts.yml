@@ -63,7 +63,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.instance }} has dropped dead letters
-          description: The log names the queues. They may dead-letter to each other.
+          description: The log names the queues. They may be full, or dead-letter to each other.
 
   - name: warren-messages
     rules:

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::transfer_routing::Transfer;
-use super::{Shard, half_messages};
+use super::{Shard, Slot, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
 use crate::broker::channel::routes::RouteCache;
@@ -128,6 +128,9 @@ impl Shard {
                 Vec::new()
             }
         };
+        if source == PublishSource::DeadLetters {
+            self.report_refused_transfers(id, &runs, now_ms);
+        }
         tickets.iter().flatten().for_each(|ticket| ticket.mark_refused());
         let mut tickets = tickets.into_iter();
         if let Some(queue) = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry))
@@ -148,6 +151,24 @@ impl Shard {
             }
         }
         tickets.flatten().for_each(|ticket| ticket.target_done());
+    }
+
+    /// Counts refused dead letters and delayed messages that are lost. No publisher can get a nack for them.
+    fn report_refused_transfers(&mut self, id: QueueId, runs: &[Bytes], now_ms: u64) {
+        let Some(Slot { entry, warnings, .. }) = self.slots.get_mut(&id).map(Box::as_mut) else { return };
+        if entry.settings.overflow != Overflow::RejectPublish {
+            return;
+        }
+        let count: usize = runs.iter().map(|records| batch::messages(records).count()).sum();
+        self.shared.statistics.count_dropped_dead_letters(count as u64);
+        if warnings.is_due(now_ms) {
+            tracing::warn!(
+                vhost = &*entry.vhost,
+                queue = &*entry.name,
+                "dead letters or delayed messages are lost: the queue is full; raise its limit, or use \
+                 reject-publish-dlx"
+            );
+        }
     }
 
     /// Adds a message that a full queue has refused to the pending transfers. No queue has it, so memory for these

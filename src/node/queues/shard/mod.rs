@@ -78,7 +78,7 @@ struct Slot {
     pending_gets: VecDeque<ReplyTo>,
     /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
     is_stored: bool,
-    /// For the warnings about a missing queue for checks or traces.
+    /// For the warnings about lost checks, traces or dead letters.
     warnings: ReportTimer,
 }
 
