@@ -18,7 +18,7 @@ use crate::protocol::properties;
 pub(super) struct Consumers {
     /// Channel number of each consumer.
     numbers: Map<ConsumerId, u16>,
-    /// Consumers whose deliveries have not been credited yet.
+    /// Consumers that have used a quarter of their window since their last credit.
     uncredited: Vec<ConsumerId>,
 }
 
@@ -120,7 +120,9 @@ impl Consumers {
             redelivered += u64::from(is_redelivered);
         }
         context.output.mark_deliveries(queued_before);
-        if consumer.uncredited_bytes == 0 {
+        let credit_at_bytes = consumer.window_bytes / 4;
+        if consumer.uncredited_bytes < credit_at_bytes && consumer.uncredited_bytes + bytes >= credit_at_bytes
+        {
             self.uncredited.push(consumer.id);
         }
         consumer.uncredited_bytes += bytes;
@@ -137,17 +139,12 @@ impl Consumers {
     /// Returns credit to consumers that have used much of their window, now that all output is written.
     pub(super) fn credit(&mut self, context: &mut Context) {
         let Context { channels, shared, .. } = context;
-        self.uncredited.retain(|id| {
-            let channel = self.numbers.get(id).and_then(|number| channels.get_mut(*number));
-            let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(*id)) else {
-                return false;
-            };
-            if consumer.uncredited_bytes < consumer.window_bytes / 4 {
-                return true;
+        for id in self.uncredited.drain(..) {
+            let channel = self.numbers.get(&id).and_then(|number| channels.get_mut(*number));
+            if let Some(consumer) = channel.and_then(|channel| channel.consumers.get_mut(id)) {
+                let bytes = std::mem::take(&mut consumer.uncredited_bytes);
+                shared.send(consumer.target, QueueRequest::Credit(id, bytes));
             }
-            let bytes = std::mem::take(&mut consumer.uncredited_bytes);
-            shared.send(consumer.target, QueueRequest::Credit(*id, bytes));
-            false
-        });
+        }
     }
 }
