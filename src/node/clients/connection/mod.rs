@@ -205,7 +205,9 @@ impl Client {
 
     /// Reads available bytes and handles all complete frames.
     async fn read_and_handle(&mut self) {
-        self.handle_inputs().await;
+        if self.has_unhandled_inputs || self.consumed < self.read.len() {
+            self.handle_inputs().await;
+        }
         if self.has_unhandled_inputs || !self.session.may_read() || self.is_socket_ended {
             return;
         }
