@@ -21,7 +21,10 @@ impl Session {
 
     /// Moves consumers of migrated queues to their successors.
     pub(super) async fn migrate_consumers(&mut self) {
-        while let Some(queue) = self.migrated_queues.pop() {
+        // After `connection.close`, the consumers must stay suspended.
+        while let Some(queue) = self.migrated_queues.pop()
+            && self.connection.is_running()
+        {
             let successor = self.context.shared.topology().successor_of(queue).cloned();
             let Some(successor) = successor else { continue };
             for number in self.context.channels.numbers().collect::<Vec<_>>() {

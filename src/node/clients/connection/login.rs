@@ -67,8 +67,8 @@ impl Session {
                     let mechanism = self.context.access.mechanism();
                     self.context.access.log_in(identity, mechanism);
                 }
-                Ok(_) => return self.reject_secret("the token belongs to another user"),
-                Err(reason) => return self.reject_secret(&reason.to_string()),
+                Ok(_) => return self.reject_secret("the token belongs to another user").await,
+                Err(reason) => return self.reject_secret(&reason.to_string()).await,
             }
             self.publisher.clear_routes(&mut self.context);
         }
@@ -76,10 +76,10 @@ impl Session {
         self.cancel_unauthorized_consumers().await;
     }
 
-    fn reject_secret(&mut self, reason: &str) {
+    async fn reject_secret(&mut self, reason: &str) {
         tracing::warn!(peer = %self.context.endpoint.peer, user = self.context.access.user(), reason, "new secret refused");
         let text = "New secret was refused by one of the backends";
-        self.close_connection(&AmqpError::connection(ReplyCode::NotAllowed, text), (10, 70));
+        self.close_connection(&AmqpError::connection(ReplyCode::NotAllowed, text), (10, 70)).await;
     }
 
     /// Cancels consumers of queues that the user may no longer read.
@@ -116,7 +116,7 @@ impl Session {
         }
     }
 
-    pub(super) fn open_vhost(&mut self, vhost: String) {
+    pub(super) async fn open_vhost(&mut self, vhost: String) {
         match self.enter_vhost(&vhost) {
             Ok(()) => {
                 tracing::debug!(
@@ -140,7 +140,7 @@ impl Session {
                     tracing::warn!(%peer, user, vhost, reason, "connection refused");
                 }
                 self.context.shared.clients.registry.unregister(self.context.link.id);
-                self.close_connection(&error, (10, 40));
+                self.close_connection(&error, (10, 40)).await;
             }
         }
     }

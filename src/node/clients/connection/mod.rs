@@ -176,7 +176,8 @@ impl Client {
             }
             if !is_stop_sent && self.session.context.shared.is_stopping() {
                 is_stop_sent = true;
-                self.session.close_connection(&shutdown_error(), (0, 0));
+                // No release yet: the node would no longer wait for this connection to write its output.
+                self.session.close_connection(&shutdown_error(), (0, 0)).await;
                 continue;
             }
             if self.session.may_read() && std::mem::take(&mut self.has_unhandled_inputs) {
@@ -328,7 +329,7 @@ impl Client {
                     self.consumed += consumed;
                 }
                 Err(error) => {
-                    self.session.close_for_inbound_error(&error);
+                    self.session.close_for_inbound_error(&error).await;
                     self.session.release_if_failed().await;
                 }
             }

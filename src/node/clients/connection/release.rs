@@ -27,6 +27,16 @@ impl Session {
         self.drain_mailbox();
     }
 
+    /// Suspends all consumers and cancels those of direct replies. No delivery is written after this returns.
+    pub(super) async fn stop_deliveries(&mut self) {
+        let consumers: Vec<_> =
+            self.context.channels.iter().flat_map(|(_, channel)| channel_consumers(channel)).collect();
+        self.suspend_consumers(&consumers).await;
+        for number in self.context.channels.numbers().collect::<Vec<_>>() {
+            self.cancel_reply_consumer(number);
+        }
+    }
+
     /// Ends a channel whose consumers are suspended.
     async fn end_channel(&mut self, number: u16) {
         let Some(consumers) = self.context.channels.get(number).map(channel_consumers) else { return };
@@ -58,9 +68,7 @@ impl Session {
         self.publisher.send_pending(&mut self.context);
         // Suspend all consumers first. Otherwise messages requeued by one channel would be delivered to the
         // next, and each time count as a failed delivery.
-        let consumers: Vec<_> =
-            self.context.channels.iter().flat_map(|(_, channel)| channel_consumers(channel)).collect();
-        self.suspend_consumers(&consumers).await;
+        self.stop_deliveries().await;
         self.end_idle_channels();
         let numbers: Vec<_> = self.context.channels.numbers().collect();
         for number in numbers {
@@ -77,8 +85,7 @@ impl Session {
     /// Ends all channels without consumers at once. Ending them one by one would take quadratic time, because
     /// each end searches the remaining channels. The consumers of the other channels are suspended.
     fn end_idle_channels(&mut self) {
-        let is_idle =
-            |channel: &Channel| channel.consumers.iter().next().is_none() && channel.reply_consumer.is_none();
+        let is_idle = |channel: &Channel| channel.consumers.iter().next().is_none();
         for channel in self.context.channels.iter_mut().filter(|channel| is_idle(channel)) {
             channel.unacked.release_all();
         }

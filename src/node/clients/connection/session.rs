@@ -188,13 +188,20 @@ impl Session {
     pub(super) async fn handle(&mut self, input: Input<'_>) -> Option<u32> {
         let mut frame_max = None;
         self.publisher.clear_cache();
+        let (was_running, length_before) =
+            (self.connection.is_running(), self.context.output.frames.buf.len());
         if let Err(error) = self.check_channel_limit(&input) {
-            self.close_connection(&error, (0, 0));
+            self.close_connection(&error, (0, 0)).await;
         } else if let Some(event) =
             self.connection.handle(input, &mut self.context.output.frames, self.context.now_ms)
         {
             frame_max = matches!(event, Event::Tuned).then(|| self.connection.tuning().frame_max);
             self.on_event(event).await;
+        } else if was_running && !self.connection.is_running() {
+            // The protocol machine has written `connection.close`. Move it behind the last deliveries.
+            let close = self.context.output.frames.buf.split_off(length_before);
+            self.stop_deliveries().await;
+            self.context.output.frames.buf.extend(close);
         }
         self.release_if_failed().await;
         self.refresh_time();
@@ -212,7 +219,7 @@ impl Session {
         match event {
             Event::Tuned => self.context.output.frames.set_frame_max(self.connection.tuning().frame_max),
             Event::Login { mechanism, user, password } => self.login(mechanism, user, password).await,
-            Event::Open { vhost } => self.open_vhost(vhost),
+            Event::Open { vhost } => self.open_vhost(vhost).await,
             Event::UpdateSecret { secret } => self.update_secret(secret).await,
             Event::ChannelOpened(number) => {
                 self.epoch = self.epoch.wrapping_add(1);
@@ -310,27 +317,29 @@ impl Session {
                 self.connection.fail_channel(number, error, cause, &mut self.context.output.frames);
             }
             Scope::Connection => {
-                self.close_connection(error, cause);
+                self.close_connection(error, cause).await;
                 self.release().await;
             }
         }
         self.refresh_time();
     }
 
-    /// Sends `connection.close`.
-    pub(super) fn close_connection(&mut self, error: &AmqpError, cause: MethodId) {
+    /// Sends `connection.close` after the last deliveries, because clients discard everything that follows it.
+    pub(super) async fn close_connection(&mut self, error: &AmqpError, cause: MethodId) {
+        self.stop_deliveries().await;
         self.publisher.clear_cache();
         self.refresh_time();
         self.connection.fail(error, cause, &mut self.context.output.frames, self.context.now_ms);
     }
 
-    pub(super) fn close_for_inbound_error(&mut self, error: &InboundError) {
+    pub(super) async fn close_for_inbound_error(&mut self, error: &InboundError) {
         tracing::info!(
             connection = self.context.link.id,
             peer = %self.context.endpoint.peer,
             ?error,
             "client error: closing the connection"
         );
+        self.stop_deliveries().await;
         self.publisher.clear_cache();
         if let Some(Event::Closed(reason)) =
             self.connection.fail_inbound(error, &mut self.context.output.frames, self.context.now_ms)
@@ -350,7 +359,7 @@ impl Session {
     pub(super) async fn force_close(&mut self, error: &AmqpError) {
         let Context { link, endpoint, .. } = &self.context;
         tracing::info!(connection = link.id, peer = %endpoint.peer, %error, "connection closed by the broker");
-        self.close_connection(error, (0, 0));
+        self.close_connection(error, (0, 0)).await;
         self.release().await;
     }
 

@@ -11,18 +11,23 @@ use super::*;
 use crate::broker::batch;
 use crate::broker::channel::Channel;
 use crate::broker::ids::MailboxLayout;
+use crate::broker::queue::{Delivery, DeliveryEntry};
 use crate::broker::rights::PermissionSpec;
 use crate::broker::topology::{Command, Topology};
 use crate::config::Config;
 use crate::node::clock::Clock;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{QueueRequest, QueueResponse};
+use crate::node::inputs::{ClientInput, ShardInput};
+use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::node::resources::large_message_budget::Usage;
+use crate::protocol::error::MethodId;
 use crate::protocol::frame;
 use crate::protocol::outbound::Outbound;
 
 /// Limit for each script.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+const CONNECTION_CLOSE: MethodId = (10, 50);
+const BASIC_DELIVER: MethodId = (60, 60);
 
 /// Returns the client's and the broker's end of a connection.
 async fn connected() -> (TcpStream, Socket, ClientEndpoint) {
@@ -268,4 +273,130 @@ async fn publish_time_is_taken_after_the_previous_request() {
         assert_eq!(message.due_at_ms, Some(before_ms + 300 + 201));
     })
     .await;
+}
+
+/// Returns a content header without properties.
+fn content_header(body: &[u8]) -> Vec<u8> {
+    [&[0, 60, 0, 0][..], &(body.len() as u64).to_be_bytes(), &[0, 0]].concat()
+}
+
+/// Plays the shard for one consumer. It gets one message when it starts. Another one is in flight when it is
+/// suspended.
+async fn play_shard(shared: &Shared) {
+    let header = content_header(b"m");
+    let data =
+        batch::Batch::of([batch::Message { header: &header, body: b"m", ..Default::default() }]).records;
+    let delivery = |consumer, seq| {
+        let entries = vec![DeliveryEntry { seq, offset: 0, redelivered: false, requeues: 0 }];
+        ClientInput::Deliver(Delivery { consumer, data: data.clone(), entries })
+    };
+    let (mut active, mut inputs) = (None, Vec::new());
+    loop {
+        shared.shards[0].wait_until_filled().await;
+        shared.shards[0].take(&mut inputs);
+        for input in inputs.drain(..) {
+            let ShardInput::Request(_, request, reply) = input else { continue };
+            let mut response = QueueResponse::Done;
+            if let (QueueRequest::Consume(spec), ReplyTo::Consumer(client, _)) = (&request, &reply) {
+                client.mailbox.push(delivery(spec.id, 0));
+                active = Some(Arc::clone(client));
+                response = QueueResponse::Consume(Ok(()));
+            } else if let QueueRequest::Suspend(consumer) = request
+                && let Some(client) = active.take()
+            {
+                client.mailbox.push(delivery(consumer, 1));
+            }
+            reply.respond(response);
+        }
+    }
+}
+
+/// Plays the shard, and a metadata task that fails all requests. Never returns.
+async fn play_node(shared: &Shared) {
+    let metadata = async {
+        loop {
+            shared.metadata.wait_until_filled().await;
+            shared.metadata.take(&mut Vec::new());
+        }
+    };
+    tokio::join!(play_shard(shared), metadata);
+}
+
+/// Starts the consumer `t` on channel 1, and runs the script after its first delivery.
+async fn with_consumer(shared: &Arc<Shared>, no_ack: bool, script: impl AsyncFnOnce(&mut TcpStream)) {
+    let (mut peer, socket, origin) = connected().await;
+    let mut out = opening(0);
+    let consume =
+        basic::Consume { queue: "q".into(), consumer_tag: "t".into(), no_ack, ..Default::default() };
+    out.method(1, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume)));
+    let client = Box::pin(run(Arc::clone(shared), socket, origin, slot(shared)));
+    let script = async {
+        peer.write_all(&out.buf).await.unwrap();
+        while next_method(&mut peer).await != BASIC_DELIVER {}
+        script(&mut peer).await;
+    };
+    play(client, play(play_node(shared), script)).await;
+}
+
+/// Sends a method on channel 1.
+async fn send(peer: &mut TcpStream, method: AMQPClass) {
+    let mut out = Outbound::new(4096);
+    out.method(1, &method);
+    peer.write_all(&out.buf).await.unwrap();
+}
+
+/// Reads up to the end of the next method frame.
+async fn next_method(peer: &mut TcpStream) -> MethodId {
+    loop {
+        let (kind, _channel) = (peer.read_u8().await.unwrap(), peer.read_u16().await.unwrap());
+        let mut rest = vec![0; peer.read_u32().await.unwrap() as usize + 1];
+        peer.read_exact(&mut rest).await.unwrap();
+        if kind == frame::METHOD {
+            return (u16::from_be_bytes([rest[0], rest[1]]), u16::from_be_bytes([rest[2], rest[3]]));
+        }
+    }
+}
+
+/// Checks that the delivery in flight comes before the `connection.close` that `cause` leads to.
+async fn assert_delivery_precedes_close(cause: impl AsyncFnOnce(&Shared, &mut TcpStream)) {
+    let (shared, _) = node();
+    with_consumer(&shared, true, async |peer| {
+        cause(&shared, peer).await;
+        assert_eq!(next_method(peer).await, BASIC_DELIVER);
+        assert_eq!(next_method(peer).await, CONNECTION_CLOSE);
+        assert_eq!(
+            shared.clients.links.len(),
+            usize::from(shared.is_stopping()),
+            "a stop waits for the client"
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn deliveries_precede_the_close_at_a_stop() {
+    assert_delivery_precedes_close(async |shared, _| shared.begin_stop()).await;
+}
+
+#[tokio::test]
+async fn deliveries_precede_a_forced_close() {
+    assert_delivery_precedes_close(async |shared, _| {
+        for client in &shared.clients.links {
+            client.mailbox.push(ClientInput::Close(Box::new(shutdown_error())));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn deliveries_precede_the_close_for_a_client_error() {
+    // The session finds the first error, the protocol machine the second.
+    for method in [
+        AMQPClass::Basic(basic::AMQPMethod::Recover(basic::Recover { requeue: false })),
+        AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {})),
+    ] {
+        assert_delivery_precedes_close(async |_, peer| send(peer, method).await).await;
+    }
+    let without_frame_end = [frame::HEARTBEAT, 0, 0, 0, 0, 0, 0, 0];
+    assert_delivery_precedes_close(async |_, peer| peer.write_all(&without_frame_end).await.unwrap()).await;
 }
