@@ -86,6 +86,11 @@ impl Session {
     /// each end searches the remaining channels. The consumers of the other channels are suspended.
     fn end_idle_channels(&mut self) {
         let is_idle = |channel: &Channel| channel.consumers.iter().next().is_none();
+        for number in self.context.channels.numbers().collect::<Vec<_>>() {
+            if self.context.channels.get(number).is_some_and(is_idle) {
+                self.publisher.drop_transaction(&mut self.context, number);
+            }
+        }
         for channel in self.context.channels.iter_mut().filter(|channel| is_idle(channel)) {
             channel.unacked.release_all();
         }

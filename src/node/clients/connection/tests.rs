@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
+use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue, tx};
 use amq_protocol::types::FieldTable;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -399,4 +399,33 @@ async fn deliveries_precede_the_close_for_a_client_error() {
     }
     let without_frame_end = [frame::HEARTBEAT, 0, 0, 0, 0, 0, 0, 0];
     assert_delivery_precedes_close(async |_, peer| peer.write_all(&without_frame_end).await.unwrap()).await;
+}
+
+fn tx_select() -> AMQPClass {
+    AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))
+}
+
+#[tokio::test]
+async fn transactions_of_a_closed_connection_leave_the_memory_budget() {
+    let (shared, _) = node();
+    let (mut peer, socket, origin) = connected().await;
+    let mut client = Client::new(Arc::clone(&shared), socket, origin);
+    let (mut out, body) = (opening(0), vec![7; 20_000]);
+    out.method(1, &tx_select());
+    out.publish(1, b"", b"q", false, &content_header(&body), &body);
+    play(play_node(&shared), async {
+        peer.write_all(&out.buf).await.unwrap();
+        while client.session.publisher.transaction_bytes() == 0 {
+            poll_fn(|cx| client.socket.poll_read_ready(cx)).await.unwrap();
+            client.read_and_handle().await;
+        }
+        client.update_budget().await;
+        assert!(shared.resources.large_message_budget.bytes() > 0);
+        client.session.force_close(&shutdown_error()).await;
+        // Small decreases are reported late.
+        client.session.context.now_ms += IDLE_AFTER_MS;
+        client.update_budget().await;
+        assert_eq!(shared.resources.large_message_budget.bytes(), 0);
+    })
+    .await;
 }
