@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use amq_protocol::protocol::{AMQPClass, confirm};
+use amq_protocol::protocol::{AMQPClass, confirm, tx};
 
 use super::block::BlockState;
 use super::budget::BudgetShare;
@@ -270,7 +270,13 @@ impl Session {
                 self.context.reply(number, select.nowait, AMQPClass::Confirm(ok));
                 Ok(())
             }
-            AMQPClass::Tx(method) => self.publisher.on_tx(&mut self.context, number, method).await,
+            AMQPClass::Tx(method) => {
+                if matches!(method, tx::AMQPMethod::Rollback(_)) {
+                    // Deliveries become unacknowledged again. Checks have skipped them while they were settled.
+                    self.ack_timeouts.schedule_check(0, self.context.now_ms);
+                }
+                self.publisher.on_tx(&mut self.context, number, method).await
+            }
             other => Err(unimplemented(&other)),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue, tx};
-use amq_protocol::types::FieldTable;
+use amq_protocol::types::{AMQPValue, FieldTable};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -27,7 +27,10 @@ use crate::protocol::outbound::Outbound;
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const CONNECTION_CLOSE: MethodId = (10, 50);
+const BASIC_CANCEL: MethodId = (60, 30);
 const BASIC_DELIVER: MethodId = (60, 60);
+const TX_SELECT_OK: MethodId = (90, 11);
+const TX_ROLLBACK_OK: MethodId = (90, 31);
 
 /// Returns the client's and the broker's end of a connection.
 async fn connected() -> (TcpStream, Socket, ClientEndpoint) {
@@ -62,8 +65,11 @@ fn opening(heartbeat_s: u16) -> Outbound {
     use connection::AMQPMethod as Method;
     let mut out = Outbound::new(4096);
     out.buf.extend_from_slice(b"AMQP\0\0\x09\x01");
+    let (mut capabilities, mut client_properties) = (FieldTable::default(), FieldTable::default());
+    capabilities.insert("consumer_cancel_notify".into(), AMQPValue::Boolean(true));
+    client_properties.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
     let start_ok = connection::StartOk {
-        client_properties: FieldTable::default(),
+        client_properties,
         mechanism: "ANONYMOUS".into(),
         response: "".into(),
         locale: "en_US".into(),
@@ -426,6 +432,32 @@ async fn transactions_of_a_closed_connection_leave_the_memory_budget() {
         client.session.context.now_ms += IDLE_AFTER_MS;
         client.update_budget().await;
         assert_eq!(shared.resources.large_message_budget.bytes(), 0);
+    })
+    .await;
+}
+
+/// Advances the clock beyond the consumer timeout. The client task checks its deliveries before it writes the
+/// reply to this request.
+async fn pass_consumer_timeout(shared: &Shared, now_ms: &AtomicU64, peer: &mut TcpStream) {
+    now_ms.fetch_add(2 * shared.config.limits.consumer_timeout_ms, Ordering::Relaxed);
+    send(peer, tx_select()).await;
+}
+
+#[tokio::test]
+async fn delivery_times_out_after_its_acknowledgement_is_rolled_back() {
+    let (shared, now_ms) = node();
+    with_consumer(&shared, false, async |peer| {
+        let ack = basic::Ack { delivery_tag: 1, multiple: false };
+        for method in [tx_select(), AMQPClass::Basic(basic::AMQPMethod::Ack(ack)), tx_select()] {
+            send(peer, method).await;
+        }
+        assert_eq!([next_method(peer).await, next_method(peer).await], [TX_SELECT_OK; 2]);
+        pass_consumer_timeout(&shared, now_ms, peer).await;
+        assert_eq!(next_method(peer).await, TX_SELECT_OK);
+        send(peer, AMQPClass::Tx(tx::AMQPMethod::Rollback(tx::Rollback {}))).await;
+        for method in [TX_ROLLBACK_OK, BASIC_DELIVER, BASIC_CANCEL] {
+            assert_eq!(next_method(peer).await, method);
+        }
     })
     .await;
 }
