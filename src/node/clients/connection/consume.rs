@@ -250,8 +250,8 @@ impl Session {
         }
     }
 
-    /// Requeues all messages of this source and cancels its consumer. If the client does not support cancel
-    /// notifications, its channel is closed.
+    /// Requeues all messages of this source and cancels its consumer. If there is no consumer, or the client
+    /// does not support cancel notifications, the channel is closed.
     async fn time_out_consumer(&mut self, number: u16, source: DeliverySource, timeout_ms: u64) {
         let consumer =
             self.context.channels.get(number).and_then(|channel| channel.consumers.get(source.consumer));

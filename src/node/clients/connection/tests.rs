@@ -27,7 +27,9 @@ use crate::protocol::outbound::Outbound;
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const CONNECTION_CLOSE: MethodId = (10, 50);
+const CHANNEL_CLOSE: MethodId = (20, 40);
 const BASIC_CANCEL: MethodId = (60, 30);
+const BASIC_CANCEL_OK: MethodId = (60, 31);
 const BASIC_DELIVER: MethodId = (60, 60);
 const TX_SELECT_OK: MethodId = (90, 11);
 const TX_ROLLBACK_OK: MethodId = (90, 31);
@@ -458,6 +460,19 @@ async fn delivery_times_out_after_its_acknowledgement_is_rolled_back() {
         for method in [TX_ROLLBACK_OK, BASIC_DELIVER, BASIC_CANCEL] {
             assert_eq!(next_method(peer).await, method);
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn timeout_after_basic_cancel_closes_the_channel() {
+    let (shared, now_ms) = node();
+    with_consumer(&shared, false, async |peer| {
+        let cancel = basic::Cancel { consumer_tag: "t".into(), nowait: false };
+        send(peer, AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel))).await;
+        assert_eq!(next_method(peer).await, BASIC_CANCEL_OK);
+        pass_consumer_timeout(&shared, now_ms, peer).await;
+        assert_eq!([next_method(peer).await, next_method(peer).await], [TX_SELECT_OK, CHANNEL_CLOSE]);
     })
     .await;
 }
