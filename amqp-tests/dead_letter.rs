@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
+use crate::support::call::Call;
 use crate::support::wire::*;
 
 /// Declares a queue with a dead-letter exchange and routing key, and further arguments.
@@ -612,4 +613,61 @@ fn queues_that_dead_letter_to_each_other_do_not_stop_their_publisher() {
             consumer.ack(method.delivery().tag).send();
         }
     });
+}
+
+/// Messages of 1 KiB whose dead letters need many rounds of a shard.
+const BACKLOG: u32 = 10_000;
+
+/// Declares the queue `target`, and prepares the declaration of `source`, which dead-letters to it.
+fn declare_source(ch: Channel<'_>) -> Call<'_> {
+    ch.queue_declare("target").ok();
+    ch.queue_declare("source").arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", "target")
+}
+
+/// Fills `source` and receives all its messages with the consumer `t`.
+fn receive_backlog(ch: Channel<'_>) {
+    (0..BACKLOG).for_each(|_| ch.put("source", [7; 1024]));
+    ch.consume("source", "t").ok();
+    (0..BACKLOG).for_each(|_| drop(ch.delivery()));
+}
+
+/// Rejects all deliveries and sends `next` in the same write, so that it directly follows the rejection.
+fn reject_all_then(ch: Channel<'_>, next: &Call<'_>) {
+    ch.conn.raw(&[ch.nack(0).multiple().bytes(), next.bytes()].concat());
+}
+
+/// Waits for the deletion of `source`, then checks `target`. A passive declaration would keep the queue.
+fn expect_deletion_without_loss(broker: &Broker) {
+    let api = HttpApi::of(broker);
+    eventually("the queue to be deleted", || (api.get("/queues/%2F/source").0 == 404).then_some(()));
+    assert_eq!(broker.connect().channel(1).counts("target").0, BACKLOG);
+    assert_eq!(broker.metric("warren_dead_letters_dropped_total"), 0);
+}
+
+// behaviour 355
+#[test]
+fn an_auto_delete_queue_is_deleted_after_its_dead_letters_have_arrived() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    declare_source(ch).auto_delete().ok();
+    receive_backlog(ch);
+    reject_all_then(ch, &ch.cancel("t"));
+    expect_deletion_without_loss(&broker);
+}
+
+// behaviour 355
+#[test]
+fn a_queue_expires_after_its_dead_letters_have_arrived() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    declare_source(ch).ok();
+    receive_backlog(ch);
+    // As an argument, such a short time would delete the queue before its consumer has started.
+    let api = HttpApi::of(&broker);
+    let policy = json!({"pattern": "^source$", "definition": {"expires": 1}});
+    assert_eq!(api.put("/policies/%2F/short", &policy).0, 201);
+    reject_all_then(ch, &ch.cancel("t"));
+    expect_deletion_without_loss(&broker);
 }

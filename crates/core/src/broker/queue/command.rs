@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::delivery::Dispatcher;
+use super::pending_deletion::PendingDeletion;
 use super::segment::StoreState;
 use super::{
     ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange, Settlement,
@@ -71,7 +72,7 @@ pub enum QueueCommand {
     },
     /// Drop all ready messages.
     Purge,
-    /// Restart the time for `x-expires` because the queue was used.
+    /// The queue was used: restart the time for `x-expires`, and cancel a pending deletion.
     Touch,
     /// Apply a changed policy.
     SetOptions(Box<Options>),
@@ -136,6 +137,9 @@ impl Queue {
             self.after_command(now_ms, effects);
         }
         self.report_settled(effects);
+        if self.has_pending_deletion() {
+            self.continue_deletion(now_ms, effects);
+        }
         if !is_tick {
             self.counters.record(self.has_ready_consumer(), now_ms);
         }
@@ -164,25 +168,28 @@ impl Queue {
                 self.counters.messages.ack +=
                     self.settling().settle(settlement, consumer, &ranges, now_ms, effects);
             }
-            QueueCommand::Consume(spec) => self.consumers.add(spec),
+            QueueCommand::Consume(spec) => {
+                self.pending_deletion = None;
+                self.consumers.add(spec);
+            }
             QueueCommand::Suspend(consumer) => self.consumers.suspend(consumer),
             QueueCommand::Cancel(consumer) => {
                 if self.consumers.cancel(consumer, &self.options) {
-                    self.check_last_consumer(now_ms, effects);
+                    self.check_last_consumer(now_ms);
                 }
             }
             QueueCommand::RecoverDeliveries(consumer, ranges) => self.recover_deliveries(consumer, &ranges),
             QueueCommand::DeliveriesRecovered => self.are_deliveries_recovering = false,
             QueueCommand::ConsumersRecovered => {
                 if self.consumers.finish_recovery() {
-                    self.check_last_consumer(now_ms, effects);
+                    self.check_last_consumer(now_ms);
                 }
             }
             QueueCommand::Credit(consumer, bytes) => self.consumers.credit(consumer, bytes),
             QueueCommand::Resume(consumer) => self.consumers.resume(consumer),
             QueueCommand::SetPrefetch(consumer, prefetch) => self.consumers.set_prefetch(consumer, prefetch),
             QueueCommand::Get { no_ack } => {
-                self.last_used_ms = now_ms;
+                self.mark_used(now_ms);
                 self.consumers.push_get(no_ack);
             }
             QueueCommand::RecordId(id, expires_at_ms, is_durable) => {
@@ -196,7 +203,7 @@ impl Queue {
                 self.states.purge();
                 self.clear_ids(effects);
             }
-            QueueCommand::Touch => self.last_used_ms = now_ms,
+            QueueCommand::Touch => self.mark_used(now_ms),
             QueueCommand::SetOptions(options) => {
                 self.change_options(*options, now_ms);
                 self.check_stored_publishes(effects);
@@ -293,8 +300,7 @@ impl Queue {
         }
         self.due_loading.request_due(&self.states, self.memory_pressure, now_ms, effects);
         if self.unused_expiry_ms().is_some_and(|due_at_ms| due_at_ms <= now_ms) {
-            self.last_used_ms = now_ms;
-            effects.push(Effect::QueueExpired);
+            self.pending_deletion = Some(Box::new(PendingDeletion::new(Effect::QueueExpired)));
         }
     }
 
@@ -306,7 +312,8 @@ impl Queue {
     }
 
     fn unused_expiry_ms(&self) -> Option<u64> {
-        let expires_ms = self.options.expires_ms.filter(|_| self.consumers.len() == 0)?;
+        let expires_ms =
+            self.options.expires_ms.filter(|_| self.consumers.len() == 0 && !self.has_pending_deletion())?;
         Some(self.last_used_ms.saturating_add(expires_ms))
     }
 
@@ -366,13 +373,40 @@ impl Queue {
         }
     }
 
-    fn check_last_consumer(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    fn check_last_consumer(&mut self, now_ms: u64) {
         if self.consumers.len() == 0 {
-            self.last_used_ms = now_ms;
+            self.mark_used(now_ms);
             if self.options.auto_delete {
-                effects.push(Effect::AutoDelete);
+                self.pending_deletion = Some(Box::new(PendingDeletion::new(Effect::AutoDelete)));
             }
         }
+    }
+
+    /// Requests the pending deletion if its dead letters have arrived.
+    fn continue_deletion(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let Some(mut deletion) = self.pending_deletion.take() else { return };
+        let are_known = deletion.has_started() || !self.may_have_overdue_dead_letters(now_ms);
+        if are_known && deletion.advance(&self.states) {
+            // The queue expires again if the request has no effect.
+            self.last_used_ms = now_ms;
+            effects.push(deletion.effect);
+        } else {
+            self.pending_deletion = Some(deletion);
+        }
+    }
+
+    /// Whether messages may still be ready although they have expired or exceed a limit. They wait for a later step
+    /// or for their chunk.
+    fn may_have_overdue_dead_letters(&self, now_ms: u64) -> bool {
+        self.options.dead_letters
+            && (self.has_overdue_messages
+                || self.is_outpaced()
+                || self.due_loading.is_behind(now_ms)
+                || self
+                    .states
+                    .messages
+                    .segments()
+                    .any(|segment| segment.is_loading && segment.must_be_read()))
     }
 
     /// Makes messages unacknowledged that the previous leader delivered to a consumer.

@@ -283,6 +283,11 @@ impl DueLoading {
         next.filter(is_needed).map(|(due_at_ms, _)| due_at_ms.saturating_sub(LOAD_AHEAD_MS))
     }
 
+    /// Whether a message that is due must still be loaded.
+    pub(super) fn is_behind(&self, now_ms: u64) -> bool {
+        self.next.is_some_and(|(due_at_ms, _)| due_at_ms <= now_ms)
+    }
+
     /// Requests the messages that are due next if it is time.
     pub(super) fn request_due(
         &mut self,

@@ -21,6 +21,7 @@
 //! - `delivery`, `settling`: from ready to unacknowledged, and from there on
 //! - `due_times`, `due_index`, `due_loading`: expiry, and loading from the cold store before it
 //! - `dead_letters`: sends dead letters in order
+//! - `pending_deletion`: an automatic deletion that waits for dead letters
 //! - `duplicates`: deduplication
 //! - `history_replay`: copies of all messages for new bindings
 //! - `cold_storage`, `chunk`, `row`: spilling and its formats
@@ -59,6 +60,7 @@ mod migration;
 mod named;
 mod operations;
 mod options;
+mod pending_deletion;
 mod prefetch;
 mod priorities;
 mod producers;
@@ -112,6 +114,7 @@ use due_loading::DueLoading;
 use duplicates::MessageIds;
 use features::FeatureState;
 use history_replay::HistoryReplays;
+use pending_deletion::PendingDeletion;
 use settling::Settler;
 use states::MessageStates;
 use tables::QueueTables;
@@ -136,6 +139,7 @@ pub struct Queue {
     /// Reused buffer for deliveries.
     served_slots: Vec<usize>,
     last_used_ms: u64,
+    pending_deletion: Option<Box<PendingDeletion>>,
     /// Memory pressure at the last call of [`Self::spill`].
     memory_pressure: MemoryPressure,
     /// New limits are not fully enforced yet.
@@ -186,7 +190,7 @@ impl Queue {
     /// Applies new options, for example from a policy. New limits are enforced in steps.
     fn change_options(&mut self, options: Options, now_ms: u64) {
         if options.expires_ms != self.options.expires_ms {
-            self.last_used_ms = now_ms;
+            self.mark_used(now_ms);
         }
         self.states.change_limits(&options);
         self.store_options(options);
@@ -217,6 +221,18 @@ impl Queue {
     #[must_use]
     pub fn last_used_ms(&self) -> u64 {
         self.last_used_ms
+    }
+
+    /// Restarts the time for `x-expires` and cancels a pending deletion, because a client may rely on the queue.
+    fn mark_used(&mut self, now_ms: u64) {
+        self.last_used_ms = now_ms;
+        self.pending_deletion = None;
+    }
+
+    /// Whether the queue will request its deletion when its dead letters have arrived.
+    #[must_use]
+    pub fn has_pending_deletion(&self) -> bool {
+        self.pending_deletion.is_some()
     }
 
     /// Returns the IDs of all consumers, the oldest first.

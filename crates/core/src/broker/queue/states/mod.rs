@@ -138,6 +138,11 @@ impl MessageStates {
         }
     }
 
+    /// Returns the pending and sent dead letters.
+    pub(super) fn dead_letters(&self) -> impl Iterator<Item = u64> {
+        self.withheld.iter().copied().filter(|seq| !self.is_claimed(*seq) && !self.retries.contains(*seq))
+    }
+
     /// Returns the number of pending and sent dead letters.
     pub(super) fn dead_letter_count(&self) -> u64 {
         let count = self.withheld.len().saturating_sub(self.claims.len()) as u64;

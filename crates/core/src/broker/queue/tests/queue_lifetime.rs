@@ -1,5 +1,6 @@
 //! Deletion of unused queues: `x-expires` and auto-delete.
 
+use super::test_queue::{TestQueue, message};
 use super::{Options, test_queue};
 use crate::broker::queue::{Effect, QueueCommand, Settlement};
 
@@ -69,4 +70,78 @@ fn auto_delete_waits_for_consumer_recovery() {
     queue.queue.begin_consumer_recovery();
     queue.apply(QueueCommand::ConsumersRecovered);
     assert!(queue.end_effects.is_empty(), "the queue may never have had a consumer");
+}
+
+/// Returns an auto-delete queue whose only consumer has rejected two messages and ended.
+fn cancelled_with_dead_letters() -> TestQueue {
+    let mut queue = test_queue(Options { auto_delete: true, dead_letters: true, ..Options::default() });
+    queue.publish_bodies(&[1, 2]);
+    queue.consume(7, |_| {});
+    queue.settle(Settlement::Reject, 7, &[0, 1]);
+    queue.cancel(7);
+    queue
+}
+
+#[test]
+fn auto_delete_waits_for_earlier_dead_letters_but_not_for_later_ones() {
+    let mut queue = cancelled_with_dead_letters();
+    queue.publish_expiring(3, 10);
+    queue.advance(10);
+    queue.complete_dead_letters(1);
+    assert!(queue.end_effects.is_empty());
+    queue.complete_dead_letters(1);
+    assert_eq!(queue.end_effects, [Effect::AutoDelete]);
+    assert_eq!(queue.queue.counts().dead_lettering, 1);
+}
+
+#[test]
+fn using_a_queue_cancels_its_pending_deletion() {
+    let uses: [fn(&mut TestQueue); 3] = [
+        |queue| queue.apply(QueueCommand::Touch),
+        |queue| drop(queue.get()),
+        |queue| queue.consume(8, |_| {}),
+    ];
+    for use_queue in uses {
+        let mut queue = cancelled_with_dead_letters();
+        use_queue(&mut queue);
+        queue.complete_dead_letters(2);
+        assert!(queue.end_effects.is_empty());
+        queue.consume(9, |_| {});
+        queue.cancel(8);
+        queue.cancel(9);
+        assert_eq!(queue.end_effects, [Effect::AutoDelete]);
+    }
+}
+
+#[test]
+fn expiry_waits_for_dead_letters_without_a_timer() {
+    let mut queue = test_queue(Options { expires_ms: Some(100), dead_letters: true, ..Options::default() });
+    queue.publish_expiring(1, 100);
+    queue.advance(100);
+    assert_eq!((queue.queue.next_due_at_ms(), &queue.end_effects[..]), (None, &[][..]));
+    queue.advance(1000);
+    queue.complete_dead_letters(1);
+    assert_eq!(queue.end_effects, [Effect::QueueExpired]);
+    assert_eq!(queue.queue.next_due_at_ms(), Some(2200));
+}
+
+#[test]
+fn expiry_waits_for_overdue_messages_in_the_cold_store() {
+    let mut queue = test_queue(Options { dead_letters: true, ..Options::default() });
+    for _ in 0..9 {
+        queue.publish(&[message(&[7; 17 * 1024], 1000)]);
+    }
+    queue.change(Options { message_ttl_ms: Some(50), expires_ms: Some(100), ..queue.options.clone() });
+    queue.spill(usize::MAX);
+    queue.finish_writes(usize::MAX);
+    queue.queue.pause_dead_letters();
+    queue.advance(100);
+    queue.apply(QueueCommand::ResumeDeadLetters);
+    queue.complete_dead_letters(usize::MAX);
+    assert!(queue.queue.counts().ready > 0 && queue.end_effects.is_empty());
+    queue.answer_loads();
+    assert!(queue.end_effects.is_empty());
+    queue.complete_dead_letters(usize::MAX);
+    assert_eq!(queue.end_effects, [Effect::QueueExpired]);
+    assert_eq!(queue.queue.counts().ready, 0);
 }
