@@ -671,3 +671,31 @@ fn a_queue_expires_after_its_dead_letters_have_arrived() {
     reject_all_then(ch, &ch.cancel("t"));
     expect_deletion_without_loss(&broker);
 }
+
+// behaviour 356
+#[test]
+fn a_delete_waits_for_dead_letters() {
+    for if_empty in [false, true] {
+        let Some(broker) = Broker::own() else { return };
+        let conn = broker.connect();
+        let ch = conn.channel(1);
+        declare_source(ch).ok();
+        receive_backlog(ch);
+        let delete = ch.queue_delete("source");
+        reject_all_then(ch, &if if_empty { delete.if_empty() } else { delete });
+        expect_deletion_without_loss(&broker);
+    }
+}
+
+// behaviour 356
+#[test]
+fn an_exclusive_queue_is_deleted_after_its_dead_letters_have_arrived() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    declare_source(ch).exclusive().ok();
+    receive_backlog(ch);
+    ch.nack(0).multiple().send();
+    conn.close();
+    expect_deletion_without_loss(&broker);
+}

@@ -13,7 +13,7 @@ use tokio::sync::{SetOnce, oneshot};
 use super::clock::Clock;
 use super::cluster::handle::Cluster;
 use super::inputs::{
-    AppliedCommand, ClientInput, ClientLink, Commit, MetadataInput, ShardInput, TransactionInput,
+    AppliedCommand, ClientInput, ClientLink, Commit, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
 };
 use super::mailbox::Mailbox;
 use crate::broker::batch::Batch;
@@ -41,6 +41,9 @@ pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
 
 /// Maximum duration of a commit while the node stops.
 const SHUTDOWN_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for which `queue.delete` and the end of a connection wait for dead letters.
+const DEAD_LETTERS_TIMEOUT: Duration = Duration::from_secs(5);
+const DEAD_LETTERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -293,6 +296,38 @@ impl Shared {
         }
         let text = format!("exchange '{name}' in vhost '{vhost}' in use: it has half messages");
         Err(precondition_failed(text))
+    }
+
+    /// Deletes a queue for a client or an operator. Returns the number of its ready messages.
+    ///
+    /// # Errors
+    /// If the queue is locked or unreachable, or violates the condition; 541 if the node is stopping.
+    pub(crate) async fn delete_queue(
+        &self,
+        request: DeleteQueue,
+    ) -> Result<(u64, AppliedCommand), AmqpError> {
+        let found = self.topology().check_queue(&request.vhost, request.name.clone(), request.connection);
+        // The metadata task reports errors.
+        let queue = found.ok().and_then(|found| found.queue);
+        self.wait_for_dead_letters(queue.as_slice()).await;
+        let (reply, answer) = oneshot::channel();
+        self.metadata.push(MetadataInput::DeleteQueue(request, reply));
+        answer.await.unwrap_or_else(|_| Err(shutdown_error()))
+    }
+
+    /// Waits until queues that will be deleted have no dead letters, at most for [`DEAD_LETTERS_TIMEOUT`].
+    pub(crate) async fn wait_for_dead_letters(&self, queues: &[Arc<QueueEntry>]) {
+        let all_arrived = async {
+            for queue in queues.iter().filter(|queue| queue.settings.dead_letter_exchange.is_some()) {
+                while !self.is_stopping()
+                    && self.counts(queue).await.ok().flatten().is_some_and(|counts| counts.dead_lettering > 0)
+                {
+                    tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
+                }
+            }
+        };
+        // The shard reports those that remain when it deletes the queue.
+        let _ = tokio::time::timeout(DEAD_LETTERS_TIMEOUT, all_arrived).await;
     }
 
     /// Commits a transaction. It is durable and visible when this returns.

@@ -82,7 +82,8 @@ const WARREN_FAMILIES: &[NodeFamily] = &[
     ("alarms_majority_missing", Kind::Gauge, "1 while publishers of this node are affected by a missing cluster majority",
         |node| node.resources.majority_alarm.into()),
     ("dead_letters_dropped_total", Kind::Counter,
-        "Dead letters and delayed messages dropped by a full queue or by the limits for copies and routing", |node| node.deaths.dropped),
+        "Dead letters and delayed messages dropped by a full queue, by the limits for copies and routing, or with their queue",
+        |node| node.deaths.dropped),
 ];
 
 type ByType = (&'static str, &'static str, fn(&QueueTotals) -> u64);

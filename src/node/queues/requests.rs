@@ -244,7 +244,7 @@ pub(crate) enum QueueResponse {
 pub(crate) struct DeleteCondition {
     /// Only without consumers.
     pub(crate) if_unused: bool,
-    /// Only without ready messages.
+    /// Only without messages, except unacknowledged ones.
     pub(crate) if_empty: bool,
     /// Only if the queue was not used after this time, Unix milliseconds.
     pub(crate) idle_since_ms: Option<u64>,

@@ -6,15 +6,13 @@
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
-use tokio::sync::oneshot;
 
 use super::{Control, ControlError};
 use crate::broker::ids::ConnectionId;
 use crate::broker::topology::{Command, QueueEntry};
 use crate::node::admin::events::topology::publish_deletions;
-use crate::node::inputs::{DeleteQueue, MetadataInput};
+use crate::node::inputs::DeleteQueue;
 use crate::node::queues::requests::DeleteCondition;
-use crate::node::shared::shutdown_error;
 
 /// Connection ID of operators. IDs of real connections start at 1.
 pub const NO_CONNECTION: ConnectionId = 0;
@@ -68,9 +66,7 @@ impl Control {
             connection: NO_CONNECTION,
             condition,
         };
-        let (reply, answer) = oneshot::channel();
-        self.shared.metadata.push(MetadataInput::DeleteQueue(request, reply));
-        let (ready, applied) = answer.await.unwrap_or_else(|_| Err(shutdown_error()))?;
+        let (ready, applied) = self.shared.delete_queue(request).await?;
         publish_deletions(&self.shared, &self.identity.name, &applied.outcome);
         if self.shared.wait_for_metadata_sync(applied.log_index).await {
             Ok(ready)

@@ -398,7 +398,7 @@ impl Statistics {
         self.deaths.add(DeadLetterCounts { confirmed: count, ..DeadLetterCounts::default() }.to_array());
     }
 
-    /// Counts dead letters that were dropped because of a limit.
+    /// Counts dead letters that were dropped because of a limit, or deleted with their queue.
     pub(crate) fn count_dropped_dead_letters(&self, count: u64) {
         self.deaths.add(DeadLetterCounts { dropped: count, ..DeadLetterCounts::default() }.to_array());
     }

@@ -13,9 +13,8 @@ use crate::broker::topology::{Command, Destination, without_line_breaks};
 use crate::node::admin::events::topology::publish_deletions;
 use crate::node::clients::auth::ObjectKind;
 use crate::node::clients::replies::REPLY_TO;
-use crate::node::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
+use crate::node::inputs::{AppliedCommand, DeleteQueue};
 use crate::node::queues::requests::DeleteCondition;
-use crate::node::shared::shutdown_error;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
@@ -185,9 +184,7 @@ impl Context {
         };
         let request =
             DeleteQueue { vhost: self.access.vhost().to_owned(), name, connection: self.link.id, condition };
-        let (reply, answer) = tokio::sync::oneshot::channel();
-        self.shared.metadata.push(MetadataInput::DeleteQueue(request, reply));
-        let (ready, applied) = answer.await.unwrap_or_else(|_| Err(shutdown_error()))?;
+        let (ready, applied) = self.shared.delete_queue(request).await?;
         publish_deletions(&self.shared, self.access.user(), &applied.outcome);
         self.hold_until_synced(applied.log_index);
         let message_count = u32::try_from(ready).unwrap_or(u32::MAX);

@@ -77,6 +77,8 @@ impl Session {
         self.report_counters();
         self.context.unregister_connection();
         let Context { shared, link, access, .. } = &self.context;
+        let exclusive_queues = shared.topology().exclusive_queues(link.id);
+        shared.wait_for_dead_letters(&exclusive_queues).await;
         // Exclusive queues are deleted even if the reply cannot arrive any more.
         let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
         shared.clients.remove(link.id);

@@ -255,10 +255,20 @@ impl Shard {
         }
     }
 
-    /// Removes the state of a deleted queue.
-    pub(super) fn forget_transfers(&mut self, id: QueueId) {
-        self.transfers.blocked.remove(&id);
-        self.transfers.sent_while_full.remove(&id);
+    /// Removes the state of a deleted queue, and reports its dead letters as dropped. Those in flight may still arrive.
+    pub(super) fn forget_transfers(&mut self, slot: &Slot) {
+        let (source, count) = (&slot.entry, slot.queue.dead_letter_count());
+        self.transfers.blocked.remove(&source.id);
+        self.transfers.sent_while_full.remove(&source.id);
+        if count > 0 && source.settings.dead_letter_exchange.is_some() {
+            self.shared.statistics.count_dropped_dead_letters(count);
+            tracing::warn!(
+                vhost = &*source.vhost,
+                source_queue = &*source.name,
+                count,
+                "queue deleted before its dead letters had arrived: they may be lost"
+            );
+        }
     }
 
     /// Transfers the next pending message to its targets; its ticket completes when all have stored it. If a target

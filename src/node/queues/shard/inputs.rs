@@ -491,7 +491,7 @@ impl Shard {
         if was_used || condition.if_unused && is_in_use {
             return Err(DeleteError::InUse);
         }
-        if condition.if_empty && counts.ready + counts.delayed > 0 {
+        if condition.if_empty && counts.ready + counts.delayed + counts.dead_lettering > 0 {
             return Err(DeleteError::NotEmpty);
         }
         Ok(counts.ready)
@@ -511,7 +511,7 @@ impl Shard {
             self.cold.delete_queue(id);
         }
         self.history_replays.forget(id);
-        self.forget_transfers(id);
+        self.forget_transfers(&slot);
         for consumer in slot.queue.consumer_ids() {
             if let Some(client) = self.consumers.remove(&consumer) {
                 client.mailbox.push(ClientInput::ConsumerCancelled(consumer));

@@ -193,6 +193,21 @@ fn spilled_transient_messages_of_a_deleted_durable_queue_count_towards_a_checkpo
 }
 
 #[test]
+fn dead_letters_prevent_a_deletion_if_empty_and_otherwise_count_as_dropped() {
+    let (mut test, _) = TestShard::new();
+    let source = test.add_source("source");
+    test.enqueue(source, 1, NOW_MS + 1);
+    test.shard.apply(source, QueueCommand::Tick, NOW_MS + 1);
+    assert_eq!(test.counts(source), (0, 1));
+    for (if_empty, dropped) in [(true, 0), (false, 1)] {
+        let delete = QueueRequest::Delete(DeleteCondition { if_empty, ..DeleteCondition::default() });
+        test.shard.handle(ShardInput::Request(source, delete, ReplyTo::None), NOW_MS + 1);
+        assert_eq!(test.shard.has_queue(source), if_empty);
+        assert_eq!(test.shard.shared.statistics.deaths().dropped, dropped);
+    }
+}
+
+#[test]
 fn a_deleted_queue_refuses_moved_messages_and_confirms_others() {
     let (mut test, id) = TestShard::new();
     let delete = QueueRequest::Delete(DeleteCondition::default());

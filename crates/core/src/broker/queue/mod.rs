@@ -217,6 +217,12 @@ impl Queue {
         }
     }
 
+    /// Returns the number of dead letters that their targets have not stored yet.
+    #[must_use]
+    pub fn dead_letter_count(&self) -> u64 {
+        self.states.dead_letter_count()
+    }
+
     /// Returns the time of the last use, Unix milliseconds (RabbitMQ: Time-To-Live, Queue TTL).
     #[must_use]
     pub fn last_used_ms(&self) -> u64 {

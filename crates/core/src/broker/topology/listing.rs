@@ -79,6 +79,12 @@ impl Topology {
     }
 
     #[must_use]
+    pub fn exclusive_queues(&self, owner: ConnectionId) -> Vec<Arc<QueueEntry>> {
+        let ids = self.queues.exclusive_queues_of(owner);
+        ids.into_iter().filter_map(|id| self.queue_by_id(id).cloned()).collect()
+    }
+
+    #[must_use]
     pub fn vhost_settings(&self, name: &str) -> Option<&VhostSettings> {
         Some(&self.vhosts.get(name)?.settings)
     }
