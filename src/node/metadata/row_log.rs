@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::replicated_state::restoring_row;
@@ -11,7 +10,7 @@ use crate::broker::topology::{Change, Row, RowKey};
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::shard::record;
 use crate::node::shared::METADATA_SHARD;
-use crate::storage::{Append, ReadableLog};
+use crate::storage::{PAYLOAD_BYTES_MAX, ReadableLog};
 
 pub(super) struct RowLog {
     log: Arc<dyn ReadableLog>,
@@ -28,21 +27,22 @@ impl RowLog {
         Self { log, cold, index, synced_index: index, checkpoints: Vec::new() }
     }
 
-    /// Logs the changes as one record, so that a crash keeps all or none, and adds them to the open batch of the cold
-    /// store. Returns the index of the record.
+    /// Logs the changes so that a crash keeps all or none, and adds them to the open batch of the cold store. Returns
+    /// the index of their last record.
     pub(super) fn append(&mut self, changes: &[Change]) -> u64 {
-        let (mut head, body) = (Vec::new(), Bytes::new());
+        let mut rows = Vec::new();
         for change in changes {
-            change.encode(&mut head);
+            change.encode(&mut rows);
             match change {
                 Change::Put(row) => self.cold.batch().put_metadata(&row.key().0, &row.value()),
                 Change::Delete(key) => self.cold.batch().delete_metadata(&key.0),
             }
         }
-        self.index += 1;
-        let (index, kind) = (self.index, record::METADATA_ROWS);
-        self.log.append(vec![Append { shard: METADATA_SHARD, index, kind, head, body }]);
-        index
+        let records = record::metadata_rows(self.index + 1, rows, PAYLOAD_BYTES_MAX);
+        // The index passes all records at once, so no batch or checkpoint ends between them.
+        self.index += records.len() as u64;
+        self.log.append(records);
+        self.index
     }
 
     pub(super) fn last_index(&self) -> u64 {

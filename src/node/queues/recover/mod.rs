@@ -64,12 +64,36 @@ struct RecoveringQueue {
     hot_bytes: usize,
 }
 
+/// Joins the parts of metadata rows that were too large for one record.
+#[derive(Default)]
+struct RowParts {
+    bytes: Vec<u8>,
+    /// Log index of the part that continues `bytes`.
+    next_index: u64,
+}
+
+impl RowParts {
+    /// Adds the part at `index` of those from `first` to `last`. Returns the rows once they are complete. A crash can
+    /// remove the last parts, and a salvage any part.
+    fn add(&mut self, index: u64, first: u64, last: u64, part: &[u8]) -> Option<Vec<u8>> {
+        if index == first {
+            self.bytes.clear();
+        } else if index != self.next_index {
+            return None;
+        }
+        self.bytes.extend_from_slice(part);
+        self.next_index = index + 1;
+        (index == last).then(|| std::mem::take(&mut self.bytes))
+    }
+}
+
 struct Replay<'a> {
     cold: &'a ColdStore,
     now_ms: u64,
     memory_bytes: usize,
     hot_bytes: usize,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    row_parts: RowParts,
     /// Metadata rows that are newer than the cold store.
     batch: ColdBatch,
     /// Index up to which the cold store contains each shard.
@@ -96,6 +120,7 @@ impl<'a> Replay<'a> {
             memory_bytes: usize::try_from(config.memory.messages_bytes).unwrap_or(usize::MAX),
             hot_bytes: 0,
             rows,
+            row_parts: RowParts::default(),
             batch: ColdBatch::new(),
             indexes: applied.iter().map(|(shard, index)| (*shard, *index)).collect(),
             applied,
@@ -126,6 +151,11 @@ impl<'a> Replay<'a> {
         };
         match entry.kind {
             record::METADATA_ROWS if entry.shard == METADATA_SHARD => self.replay_rows(&entry),
+            record::METADATA_ROWS_PART if entry.shard == METADATA_SHARD => {
+                let (first, last, part) = record::read_u64_pair(entry.payload).ok_or_else(malformed)?;
+                let Some(rows) = self.row_parts.add(entry.index, first, last, part) else { return Ok(()) };
+                self.replay_rows(&Entry { payload: &rows, ..entry })
+            }
             record::DELIVERED => {
                 let (queue, below) = record::read_changes(entry.payload).ok_or_else(malformed)?;
                 self.change_queue(queue.0, |queue_state| queue_state.delivered_below = Some(below))

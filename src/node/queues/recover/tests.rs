@@ -1,4 +1,4 @@
-//! Recovery of transactions: the log contains a transaction completely or not at all.
+//! Recovery: the log contains a transaction or a change of rows completely or not at all.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -313,5 +313,58 @@ fn a_checkpoint_during_a_transaction_neither_loses_nor_duplicates_messages() {
             [[0, 1, 2, 5].into(), [].into()]
         };
         assert_eq!(recovered_messages(dir.path()), expected, "filled: {is_filled}, logged: {is_logged}");
+    }
+}
+
+/// Limit of a record for which [`vhost_records`] returns three parts.
+const SMALL_PAYLOAD_BYTES: usize = 56;
+
+/// Returns the records that create a vhost for each of the `names` in one step.
+fn vhost_records(first: u64, names: [char; 2]) -> Vec<Append> {
+    let mut rows = Vec::new();
+    for name in names {
+        Change::Put(Row::Vhost { name: name.to_string().repeat(45) }).encode(&mut rows);
+    }
+    let records = record::metadata_rows(first, rows, SMALL_PAYLOAD_BYTES);
+    assert_eq!(records.len(), 3);
+    assert!(records.iter().all(|record| record.head.len() + record.body.len() <= SMALL_PAYLOAD_BYTES));
+    records
+}
+
+/// Recovers the node. Returns the initials of its vhosts, and the index of the last metadata record.
+fn recovered_vhosts(dir: &Path) -> (String, u64) {
+    let lock = open_directory(dir).unwrap();
+    let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
+    let recovered =
+        recover(&config(dir), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, false).unwrap();
+    let initials: BTreeSet<_> =
+        recovered.topology.vhosts().iter().filter_map(|name| name.chars().next()).collect();
+    (initials.into_iter().collect(), recovered.indexes[&METADATA_SHARD])
+}
+
+#[test]
+fn rows_that_fit_are_one_record() {
+    let records = record::metadata_rows(7, vec![1; SMALL_PAYLOAD_BYTES], SMALL_PAYLOAD_BYTES);
+    let [Append { index: 7, kind: record::METADATA_ROWS, head, .. }] = &records[..] else {
+        panic!("{records:?}");
+    };
+    assert_eq!(*head, [1; SMALL_PAYLOAD_BYTES]);
+}
+
+#[test]
+fn rows_in_several_records_are_recovered_completely_or_not_at_all() {
+    // A crash removes the last records, a salvage any of them.
+    for kept in [&[1, 2, 3][..], &[1], &[1, 2], &[1, 3], &[2, 3]] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut records = vhost_records(1, ['a', 'b']);
+        records.retain(|record| kept.contains(&record.index));
+        write_log(dir.path(), records);
+        let expected = if kept.len() == 3 { "ab" } else { "" };
+        let last = *kept.last().unwrap();
+        assert_eq!(recovered_vhosts(dir.path()), (expected.to_owned(), last), "{kept:?}");
+
+        // The next run continues the log.
+        write_log(dir.path(), vhost_records(last + 1, ['c', 'd']));
+        assert_eq!(recovered_vhosts(dir.path()), (format!("{expected}cd"), last + 3), "{kept:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Queue records of the log. Each has a kind and a head:
+//! Records of the log. Each has a kind and a head:
 //!
 //! - enqueue: queue u64, first sequence number u64, both little-endian; the body holds the messages
 //! - enqueue with IDs: queue u64, first sequence number u64, length u32, the IDs (`broker::deduplication`);
@@ -8,6 +8,9 @@
 //! - requeued, retry, delivered: see [`changes`]
 //! - transaction: [`TransactionHead`]; the body holds all messages, queue by queue. One record makes the
 //!   transaction atomic
+//! - metadata rows: the encoded changes
+//! - part of metadata rows: the log indexes of the first and the last part, both u64 and little-endian; the body
+//!   holds the next bytes of the encoded changes
 //! - session: progress of remote sessions (`cluster::remote_sessions::table`); only in entries of a group
 //! - clean stop, started: empty. The node stopped cleanly if a clean stop is the shard's last record
 
@@ -19,9 +22,12 @@ use crate::broker::batch::Batch;
 use crate::broker::codec;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::SeqRange;
+use crate::node::shared::METADATA_SHARD;
+use crate::storage::Append;
 
 /// Version of the derived heads.
 const VERSION: u8 = 1;
+const U64_PAIR_BYTES: usize = 16;
 
 pub(crate) const ENQUEUE: u8 = 1;
 /// Ranges of settled messages.
@@ -47,6 +53,9 @@ pub(crate) const IDS: u8 = 21;
 
 /// State of remote sessions that a group must remember (`cluster::remote_sessions::table`).
 pub(crate) const SESSION: u8 = 24;
+
+/// A part of [`METADATA_ROWS`] that are too large for one record.
+pub(crate) const METADATA_ROWS_PART: u8 = 25;
 
 pub(crate) fn enqueue(queue: QueueId, first: u64) -> Vec<u8> {
     u64_pair(queue.0, first)
@@ -149,8 +158,25 @@ pub(crate) fn read_transaction(payload: &[u8]) -> Option<LoggedTransaction<'_>> 
     rest.is_empty().then_some((publishes, settled))
 }
 
+/// Returns the records for encoded changes of rows, with indexes from `first` on. There are several only if the changes
+/// exceed `payload_bytes_max`.
+pub(crate) fn metadata_rows(first: u64, rows: Vec<u8>, payload_bytes_max: usize) -> Vec<Append> {
+    let shard = METADATA_SHARD;
+    if rows.len() <= payload_bytes_max {
+        return vec![Append { shard, index: first, kind: METADATA_ROWS, head: rows, body: Bytes::new() }];
+    }
+    let rows = Bytes::from(rows);
+    let parts = rows.chunks(payload_bytes_max - U64_PAIR_BYTES);
+    let last = first + parts.len() as u64 - 1;
+    let to_record = |(index, part)| {
+        let (head, body) = (u64_pair(first, last), rows.slice_ref(part));
+        Append { shard, index, kind: METADATA_ROWS_PART, head, body }
+    };
+    (first..).zip(parts).map(to_record).collect()
+}
+
 fn u64_pair(first: u64, second: u64) -> Vec<u8> {
-    let mut head = Vec::with_capacity(16);
+    let mut head = Vec::with_capacity(U64_PAIR_BYTES);
     head.extend_from_slice(&first.to_le_bytes());
     head.extend_from_slice(&second.to_le_bytes());
     head
