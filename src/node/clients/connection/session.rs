@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, confirm, tx};
 
@@ -25,6 +26,9 @@ use crate::protocol::connection::{Connection, Event, Limits};
 use crate::protocol::error::{AmqpError, MethodId, Scope, precondition_failed};
 use crate::protocol::inbound::{InboundError, Input};
 use crate::protocol::negotiation::server_properties;
+
+/// `connection.close` is sent after this time even if a queue does not respond, as after a failure of its shard.
+const LAST_DELIVERIES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection without its socket.
 pub(super) struct Session {
@@ -332,7 +336,7 @@ impl Session {
 
     /// Sends `connection.close` after the last deliveries, because clients discard everything that follows it.
     pub(super) async fn close_connection(&mut self, error: &AmqpError, cause: MethodId) {
-        self.stop_deliveries().await;
+        let _ = tokio::time::timeout(LAST_DELIVERIES_TIMEOUT, self.stop_deliveries()).await;
         self.publisher.clear_cache();
         self.refresh_time();
         self.connection.fail(error, cause, &mut self.context.output.frames, self.context.now_ms);

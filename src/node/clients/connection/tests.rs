@@ -289,7 +289,7 @@ fn content_header(body: &[u8]) -> Vec<u8> {
 }
 
 /// Plays the shard for one consumer. It gets one message when it starts. Another one is in flight when it is
-/// suspended.
+/// suspended. Pausing the mailbox makes the shard fail.
 async fn play_shard(shared: &Shared) {
     let header = content_header(b"m");
     let data =
@@ -301,6 +301,7 @@ async fn play_shard(shared: &Shared) {
     let (mut active, mut inputs) = (None, Vec::new());
     loop {
         shared.shards[0].wait_until_filled().await;
+        shared.shards[0].capacity_available().await;
         shared.shards[0].take(&mut inputs);
         for input in inputs.drain(..) {
             let ShardInput::Request(_, request, reply) = input else { continue };
@@ -384,6 +385,17 @@ async fn assert_delivery_precedes_close(cause: impl AsyncFnOnce(&Shared, &mut Tc
 #[tokio::test]
 async fn deliveries_precede_the_close_at_a_stop() {
     assert_delivery_precedes_close(async |shared, _| shared.begin_stop()).await;
+}
+
+#[tokio::test]
+async fn a_stop_closes_the_connection_although_a_shard_has_failed() {
+    let (shared, _) = node();
+    with_consumer(&shared, true, async |peer| {
+        shared.shards[0].set_paused(true);
+        shared.begin_stop();
+        assert_eq!(next_method(peer).await, CONNECTION_CLOSE);
+    })
+    .await;
 }
 
 #[tokio::test]
