@@ -190,7 +190,8 @@ impl Queue {
     /// Applies new options, for example from a policy. New limits are enforced in steps.
     fn change_options(&mut self, options: Options, now_ms: u64) {
         if options.expires_ms != self.options.expires_ms {
-            self.mark_used(now_ms);
+            self.last_used_ms = now_ms;
+            self.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
         }
         self.states.change_limits(&options);
         self.store_options(options);

@@ -95,6 +95,14 @@ fn auto_delete_waits_for_earlier_dead_letters_but_not_for_later_ones() {
 }
 
 #[test]
+fn a_new_expiry_time_does_not_cancel_an_auto_delete() {
+    let mut queue = cancelled_with_dead_letters();
+    queue.change(Options { expires_ms: Some(60_000), ..queue.options.clone() });
+    queue.complete_dead_letters(2);
+    assert_eq!(queue.end_effects, [Effect::AutoDelete]);
+}
+
+#[test]
 fn using_a_queue_cancels_its_pending_deletion() {
     let uses: [fn(&mut TestQueue); 3] = [
         |queue| queue.apply(QueueCommand::Touch),
