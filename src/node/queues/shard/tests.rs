@@ -1,7 +1,5 @@
 //! Tests of a shard with a cold store in memory.
 
-use std::path::Path;
-
 use amq_protocol::types::AMQPValue;
 
 use super::*;
@@ -29,6 +27,8 @@ struct TestShard {
     cold: SteppedColdThreads,
     store: Arc<ColdStore>,
     threads: ColdThreads,
+    /// For large chunks.
+    _dir: tempfile::TempDir,
 }
 
 impl TestShard {
@@ -44,7 +44,8 @@ impl TestShard {
         config.memory.messages_bytes = 4 * MIB as u64;
         config.limits.mailbox_bytes = MIB;
         let shared = Arc::new(Shared::single_node(config, Clock::start(), topology, 1));
-        let store = Arc::new(ColdStore::in_memory(Arc::default(), Path::new("")).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(ColdStore::in_memory(Arc::default(), dir.path()).unwrap());
         let (threads, cold) = SteppedColdThreads::new(Arc::clone(&store));
         let mailbox = Arc::clone(&shared.shards[0]);
         let shard = Shard::new(ShardStart {
@@ -57,7 +58,7 @@ impl TestShard {
             spilling: 0,
             queues: vec![(entry, queue)],
         });
-        (Self { shard, cold, store, threads }, id)
+        (Self { shard, cold, store, threads, _dir: dir }, id)
     }
 
     /// Adds a queue that dead-letters to the first queue.
