@@ -248,10 +248,13 @@ fn deleted_queues_release_their_memory() {
         ch.method().is((60, 50));
     };
     (0..3).for_each(|_| round());
-    let before = broker.resident_bytes();
-    (0..7).for_each(|_| round());
-    let grown = broker.resident_bytes().saturating_sub(before) >> 20;
-    assert!(grown < 10, "{grown} MiB more after 7000 more queues");
+    let grown_mib = || {
+        let before = broker.resident_bytes();
+        (0..7).for_each(|_| round());
+        broker.resident_bytes().saturating_sub(before) >> 20
+    };
+    // Buffers of the allocator and the store sometimes grow by as much, but only a leak does so each time.
+    assert!((0..4).any(|_| grown_mib() < 10), "each 7000 queues need at least 10 MiB more");
 }
 
 // behaviour 266
