@@ -22,6 +22,8 @@ const MEMBERSHIP_SEEDS: u64 = 40;
 const REGRESSION_SEEDS: [u64; 5] = [488, 662, 1441, 2063, 2199];
 /// With this seed, a former leader sends dead letters after the next one has repeated them.
 const LATE_DEAD_LETTERS_SEED: u64 = 478;
+/// With this seed, a paused node is paused again while deliveries wait for it.
+const SECOND_PAUSE_SEED: u64 = 900_707;
 /// Chance per round of a checkpoint or a leadership transfer.
 const COMMANDS_PER_MILLE: u64 = 4;
 /// Chance per round that replicas are compared.
@@ -210,7 +212,7 @@ impl Digests {
 #[test]
 fn confirmed_messages_survive_all_faults() {
     let (mut sent, mut delivered, mut faults) = (0, 0, 0);
-    for seed in super::seeds(SEEDS) {
+    for seed in super::seeds(SEEDS).into_iter().chain([SECOND_PAUSE_SEED]) {
         let outcome = simulate(seed, InjectedBug::None);
         let problems = outcome.problems.join("\n");
         assert!(problems.is_empty(), "seed {seed} (WARREN_SIMULATION_SEED={seed}):\n{problems}");

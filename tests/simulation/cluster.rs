@@ -563,7 +563,10 @@ impl<P: NodeProcess> SimulatedCluster<P> {
     pub(super) fn pause(&mut self, node: NodeId, us: u64) {
         let until_us = self.now_us + us;
         if let Some(found) = self.nodes.get_mut(&node) {
-            found.paused_until_us = found.paused_until_us.max(until_us);
+            // A pause is never extended: new events would overtake those that wait for its old end.
+            if found.paused_until_us <= self.now_us {
+                found.paused_until_us = until_us;
+            }
         }
     }
 
