@@ -10,7 +10,7 @@ use crate::protocol::table::{self, Field};
 use crate::protocol::wire::put_long_str;
 
 const X_DEATH: &[u8] = b"x-death";
-/// Field of an event in `x-death` that happened before an operator moved the message.
+/// Marks the events in `x-death` that happened before an operator moved the message.
 const MOVED: &[u8] = b"moved";
 const FIRST_DEATH_HEADERS: [&str; 3] =
     ["x-first-death-queue", "x-first-death-reason", "x-first-death-exchange"];

@@ -157,7 +157,7 @@ struct AppendQueueState {
 pub(super) enum WakeReason {
     /// There are records to write.
     Appends,
-    /// The time that the writer has asked for has come.
+    /// The deadline for a sync or for an update of the state file has passed.
     Due,
     /// The log was stopped, and all records are written.
     Stopped,

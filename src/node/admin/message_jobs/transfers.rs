@@ -66,7 +66,7 @@ pub(super) fn prepare_transfer(
             route(shared, vhost, &exchange, &key, &properties)?
         }
     };
-    // Headers about deaths may come from a client.
+    // A client can forge `x-death` with names of any length.
     check_name_lengths(&exchange, &key)?;
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
     let header = moved_header(original.header);

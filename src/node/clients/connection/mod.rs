@@ -176,7 +176,7 @@ impl Client {
             }
             if !is_stop_sent && self.session.context.shared.is_stopping() {
                 is_stop_sent = true;
-                // No release yet: the node would no longer wait for this connection to write its output.
+                // The node waits only for connections that are not released, and this one still has output.
                 self.session.close_connection(&shutdown_error(), (0, 0)).await;
                 continue;
             }

@@ -486,7 +486,7 @@ impl Shard {
             return Ok(counts.ready);
         }
         let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
-        // An earlier request of the queue must not overtake the dead letters that it waits for now.
+        // The queue may have asked for this deletion before it got the dead letters that it waits for now.
         let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
         if was_used || condition.if_unused && is_in_use {
             return Err(DeleteError::InUse);

@@ -350,8 +350,8 @@ impl Topology {
     /// checked again.
     ///
     /// # Errors
-    /// 406 if an argument needs a newer cluster version, if a name or pattern is too large, or if a new object does not fit
-    /// into `vhost_bytes_max`.
+    /// 406 if an argument needs a newer cluster version, if a name or pattern is too large, or if a new object
+    /// does not fit into `vhost_bytes_max`.
     pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
         self.check_arguments_known(command)?;
         check_name_lengths(command)?;
@@ -418,7 +418,7 @@ fn check_name_lengths(command: &Command) -> Result<(), AmqpError> {
         Command::DeclareExchange { name, passive: false, .. } => check("the exchange name", name),
         Command::DeclareQueue { name, arguments, passive: false, .. } => {
             check("the queue name", name)?;
-            // A valid key that is too long gets RabbitMQ's error for arguments.
+            // A long key of valid UTF-8 is refused later, with RabbitMQ's error text.
             let key = text(arguments, "x-dead-letter-routing-key");
             let repaired = key.filter(|key| key.contains(char::REPLACEMENT_CHARACTER));
             check("x-dead-letter-routing-key", &repaired.unwrap_or_default())
