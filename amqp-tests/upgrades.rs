@@ -3,12 +3,15 @@
 use std::process::Command;
 
 use serde_json::json;
-use warren::broker::versions::{NEWEST, OLDEST};
+use warren::broker::versions::{NEWEST, REVISION};
 
 use crate::startup::startup_error;
 use crate::support::fixtures::{self, FIFTY_YEARS_MS};
 use crate::support::program::warren;
 use crate::support::wire::*;
+
+/// The version that only the tests have.
+const NEXT: u16 = NEWEST + 1;
 
 /// The same objects exist in the cold store and in the log.
 const PLACES: [&str; 2] = ["cold", "log"];
@@ -55,7 +58,7 @@ fn fill(broker: &Broker, place: &str) {
     fixtures::fill_features(&broker.connect(), &HttpApi::of(broker), place);
 }
 
-fn check(broker: &Broker, place: &str, version: u16) {
+fn check(broker: &Broker, place: &str) {
     let conn = broker.connect();
     let ch = conn.channel(1);
     let [plain, quorum, unique, retry, later] = names(place);
@@ -63,30 +66,25 @@ fn check(broker: &Broker, place: &str, version: u16) {
     assert_eq!(ch.pull_all(&plain), ["high", "low", "committed", "routed"]);
     let requeued = ch.pull_soon(&quorum);
     assert_eq!(requeued.props.header("x-delivery-count").int(), 1);
-    assert_eq!(
-        [requeued.text(), ch.pull_soon(&quorum).text()],
-        if version == 1 { ["low", "high"] } else { ["high", "low"] }
-    );
+    assert_eq!([requeued.text(), ch.pull_soon(&quorum).text()], ["high", "low"]);
     ch.publish("", &unique, "second").header("x-deduplication-header", "id").send();
     assert_eq!(ch.pull_all(&unique), ["first"]);
     assert_eq!(ch.pull_soon(&retry).text(), "again");
     let (_, found) =
         HttpApi::of(broker).post("/messages/search", &json!({"vhost": "/", "message_id": place}));
     assert_eq!(found["messages"][0]["delayed_exchange"], later.as_str());
-    if version > 1 {
-        fixtures::check_features(&broker.connect(), &HttpApi::of(broker), place);
-    }
+    fixtures::check_features(&broker.connect(), &HttpApi::of(broker), place);
 }
 
 fn names(place: &str) -> [String; 5] {
     ["plain", "quorum", "unique", "retry", "later"].map(|name| format!("{place}.{name}"))
 }
 
-/// Starts a broker with the data directory of this cluster version.
-fn broker_with_data_of(version: u16) -> Option<Broker> {
+/// Starts a broker with the golden data directory.
+fn broker_with_golden_data() -> Option<Broker> {
     let mut broker = Broker::with_small_log()?;
-    let (archive, dir) = (fixtures::archive("node", version), broker.data_dir().with_file_name(""));
-    if fixtures::is_requested(&archive) {
+    let (archive, dir) = (fixtures::archive("node", NEWEST), broker.data_dir().with_file_name(""));
+    fixtures::write_if_requested(|| {
         fill(&broker, PLACES[0]);
         broker.connect().channel(1).fill_log();
         std::thread::sleep(std::time::Duration::from_secs(3));
@@ -94,7 +92,7 @@ fn broker_with_data_of(version: u16) -> Option<Broker> {
         broker.terminate();
         assert!(broker.await_end());
         fixtures::pack(&dir, &archive);
-    }
+    });
     broker.kill();
     fixtures::unpack(&archive, &dir);
     broker.restart();
@@ -110,68 +108,41 @@ fn status(broker: &Broker) -> String {
 }
 
 #[test]
-fn data_of_each_supported_version_is_read_before_and_after_finalizing() {
-    for (version, finalizes) in [(OLDEST, false), (OLDEST, true), (NEWEST, false)] {
-        let Some(mut broker) = broker_with_data_of(version) else { return };
+fn data_is_read_before_and_after_an_upgrade_and_after_a_return() {
+    for finalizes in [false, true] {
+        let Some(mut broker) = broker_with_golden_data() else { return };
+        broker.kill();
+        broker.restart_as_next_release();
+        check(&broker, PLACES[0]);
         if finalizes {
             warren(&broker, &["cluster", "finalize-upgrade"]).expect_success();
             broker.kill();
+            let error = startup_error(&broker.data_dir(), "127.0.0.1:0", &[]);
+            assert!(error.contains("a finalized upgrade cannot be reversed"), "{error}");
+            broker.restart_as_next_release();
+        } else {
+            broker.kill();
             broker.restart();
-            assert!(status(&broker).contains(&format!("cluster version {NEWEST}\n")));
         }
-        PLACES.iter().for_each(|place| check(&broker, place, version));
+        let version = if finalizes { NEXT } else { NEWEST };
+        assert!(status(&broker).contains(&format!("cluster version {version}\n")));
+        check(&broker, PLACES[1]);
     }
-}
-
-#[test]
-fn new_features_are_refused_until_the_upgrade_is_finalized() {
-    const REASON: &str = "needs cluster version 2: upgrade all nodes and finalize the upgrade";
-    let Some(broker) = broker_with_data_of(OLDEST) else { return };
-    let (conn, api, text) = (broker.connect(), HttpApi::of(&broker), format!("...{REASON}"));
-    let refused = |(status, body): (u16, serde_json::Value)| {
-        assert!(status == 400 && body.to_string().contains(REASON), "{status} {body}");
-    };
-    let set_policy =
-        |key: &str, value| api.put("/policies/%2F/p", &json!({"pattern": "^x", "definition": {key: value}}));
-    for key in ["message-group-header", "tenant-header", "producer-sequences"] {
-        conn.channel(1).queue_declare("x").arg(&format!("x-{key}"), "deduplicate").expect_close(
-            406,
-            (50, 10),
-            &text,
-        );
-        refused(set_policy(key, json!("deduplicate")));
-    }
-    refused(set_policy("trace", json!(true)));
-    refused(set_policy("transaction-check-queue", json!("q")));
-    refused(api.post("/exchanges/%2F/log.later/delayed/release", &json!({"filter": {}})));
-    conn.channel(1).queue_declare("x").durable().arg("x-queue-type", "stream").expect_close(
-        406,
-        (50, 10),
-        &text,
-    );
-    conn.channel(1).exchange_declare("x", "topic").arg("x-transaction-check-queue", "q").expect_close(
-        406,
-        (40, 10),
-        &text,
-    );
-    conn.channel(1).publish("log.later", "", "").header("x-delay-id", "a").expect_close(406, &text);
-    warren(&broker, &["cluster", "finalize-upgrade"]).expect_success();
-    assert_eq!(api.job("/exchanges/%2F/log.later/delayed/release", &json!({"filter": {}}))["done"], 1);
-    fixtures::fill_features(&conn, &api, "new");
-    fixtures::check_features(&broker.connect(), &api, "new");
 }
 
 #[test]
 fn an_upgrade_is_finalized_after_the_configured_time() {
-    let Some(mut broker) = broker_with_data_of(OLDEST) else { return };
-    let newest = format!("cluster version {NEWEST}");
-    let pending = format!("cluster version {OLDEST} (all nodes support {NEWEST}");
+    let Some(mut broker) = Broker::with_small_log() else { return };
+    broker.kill();
+    broker.restart_as_next_release();
+    let newest = format!("cluster version {NEXT}");
+    let pending = format!("cluster version {NEWEST} (all nodes support {NEXT}");
     assert!(status(&broker).contains(&format!("{pending}, in use within 60 min)")));
     for (after_s, expected) in [(0, format!("{pending}: run `warren cluster")), (2, format!("{newest}\n"))] {
         assert!(!format_file(&broker).contains(&newest));
         broker.rewrite_config(&format!("[node]\nfinalize_upgrade_after_s = {after_s}\n"));
         broker.kill();
-        broker.restart();
+        broker.restart_as_next_release();
         eventually(&expected, || status(&broker).contains(&expected).then_some(()));
     }
     assert!(format_file(&broker).contains(&newest));
@@ -179,10 +150,21 @@ fn an_upgrade_is_finalized_after_the_configured_time() {
 
 #[test]
 fn data_of_a_later_release_is_refused_and_unchanged() {
+    let format = format!("warren formats {REVISION}, cluster version {NEXT} of release 9.1.0\n");
+    check_refusal(&format, "install Warren 9.1.0");
+}
+
+#[test]
+fn data_of_an_older_development_build_is_refused_and_unchanged() {
+    for format in ["warren data format 2\n", "warren cluster version 2 of release 0.1.0\n"] {
+        check_refusal(format, "a development build with other formats has written the data");
+    }
+}
+
+fn check_refusal(format: &str, reason: &str) {
     let Some(mut broker) = Broker::with_small_log() else { return };
     broker.kill();
     let dir = broker.data_dir();
-    let format = format!("warren cluster version {} of release 9.1.0\n", NEWEST + 2);
     std::fs::write(dir.join("FORMAT"), format).expect("a file");
     let checksums = || {
         Command::new("find")
@@ -194,16 +176,6 @@ fn data_of_a_later_release_is_refused_and_unchanged() {
     };
     let before = checksums();
     let error = startup_error(&dir, "127.0.0.1:0", &["--salvage"]);
-    assert!(error.contains("install Warren 9.1.0"), "{error}");
+    assert!(error.contains(reason), "{error}");
     assert!(!before.is_empty() && checksums() == before);
-}
-
-#[test]
-fn shovels_wait_for_cluster_version_2() {
-    let Some(broker) = broker_with_data_of(1) else { return };
-    let definition = r#"{"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}"#;
-    let create = || warren(&broker, &["set", "parameter", "shovel", "s", definition]);
-    assert!(create().err.contains("shovels need cluster version 2"));
-    warren(&broker, &["cluster", "finalize-upgrade", "--yes"]).expect_success();
-    create().expect_success();
 }

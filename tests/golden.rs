@@ -20,7 +20,8 @@ const CANDIDATES: usize = 3000;
 
 /// Checks that the values of all versions are decoded as before, and those of the supported ones encoded as before.
 ///
-/// With `WARREN_WRITE_FIXTURES`, creates a missing file from `values` and updates the meanings. Bytes never change.
+/// With `WARREN_WRITE_FIXTURES`, writes the newest version's file anew from `values`. In the files of earlier versions
+/// it updates only the meanings.
 pub(crate) fn check<T: Debug>(
     format: &str,
     values: impl Strategy<Value = T>,
@@ -29,8 +30,8 @@ pub(crate) fn check<T: Debug>(
 ) {
     let writes = std::env::var_os("WARREN_WRITE_FIXTURES").is_some();
     let newest = file(versions::NEWEST, format);
-    if !newest.exists() {
-        assert!(writes, "{} is missing", newest.display());
+    assert!(writes || newest.exists(), "{} is missing", newest.display());
+    if writes {
         let lines =
             examples(&values).into_iter().map(|value| BASE64_STANDARD.encode(encode(&value)) + "\n-\n");
         fs::create_dir_all(newest.parent().unwrap()).unwrap();
@@ -44,7 +45,10 @@ pub(crate) fn check<T: Debug>(
             let place = format!("{}: {meaning}", path.display());
             let bytes = BASE64_STANDARD.decode(line).unwrap();
             let value = decode(&bytes).unwrap_or_else(|| panic!("cannot decode {place}"));
-            assert!(version < versions::OLDEST || encode(&value) == bytes, "another encoding for {place}");
+            assert!(
+                version < versions::oldest(versions::NEWEST) || encode(&value) == bytes,
+                "another encoding for {place}"
+            );
             assert!(writes || describe(&value) == *meaning, "{value:?} instead of {place}");
             updated += &format!("{line}\n{}\n", describe(&value));
         }

@@ -1,13 +1,9 @@
-//! Rolling upgrades of a cluster that the previous release has created.
-//!
-//! `WARREN_PREVIOUS_BIN` names the program of that release. Without it, the current program takes its part, which
-//! tests everything but the communication between two releases.
+//! Rolling upgrades of a cluster to a next release, whose part the program plays with a variable.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use warren::broker::versions::{NEWEST, OLDEST};
+use warren::broker::versions::NEWEST;
 
 use super::http_api::{HttpApi, eventually};
 use super::load::Load;
@@ -18,9 +14,12 @@ use crate::support::wire;
 /// In the order of publishing.
 const PRIORITIES: [u64; 4] = [0, 4, 9, 31];
 
-fn previous_program() -> Option<PathBuf> {
-    std::env::var_os("WARREN_PREVIOUS_BIN").map(PathBuf::from)
-}
+/// The version that only the tests have.
+const NEXT: u16 = NEWEST + 1;
+
+/// The variables with which a node runs this release, and the next one.
+const OLD: &[(&str, &str)] = &[];
+const NEW: &[(&str, &str)] = &[fixtures::NEXT_RELEASE];
 
 /// Declares a quorum queue and publishes a message of each priority.
 fn fill_queue(nodes: &Nodes, queue: &str) {
@@ -51,10 +50,10 @@ fn with_features(nodes: &Nodes, place: &str, step: fn(&wire::Conn, &wire::HttpAp
     step(&wire::Dial::to(&nodes.addresses()[0]).open(), &wire::HttpApi::at(&nodes.management()[0]), place);
 }
 
-/// Starts three nodes with data of this cluster version. It has the queues `cold` and `log`.
-fn cluster_of(version: u16, program: &Path) -> Nodes {
-    let archive = fixtures::archive("cluster", version);
-    if fixtures::is_requested(&archive) {
+/// Starts three nodes with the golden data, which has the queues `cold` and `log`.
+fn golden_cluster() -> Nodes {
+    let archive = fixtures::archive("cluster", NEWEST);
+    fixtures::write_if_requested(|| {
         let mut nodes = Nodes::on_loopback(3);
         nodes.await_healthy();
         fill_queue(&nodes, "cold");
@@ -68,10 +67,10 @@ fn cluster_of(version: u16, program: &Path) -> Nodes {
         with_features(&nodes, "log", fixtures::fill_features);
         (0..3).for_each(|index| nodes.stop(index));
         fixtures::pack(nodes.dir(), &archive);
-    }
+    });
     let mut nodes = Nodes::not_started(3);
     fixtures::unpack(&archive, nodes.dir());
-    (0..3).for_each(|index| nodes.start_program(index, program, &[]));
+    (0..3).for_each(|index| nodes.start_node(index));
     nodes.await_healthy();
     nodes
 }
@@ -83,17 +82,15 @@ fn has_version(nodes: &Nodes, version: u16) -> bool {
 #[test]
 fn a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load() {
     let _alone = alone();
-    let (old, new) = (previous_program().unwrap_or_else(program), program());
-    let mut nodes = cluster_of(OLDEST, &old);
+    let mut nodes = golden_cluster();
     let mut load = Load::on(&mut nodes);
-    let mut programs = [&old; 3];
-    let steps =
-        [(0, &new), (1, &new), (2, &new), (2, &old), (1, &old), (0, &old), (0, &new), (1, &new), (2, &new)];
-    for (step, (index, program)) in steps.into_iter().enumerate() {
+    let mut releases = [OLD; 3];
+    let steps = [(0, NEW), (1, NEW), (2, NEW), (2, OLD), (1, OLD), (0, OLD), (0, NEW), (1, NEW), (2, NEW)];
+    for (step, (index, release)) in steps.into_iter().enumerate() {
         load.fault("replace");
         nodes.stop(index);
-        programs[index] = program;
-        nodes.start_program(index, program, &[]);
+        releases[index] = release;
+        nodes.start_program(index, &program(), release);
         load.await_healthy(&mut nodes);
         fill_queue(&nodes, &format!("step{step}"));
         let killed = (step + step / 3 + 1) % 3;
@@ -102,61 +99,59 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load() {
         load.await_progress();
         if step == 0 {
             let error = nodes.command(0, &["finalize-upgrade"]).expect_err("a node is down");
-            assert!(
-                error.contains("node2 is down") && (old == new || error.contains("node3 runs")),
-                "{error}"
-            );
+            assert!(error.contains("node2 is down") && error.contains("node3 runs"), "{error}");
         }
-        nodes.start_program(killed, programs[killed], &[]);
+        nodes.start_program(killed, &program(), releases[killed]);
         load.await_healthy(&mut nodes);
     }
-    assert!(has_version(&nodes, OLDEST));
+    assert!(has_version(&nodes, NEWEST));
     load.fault("finalize");
     eventually("the command", || nodes.command(1, &["finalize-upgrade"]).ok());
-    assert!(has_version(&nodes, NEWEST));
+    assert!(has_version(&nodes, NEXT));
     fill_queue(&nodes, "finalized");
-    load.kill_and_restart(&mut nodes, 0);
+    load.fault("kill");
+    nodes.kill(0);
+    load.await_progress();
+    nodes.start_program(0, &program(), NEW);
+    load.await_healthy(&mut nodes);
     let gaps = load.finish();
     // Less than a second on an idle machine.
     assert!(gaps.iter().all(|(_, gap)| *gap < Duration::from_secs(5)), "{gaps:?}");
-    for queue in ["cold", "log", "step0", "step2", "step8"] {
-        assert_eq!(
-            priorities_in(&nodes, 0, queue),
-            PRIORITIES,
-            "{queue} was declared without the new feature"
-        );
+    for queue in ["cold", "log", "step0", "step2", "step8", "finalized"] {
+        assert_eq!(priorities_in(&nodes, 0, queue), [31, 9, 4, 0], "{queue}");
     }
-    assert_eq!(priorities_in(&nodes, 0, "finalized"), [31, 9, 4, 0]);
-    if old != new {
-        nodes.stop(2);
-        for error in ["FORMAT", "which the node's release does not support"] {
-            nodes.start_program(2, &old, &[]);
-            assert!(!nodes.await_end(2).success());
-            nodes.await_log(2, error);
-            nodes.wipe(2);
-        }
+    nodes.stop(2);
+    for error in ["FORMAT", "which the node's release does not support"] {
+        nodes.start_program(2, &program(), OLD);
+        assert!(!nodes.await_end(2).success());
+        nodes.await_log(2, error);
+        nodes.wipe(2);
     }
 }
 
 #[test]
 fn an_upgrade_is_finalized_when_the_last_node_has_waited() {
     let _alone = alone();
-    let mut nodes = cluster_of(OLDEST, &program());
+    let mut nodes = golden_cluster();
     for index in 0..3 {
-        assert!(has_version(&nodes, OLDEST));
+        assert!(has_version(&nodes, NEWEST));
         nodes.stop(index);
-        nodes.start_program(index, &program(), &[("WARREN_CLUSTER__FINALIZE_UPGRADE_AFTER_S", "1")]);
+        nodes.start_program(
+            index,
+            &program(),
+            &[fixtures::NEXT_RELEASE, ("WARREN_CLUSTER__FINALIZE_UPGRADE_AFTER_S", "1")],
+        );
         nodes.await_healthy();
         std::thread::sleep(Duration::from_secs(2));
     }
-    eventually("the new version", || has_version(&nodes, NEWEST).then_some(()));
+    eventually("the new version", || has_version(&nodes, NEXT).then_some(()));
     (0..3).for_each(|index| nodes.await_log(index, "cluster version in use"));
 }
 
 #[test]
 fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
     let _alone = alone();
-    let mut nodes = cluster_of(NEWEST, &program());
+    let mut nodes = golden_cluster();
     for index in 0..3 {
         nodes.kill(index);
         for queue in ["cold", "log"] {
@@ -170,6 +165,6 @@ fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
 #[test]
 fn features_in_data_of_this_version_are_read() {
     let _alone = alone();
-    let nodes = cluster_of(NEWEST, &program());
+    let nodes = golden_cluster();
     ["cold", "log"].iter().for_each(|place| with_features(&nodes, place, fixtures::check_features));
 }

@@ -241,6 +241,13 @@ impl Broker {
         self.restart_command(Command::new(program()));
     }
 
+    /// Like [`Self::restart`], with a program that acts as the next release.
+    pub(crate) fn restart_as_next_release(&mut self) {
+        let mut command = Command::new(program());
+        command.envs([super::fixtures::NEXT_RELEASE]);
+        self.restart_command(command);
+    }
+
     /// Like [`Self::restart`], with the flag `--salvage`.
     pub(crate) fn salvage(&mut self) {
         let mut command = Command::new("sh");

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Once;
 
 use super::waiting::{acked, bind_new, confirming, delayed_exchange, transactional};
 use super::wire::*;
@@ -13,9 +14,16 @@ pub(crate) fn archive(kind: &str, version: u16) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/data/{version}/{kind}.tar.gz"))
 }
 
-/// Returns whether a test must create this archive with the program under test.
-pub(crate) fn is_requested(archive: &Path) -> bool {
-    !archive.exists() && std::env::var_os("WARREN_WRITE_FIXTURES").is_some()
+/// The variable that makes the program act as the next release, which supports one more cluster version.
+pub(crate) const NEXT_RELEASE: (&str, &str) = ("WARREN_TEST_NEXT_VERSION", "1");
+
+/// Calls `write` if the archive of the newest version must be written anew with the program under test. This happens
+/// once, and other tests wait for it.
+pub(crate) fn write_if_requested(write: impl FnOnce()) {
+    static WRITTEN: Once = Once::new();
+    if std::env::var_os("WARREN_WRITE_FIXTURES").is_some() {
+        WRITTEN.call_once(write);
+    }
 }
 
 /// Packs the data directories in `dir`.
@@ -43,7 +51,7 @@ fn publish_in_sequence(ch: Channel<'_>, stream: &str, number: i32) {
     acked(ch, publish.header("x-sequence-number", number));
 }
 
-/// Writes the data that is new in version 2.
+/// Writes the data of streams, producers, tenants, and named delayed and half messages.
 pub(crate) fn fill_features(conn: &Conn, api: &HttpApi, place: &str) {
     let (ch, [stream, fair, waiting]) = (confirming(conn, 1), feature_names(place));
     ch.queue_declare(&stream)

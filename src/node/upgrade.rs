@@ -15,7 +15,7 @@ use super::cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use super::shared::Shared;
 use crate::broker::topology::Command;
 use crate::broker::versions::{self, ClusterVersion};
-use crate::storage::StorageError;
+use crate::storage::{StorageError, newest_version};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,7 +79,7 @@ pub(super) fn own_versions(shared: &Shared) -> NodeVersions {
     let uptime_s = shared.clock.now_ms().saturating_sub(shared.clock.started_ms()) / 1000;
     NodeVersions {
         in_use: shared.topology().cluster_version(),
-        newest: versions::NEWEST,
+        newest: newest_version(),
         finalize_in_s: (after_s > 0).then(|| after_s.saturating_sub(uptime_s)),
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn record_version(shared: &Shared, version: ClusterVersion) -> Result
 /// Finalizes an upgrade when its time has come. Returns when the newest version is in use.
 pub(super) async fn finalize_when_due(shared: Arc<Shared>) {
     let cluster = Control::new(Arc::clone(&shared)).cluster();
-    let is_pending = || own_versions(&shared).in_use < versions::NEWEST && !shared.is_stopping();
+    let is_pending = || own_versions(&shared).in_use < newest_version() && !shared.is_stopping();
     if is_pending() {
         tracing::info!(
             finalize_in_s = own_versions(&shared).finalize_in_s,

@@ -511,12 +511,6 @@ pub(super) fn declare_queues(
     let mut entries = Vec::new();
     for (number, kind) in (1..).zip(queues) {
         let mut arguments = FieldTable::default();
-        if number == 2 - u8::from(kind.is_keyed) {
-            // The first queue is from the previous release.
-            topology
-                .apply(Command::RaiseClusterVersion { version: crate::broker::versions::NEWEST })
-                .unwrap();
-        }
         // Quorum queues do not support `x-max-priority`, so the policy replicates these.
         if kind.max_priority.is_none() {
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::error::StorageError;
-use super::format_file::FormatFile;
+use super::format_file::{FormatFile, newest_version};
 
 /// An open data directory. It is unlocked when the value is dropped or the process ends.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Drop for DirectoryLock {
 pub fn open_directory(dir: &Path) -> Result<DirectoryLock, StorageError> {
     create_dir(dir)?;
     let lock = lock(dir)?;
-    let format = Arc::new(FormatFile::open(dir)?);
+    let format = Arc::new(FormatFile::open(dir, newest_version())?);
     Ok(DirectoryLock { dir: dir.to_path_buf(), lock, format })
 }
 

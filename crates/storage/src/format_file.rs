@@ -4,32 +4,41 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use super::directory::sync_dir;
 use super::error::StorageError;
 use warren_core::broker::versions::{self, ClusterVersion};
 
-/// The content for [`versions::FIRST`].
-const FIRST_TEXT: &str = "warren data format 2";
-/// For later versions: the texts before the version, and before the release that introduced it.
-const BEFORE_VERSION: &str = "warren cluster version ";
+/// The file reads: `warren formats 1, cluster version 1 of release 0.1.0`. The first number is
+/// [`versions::REVISION`].
 const BEFORE_RELEASE: &str = " of release ";
+
+/// Returns the newest cluster version that this process supports.
+///
+/// Tests of upgrades need a next release. With the variable `WARREN_TEST_NEXT_VERSION`, the program plays that part: it
+/// supports one more version, whose formats are the same.
+pub fn newest_version() -> ClusterVersion {
+    static IS_NEXT: LazyLock<bool> = LazyLock::new(|| std::env::var_os("WARREN_TEST_NEXT_VERSION").is_some());
+    versions::NEWEST + u16::from(*IS_NEXT)
+}
 
 /// The file `FORMAT` of a locked directory.
 #[derive(Debug)]
 pub struct FormatFile {
     path: PathBuf,
     version: AtomicU16,
+    newest: ClusterVersion,
 }
 
 impl FormatFile {
     /// Reads the file, or creates it in a new directory. That gets the oldest supported version, because the node
     /// may join a cluster that is being upgraded.
-    pub(super) fn open(dir: &Path) -> Result<Self, StorageError> {
+    pub(super) fn open(dir: &Path, newest: ClusterVersion) -> Result<Self, StorageError> {
         let path = dir.join("FORMAT");
         let version = match fs::read(&path) {
-            Ok(text) => parse(String::from_utf8_lossy(&text).trim_end(), versions::NEWEST),
+            Ok(text) => parse(String::from_utf8_lossy(&text).trim_end(), newest),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(StorageError::io("read", path)(error));
             }
@@ -39,19 +48,20 @@ impl FormatFile {
             }
             Err(_) => {
                 let draft = dir.join("FORMAT.tmp");
-                let written = write(&draft, versions::OLDEST).and_then(|()| fs::rename(&draft, &path));
+                let written =
+                    write(&draft, versions::oldest(newest)).and_then(|()| fs::rename(&draft, &path));
                 written.map_err(StorageError::io("write", &path))?;
                 sync_dir(dir)?;
-                Ok(versions::OLDEST)
+                Ok(versions::oldest(newest))
             }
         };
         match version {
-            Ok(version) => Ok(Self { path, version: version.into() }),
+            Ok(version) => Ok(Self { path, version: version.into(), newest }),
             Err(reason) => Err(StorageError::UnsupportedVersion { path, reason }),
         }
     }
 
-    pub(super) fn version(&self) -> ClusterVersion {
+    fn version(&self) -> ClusterVersion {
         self.version.load(Ordering::Relaxed)
     }
 
@@ -64,7 +74,7 @@ impl FormatFile {
         if version <= self.version() {
             return Ok(false);
         }
-        if version > versions::NEWEST {
+        if version > self.newest {
             let reason =
                 format!("the cluster now uses version {version}; install the release of the other nodes");
             return Err(StorageError::UnsupportedVersion { path: self.path.clone(), reason });
@@ -77,21 +87,29 @@ impl FormatFile {
 
 /// Overwrites the file with one write to one sector. A new file would make the directory look like a copy of itself.
 fn write(path: &Path, version: ClusterVersion) -> io::Result<()> {
-    let text = match versions::release_of(version).filter(|_| version > versions::FIRST) {
-        Some(release) => format!("{BEFORE_VERSION}{version}{BEFORE_RELEASE}{release}"),
-        None => FIRST_TEXT.to_owned(),
-    };
+    let release = versions::release_of(version).unwrap_or("0.0.0-test");
+    let text = format!("{}{version}{BEFORE_RELEASE}{release}", before_version());
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     // The padding covers any earlier text.
     file.write_all(format!("{text:79}\n").as_bytes())?;
     file.sync_all()
 }
 
+fn before_version() -> String {
+    format!("warren formats {}, cluster version ", versions::REVISION)
+}
+
 /// Returns the version in the file, or why a release with this newest version cannot use the directory.
 fn parse(text: &str, newest: ClusterVersion) -> Result<ClusterVersion, String> {
-    let parts = text.strip_prefix(BEFORE_VERSION).and_then(|rest| rest.split_once(BEFORE_RELEASE));
+    let rest = text.strip_prefix(&before_version());
+    if rest.is_none() && text.starts_with("warren ") {
+        return Err(format!(
+            "a development build with other formats has written the data ('{text}'), and this build cannot read it: \
+             start with an empty data directory, and move definitions and messages there with `warren migrate`"
+        ));
+    }
+    let parts = rest.and_then(|rest| rest.split_once(BEFORE_RELEASE));
     let parsed = parts.and_then(|(version, release)| Some((version.parse().ok()?, release)));
-    let parsed = if text == FIRST_TEXT { Some((versions::FIRST, "")) } else { parsed };
     let (version, release) = parsed.ok_or_else(|| format!("'{text}' is not the format of any release"))?;
     if versions::supports(newest, version) {
         return Ok(version);
@@ -101,8 +119,8 @@ fn parse(text: &str, newest: ClusterVersion) -> Result<ClusterVersion, String> {
         None => format!("install Warren {release}; a finalized upgrade cannot be reversed"),
     };
     Err(format!(
-        "the data has cluster version {version}, this release supports {} and {newest}: {remedy}",
-        newest - 1
+        "the data has cluster version {version}, this release supports {} to {newest}: {remedy}",
+        versions::oldest(newest)
     ))
 }
 
@@ -113,28 +131,34 @@ mod tests {
     #[test]
     fn the_version_only_rises_and_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || FormatFile::open(dir.path()).unwrap();
-        assert!(!open().raise(versions::OLDEST).unwrap());
-        assert!(open().raise(versions::NEWEST).unwrap());
-        assert!(!open().raise(versions::OLDEST).unwrap());
-        assert!(open().raise(versions::NEWEST + 1).is_err());
-        assert_eq!(open().version.into_inner(), versions::NEWEST);
+        let open = |newest| FormatFile::open(dir.path(), newest);
+        assert!(!open(2).unwrap().raise(1).unwrap());
+        assert!(open(1).unwrap().raise(2).is_err());
+        assert!(open(2).unwrap().raise(2).unwrap());
+        assert!(!open(2).unwrap().raise(1).unwrap());
+        assert_eq!(open(2).unwrap().version(), 2);
+        assert!(open(1).is_err());
     }
 
     #[test]
     fn errors_name_the_release_to_install() {
-        assert_eq!(parse(FIRST_TEXT, 2), Ok(1));
-        assert!(parse(FIRST_TEXT, 3).unwrap_err().contains("install Warren 0.1.0 first"));
-        let later = "warren cluster version 4 of release 0.9.0";
-        assert_eq!((parse(later, 4), parse(later, 5)), (Ok(4), Ok(4)));
-        assert!(parse(later, 3).unwrap_err().contains("supports 2 and 3: install Warren 0.9.0;"));
-        assert!(parse("warren data format 1", 2).unwrap_err().contains("'warren data format 1'"));
+        let later = format!("{}4 of release 0.9.0", before_version());
+        assert_eq!((parse(&later, 4), parse(&later, 5)), (Ok(4), Ok(4)));
+        assert!(parse(&later, 3).unwrap_err().contains("supports 2 to 3: install Warren 0.9.0;"));
+        assert!(parse("garbage", 1).unwrap_err().contains("'garbage'"));
+    }
+
+    #[test]
+    fn data_of_development_builds_with_other_formats_is_refused() {
+        for text in ["warren data format 2", "warren cluster version 2 of release 0.1.0"] {
+            assert!(parse(text, 2).unwrap_err().starts_with("a development build"));
+        }
     }
 
     #[test]
     fn data_without_the_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("cold")).unwrap();
-        assert!(matches!(FormatFile::open(dir.path()), Err(StorageError::UnsupportedVersion { .. })));
+        assert!(matches!(FormatFile::open(dir.path(), 1), Err(StorageError::UnsupportedVersion { .. })));
     }
 }

@@ -25,7 +25,6 @@ use crate::broker::queue::{
     ConsumerId, ConsumerSpec, Delivery, Operation, OperationResult, QueueCounts, SeqRange, wrap_migrated,
 };
 use crate::broker::topology::{Command, QueueEntry};
-use crate::broker::versions;
 use crate::node::admin::events::topology::INTERNAL_USER;
 use crate::node::cluster::handle::Cluster;
 use crate::node::inputs::{ClientInput, ClientLink};
@@ -54,10 +53,8 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
     let home = Home::Node(cluster.own_node());
     let (mut tasks, mut started) = (JoinSet::new(), BTreeSet::new());
     loop {
-        let version = shared.topology().cluster_version();
-        let needs_task = |queue: &QueueEntry| {
-            queue.home == home && (queue.successor.is_some() || queue.needs_migration(version))
-        };
+        let needs_task =
+            |queue: &QueueEntry| queue.home == home && (queue.successor.is_some() || queue.needs_migration());
         let queues = shared.topology().all_queues();
         for queue in queues.iter().filter(|queue| needs_task(queue)) {
             if started.insert(queue.id) {
@@ -102,7 +99,7 @@ async fn ensure_successor(shared: &Shared, id: QueueId) -> Option<(Arc<QueueEntr
             if let Some(successor) = topology.successor_of(id) {
                 return Some((Arc::clone(predecessor), Arc::clone(successor)));
             }
-            if !predecessor.needs_migration(topology.cluster_version()) {
+            if !predecessor.needs_migration() {
                 return None;
             }
         }
@@ -249,13 +246,11 @@ impl Migration {
         let targets = [self.successor_entry()?.target()];
         let mut transfers = TaskTransfers::new(PublishSource::DeadLetters);
         let (mut ranges, mut bytes, mut header) = (Vec::<SeqRange>::new(), 0, Vec::new());
-        let wraps = self.shared.topology().cluster_version() >= versions::FULL_MIGRATION;
         for delivery in deliveries {
             for entry in &delivery.entries {
                 let record = delivery.data.get(entry.offset as usize..)?;
-                let (message, length) = batch::read(record)?;
-                let message =
-                    if wraps { wrap_migrated(entry, &record[..length], &mut header) } else { message };
+                let (_, length) = batch::read(record)?;
+                let message = wrap_migrated(entry, &record[..length], &mut header);
                 transfers.add(&targets, &message, batch::copies(record));
                 bytes += length;
                 match ranges.last_mut() {

@@ -95,6 +95,6 @@ pub(crate) enum Response {
     ResendFrom(u64),
     /// Whether the server accepts more messages. Publishers wait while it does not.
     AcceptsMessages(bool),
-    /// A consumer of a stream begins at this offset. Since cluster version 2.
+    /// A consumer of a stream begins at this offset.
     StreamPosition(ConsumerId, u64),
 }

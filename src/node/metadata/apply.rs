@@ -6,7 +6,6 @@ use super::group::MetadataGroup;
 use super::reply::CommandReplyTo;
 use crate::broker::ids::METADATA_GROUP;
 use crate::broker::topology::Command;
-use crate::broker::versions;
 use crate::node::admin::events::members::publish_member_changes;
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
 use crate::node::metadata::replicated_state::{EntryEffects, MetadataCommand, MetadataEntry};
@@ -42,11 +41,10 @@ impl MetadataGroup {
         {
             self.propagation.set_last_change(index);
         }
-        let has_history = topology.cluster_version() >= versions::REPLICATED_EXCHANGES;
         let mut outcomes = Vec::new();
         for (entry, step) in &mut steps {
             // Only the node that has received a binding requests the history for it.
-            if !has_history || entry.node_run != self.own_run {
+            if entry.node_run != self.own_run {
                 step.outcomes.iter_mut().for_each(|outcome| outcome.history_replay = None);
             }
             outcomes.extend(&mut step.outcomes);

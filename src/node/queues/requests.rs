@@ -11,7 +11,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
@@ -61,16 +60,14 @@ pub(crate) enum QueueRequest {
     Counts,
     /// Fills a gap in the numbering: the request was completed or cancelled earlier.
     Noop,
-    /// The form of [`Self::Consume`] for a stream on a link between nodes. Since cluster version 2.
-    ConsumeStream(Box<ConsumerSpec>, Box<StreamConsumer>),
-    /// For the internal queue of an exchange: transfers a message unless its ID has been seen. Since cluster version 2.
+    /// For the internal queue of an exchange: transfers a message unless its ID has been seen.
     Deduplicate {
         /// The forms of one message: as published, and as it waits in delay queues.
         #[serde(skip)]
         batch: Batch,
         check: Box<DedupRequest>,
     },
-    /// For the internal queue of an exchange: copies its messages to a new binding. Since cluster version 2.
+    /// For the internal queue of an exchange: copies its messages to a new binding.
     ReplayHistory {
         target: ReplayTarget,
         /// An earlier leader may have executed the request, so the copies are marked as redelivered.
@@ -183,9 +180,7 @@ pub(crate) enum PublishSource {
     /// An operator's move or copy. Skips deduplication; if the queue is full or deleted, the source keeps the
     /// message.
     Transfer,
-    /// Like [`Self::Publisher`], with [`Batch::publisher`]. Since cluster version 2.
-    Connection(u32),
-    /// Like [`Self::DeadLetters`] or [`Self::Publisher`], from the leader of a group. Since cluster version 2.
+    /// Like [`Self::DeadLetters`] or [`Self::Publisher`], from the leader of a group.
     Leader {
         leadership: Leadership,
         are_dead_letters: bool,

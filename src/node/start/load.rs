@@ -45,7 +45,7 @@ pub(super) fn load(
     let (log_dir, cold_dir) = (directory.log_dir(), directory.cold_dir());
     let has_log = Log::exists(&log_dir)?;
     let (cold, damaged_queues) = open_cold_store(&cold_dir, cold, has_log, salvage)?;
-    let cold = cold.with_format(Arc::clone(directory.format())).with_log_sync(config.storage.sync);
+    let cold = cold.with_log_sync(config.storage.sync);
     let is_new = cold.applied()?.is_empty() && cold.metadata().next().is_none();
     if !has_log && !is_new {
         require_salvage(log_dir, "changes confirmed since the last checkpoint", salvage)?;

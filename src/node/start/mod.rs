@@ -24,7 +24,6 @@ use super::shared::{METADATA_SHARD, Shared};
 use super::upgrade;
 use crate::broker::ids::MailboxLayout;
 use crate::broker::topology::Command;
-use crate::broker::versions;
 use crate::config::Config;
 use crate::node::admin::control::Control;
 use crate::node::admin::events::log_exchange;
@@ -176,7 +175,9 @@ impl Node {
         node.is_new = (is_initial || node.is_up_to_date_creator()) && node.is_unconfigured();
         if node.is_new {
             if is_initial {
-                upgrade::raise(&node.shared, versions::NEWEST).await.map_err(StartError::System)?;
+                upgrade::raise(&node.shared, crate::storage::newest_version())
+                    .await
+                    .map_err(StartError::System)?;
             }
             node.create_defaults(skip_default_user).await?;
         }

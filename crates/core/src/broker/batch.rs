@@ -8,7 +8,7 @@
 //! 4   u32  length of the content header payload
 //! 8   u64  arrival time, Unix milliseconds
 //! 16  u16  flags: 1 persistent, 2 has a due time, 4 has a priority (may be missing if the priority is above 0),
-//!          8 may be a duplicate; the upper byte is the role (since cluster version 2)
+//!          8 may be a duplicate; the upper byte is the role
 //! 18  u8   priority
 //! 19  u8   length of the exchange name
 //! 20  u8   length of the routing key

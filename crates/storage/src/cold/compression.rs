@@ -29,10 +29,6 @@ pub(super) fn compress(front: &[u8], records: &[u8], buffer: &mut Vec<u8>) -> Op
     Some([&MAGIC[..], &encode(front)?, &encode(records)?, front, &buffer[..length]].concat())
 }
 
-pub(super) fn is_compressed(stored: &[u8]) -> bool {
-    stored.starts_with(&MAGIC)
-}
-
 /// Returns the original of a stored chunk, which need not be compressed, or `None` if it is damaged.
 pub(super) fn decompress(stored: Vec<u8>) -> Option<Vec<u8>> {
     let Some(rest) = stored.strip_prefix(&MAGIC) else { return Some(stored) };
@@ -44,7 +40,7 @@ pub(super) fn decompress(stored: Vec<u8>) -> Option<Vec<u8>> {
 }
 
 /// Returns `front` and the content of an LZ4 block, or `None` if that does not have `length` bytes.
-pub(super) fn decompress_after(front: &[u8], compressed: &[u8], length: usize) -> Option<Vec<u8>> {
+fn decompress_after(front: &[u8], compressed: &[u8], length: usize) -> Option<Vec<u8>> {
     // LZ4 compresses at most 255 times.
     if length > compressed.len().saturating_mul(255) {
         return None;

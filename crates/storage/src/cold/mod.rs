@@ -32,15 +32,12 @@ mod tests;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use warren_core::broker::versions;
-
 pub use batch::ColdBatch;
 pub use restore::SnapshotRestore;
 pub use simulated::MemoryFiles;
 pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};
 
 use super::error::StorageError;
-use super::format_file::FormatFile;
 use super::log::SyncPolicy;
 use batch::Family;
 use engine::Engine;
@@ -68,8 +65,6 @@ pub struct ColdStore {
     engine: Box<dyn Engine>,
     dir: PathBuf,
     large_chunks: LargeChunks,
-    /// Says which formats may be written. `None` allows only the oldest ones.
-    format: Option<Arc<FormatFile>>,
 }
 
 impl std::fmt::Debug for ColdStore {
@@ -90,13 +85,7 @@ impl ColdStore {
     fn with_engine(engine: impl Engine + 'static, dir: &Path) -> Result<Self, StorageError> {
         let is_listed = |queue, first| Ok(engine.get(Family::Chunks, &keys::chunk(queue, first))?.is_some());
         let large_chunks = LargeChunks::open(dir.join("large"), is_listed)?;
-        Ok(Self { engine: Box::new(engine), dir: dir.to_path_buf(), large_chunks, format: None })
-    }
-
-    /// Lets the store write the newest formats that `format` allows, also when its version rises later.
-    #[must_use]
-    pub fn with_format(self, format: Arc<FormatFile>) -> Self {
-        Self { format: Some(format), ..self }
+        Ok(Self { engine: Box::new(engine), dir: dir.to_path_buf(), large_chunks })
     }
 
     /// Tells the store when the log is synced. If a power failure can undo a reported settlement, the file of a
@@ -112,9 +101,7 @@ impl ColdStore {
     /// # Errors
     /// When RocksDB fails. All later writes fail too, until the store is opened again.
     pub fn write(&self, mut batch: ColdBatch) -> Result<(), StorageError> {
-        if self.format.as_ref().is_some_and(|format| format.version() >= versions::COMPRESSED_CHUNKS) {
-            batch.compress_chunks();
-        }
+        batch.compress_chunks();
         let write_lock = self.large_chunks.lock_for_write();
         self.large_chunks.write(batch.large_chunks())?;
         self.engine.write(&batch)?;

@@ -4,12 +4,10 @@
 
 use std::mem;
 
-use warren_core::broker::versions;
-
 use super::{
     ColdBatch, ColdStore,
     batch::Family,
-    compression, keys,
+    keys,
     large_chunks::LargeChunkDraft,
     snapshot::{END_MARKER, LARGE_CHUNK_MARKER, ROW_HEADER_BYTES},
 };
@@ -107,7 +105,7 @@ impl SnapshotRestore {
         let Some(family) = part.family() else { return Ok(false) };
         let mut value = match mem::take(&mut self.partial) {
             PartialValue::Empty if part.is_whole() => {
-                put_row(store, batch, family, part.key, part.bytes)?;
+                batch.put_row(family, part.key, part.bytes);
                 return Ok(true);
             }
             // Rows of queues with deduplication may be long. Memory is allocated only for received bytes, not
@@ -125,7 +123,7 @@ impl SnapshotRestore {
         };
         value.extend_from_slice(part.bytes);
         if value.len() as u64 == part.total {
-            put_row(store, batch, family, part.key, &value)?;
+            batch.put_row(family, part.key, &value);
         } else {
             self.partial = PartialValue::Value { family, key: part.key.to_vec(), total: part.total, value };
         }
@@ -152,25 +150,6 @@ impl SnapshotRestore {
         self.partial = PartialValue::Large { key: part.key.to_vec(), total: part.total, draft };
         Ok(true)
     }
-}
-
-/// Adds a received row to the batch. A compressed chunk shows that the cluster version has risen, which this node may
-/// not know yet.
-fn put_row(
-    store: &ColdStore,
-    batch: &mut ColdBatch,
-    family: Family,
-    key: &[u8],
-    value: &[u8],
-) -> Result<(), StorageError> {
-    if family == Family::Data
-        && compression::is_compressed(value)
-        && let Some(format) = &store.format
-    {
-        format.raise(versions::COMPRESSED_CHUNKS)?;
-    }
-    batch.put_row(family, key, value);
-    Ok(())
 }
 
 impl<'p> RowPart<'p> {

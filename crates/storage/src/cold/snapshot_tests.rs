@@ -330,23 +330,3 @@ fn the_format_is_unchanged() {
         },
     );
 }
-
-#[test]
-fn the_format_file_rises_before_a_compressed_chunk_is_restored() {
-    let open_with_format = |dir: &Path| {
-        let format = Arc::new(FormatFile::open(dir).unwrap());
-        (open(&dir.join("cold")).with_format(Arc::clone(&format)), format)
-    };
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (source, source_format) = open_with_format(from.path());
-    let (target, target_format) = open_with_format(to.path());
-    for version in [versions::FIRST, versions::COMPRESSED_CHUNKS] {
-        source_format.raise(version).unwrap();
-        let mut batch = ColdBatch::new();
-        batch.put_records(1, 0, b"descriptor", b"front".to_vec(), vec![7; 50_000].into());
-        source.write(batch).unwrap();
-        let mut restoring = SnapshotRestore::default();
-        assert!(restoring.write(&target, &pieces(source.snapshot(of(&[1])).unwrap())[0]).unwrap());
-        assert_eq!(target_format.version(), version);
-    }
-}

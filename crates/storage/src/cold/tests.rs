@@ -371,10 +371,9 @@ fn scattered_garbage_is_removed() {
 }
 
 #[test]
-fn chunks_are_compressed_when_the_cluster_version_allows_it() {
+fn chunks_are_compressed_if_that_saves_space() {
     let dir = tempfile::tempdir().unwrap();
-    let format = Arc::new(FormatFile::open(dir.path()).unwrap());
-    let store = open(&dir.path().join("cold")).with_format(Arc::clone(&format));
+    let store = open(&dir.path().join("cold"));
     let stored_bytes = |first, records: Vec<u8>| {
         let mut batch = ColdBatch::new();
         batch.put_records(1, first, b"descriptor", b"front".to_vec(), records.clone().into());
@@ -382,8 +381,6 @@ fn chunks_are_compressed_when_the_cluster_version_allows_it() {
         assert!(store.get_chunk(1, first).unwrap().unwrap() == [&b"front"[..], &records].concat());
         store.row(Family::Data, &keys::chunk(1, first)).unwrap().unwrap().len()
     };
-    assert_eq!(stored_bytes(1, vec![7; 50_000]), 50_005, "the previous release must be able to read it");
-    format.raise(versions::COMPRESSED_CHUNKS).unwrap();
     assert!(stored_bytes(2, vec![7; 50_000]) < 1000);
     assert_eq!(stored_bytes(3, noise(1, 50_000)), 50_005);
     assert_eq!(stored_bytes(4, vec![7; 100]), 105);

@@ -133,9 +133,6 @@ impl Control {
     /// Fails if the command is invalid; nothing has changed then.
     pub async fn apply(&self, command: Command) -> Result<bool, ControlError> {
         policies::check_match_time(&self.shared, &command)?;
-        if matches!(command, Command::PutShovel { .. }) {
-            self.check_shovels_available()?;
-        }
         let trace_stream = policies::missing_trace_stream(&command, &self.topology());
         let mut applied = self.shared.apply(&self.identity.name, command).await?;
         if let Some(command) = trace_stream {

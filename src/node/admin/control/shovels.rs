@@ -5,7 +5,6 @@ use serde_json::Value;
 use super::{Control, ControlError};
 use crate::broker::shovel::{Shovel, ShovelSettings, ShovelSpec};
 use crate::broker::topology::Command;
-use crate::broker::versions;
 use crate::node::clients::auth::VhostAccess;
 
 impl Control {
@@ -71,14 +70,5 @@ impl Control {
             return Err(format!("user \"{}\" may not connect to vhost \"{vhost}\"", self.identity.name));
         }
         Ok(())
-    }
-
-    /// Fails while nodes of a release without shovels may have to read the metadata.
-    pub(super) fn check_shovels_available(&self) -> Result<(), ControlError> {
-        if self.shared.topology().cluster_version() >= versions::SHOVELS {
-            return Ok(());
-        }
-        let remedy = "run `warren cluster finalize-upgrade`";
-        Err(ControlError::Invalid(format!("shovels need cluster version {}: {remedy}", versions::SHOVELS)))
     }
 }

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::broker::ids::{FIRST_NODE, NodeId};
-use crate::broker::versions;
 use crate::config::{ClusterConfig, Config};
 use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::manager::admin_requests::{
@@ -482,7 +481,7 @@ impl<S: SeedTransport> Formation<'_, S> {
             peer_address: self.addresses.peers.clone(),
             client_address: self.addresses.clients.clone(),
             token: random()?,
-            newest_version: versions::NEWEST,
+            newest_version: crate::storage::newest_version(),
         };
         let request = AdminRequest::Join(joining_node);
         // Last problem of each seed, and when it was logged.

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::broker::ids::{ConnectionId, GroupId, NodeId, RunNumber};
-use crate::broker::versions::{self, ClusterVersion};
+use crate::broker::versions::ClusterVersion;
 use crate::node::admin::message_jobs::job_request::{JobRequest, JobResponse};
 use crate::node::admin::statistics::collector::{StatsRequest, StatsResponse};
 use crate::node::cluster::formation::membership::KnownMember;
@@ -106,7 +106,6 @@ pub(crate) struct JoiningNode {
     /// Stays the same when the request is repeated, so that the node gets only one ID if a response is lost.
     pub(crate) token: u64,
     /// The newest cluster version that the node supports.
-    #[serde(default = "versions::first")]
     pub(crate) newest_version: ClusterVersion,
 }
 

@@ -97,7 +97,6 @@ pub struct QueueOverview {
 pub(crate) struct NodeReport {
     pub(crate) node: NodeId,
     pub(crate) version: String,
-    #[serde(default)]
     pub(crate) cluster_versions: NodeVersions,
     pub(crate) is_draining: bool,
     pub(crate) groups: Vec<GroupOverview>,

@@ -71,8 +71,6 @@ pub(crate) struct QueueClient {
     /// them from here.
     unacked: UnackedDeliveries,
     server_accepts_messages: bool,
-    /// All nodes know [`crate::node::queues::requests::PublishSource::Connection`].
-    names_publishers: bool,
     bytes_max: usize,
     now_us: u64,
     now_ms: u64,
@@ -102,7 +100,6 @@ impl QueueClient {
             consumers: AttachedConsumers::default(),
             unacked: UnackedDeliveries::default(),
             server_accepts_messages: true,
-            names_publishers: false,
             bytes_max: shared.config.limits.mailbox_bytes,
             now_us: now_ms * 1000,
             now_ms,

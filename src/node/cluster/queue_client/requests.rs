@@ -9,7 +9,6 @@ use crate::broker::batch::{self, Batch, Role};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, SeqRange};
-use crate::broker::versions;
 use crate::node::cluster::queue_client::request_batching::Urgency;
 use crate::node::inputs::{CommitPart, ShardInput, TransactionInput};
 use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
@@ -77,10 +76,6 @@ impl QueueClient {
     }
 
     fn publish(&mut self, queue: QueueId, batch: Batch, source: PublishSource, reply_to: ReplyTo) {
-        self.names_publishers =
-            self.names_publishers || self.shared.topology().cluster_version() >= versions::QUEUE_TABLES;
-        let is_named = batch.publisher != 0 && self.names_publishers;
-        let source = if is_named { PublishSource::Connection(batch.publisher) } else { source };
         // Groups store every message.
         let batch = if self.is_replicated() { batch.into_persistent() } else { batch };
         let is_stream =

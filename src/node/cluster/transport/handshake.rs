@@ -8,8 +8,8 @@
 //!           <-- Proof (or Refusal)       HMAC-SHA256(secret, "acceptor", Hello, Challenge)
 //! ```
 //!
-//! Each message is a frame: length (u32), magic, version (u16), kind (u8), content. The fields up to the
-//! kind, and a refusal as text, must never change, so that nodes of all versions can tell each other why they
+//! Each message is a frame: length (u32), magic, revision (u16), version (u16), kind (u8), content. The fields
+//! up to the kind, and a refusal as text, must never change, so that nodes of all versions can tell each other why they
 //! are incompatible.
 //!
 //! The version in the `Hello` is the cluster version of the connection. A dialer offers its newest one, and if that is
@@ -23,6 +23,7 @@ use crate::broker::codec;
 use crate::broker::ids::NodeId;
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::wire::truncate;
+use crate::storage::newest_version;
 
 /// Version of the derived content of a frame.
 const CONTENT_VERSION: u8 = 1;
@@ -33,8 +34,9 @@ pub(super) const INCOMPATIBLE: &str = "incompatible protocol versions";
 /// Maximum size of a handshake frame.
 pub(crate) const FRAME_BYTES_MAX: usize = 4096;
 
-const MAGIC: &[u8; 8] = b"WARRENPL";
-const HEADER_BYTES: usize = MAGIC.len() + 3;
+const MAGIC: &[u8; 6] = b"WARREN";
+const VERSION_OFFSET: usize = MAGIC.len() + 2;
+const HEADER_BYTES: usize = VERSION_OFFSET + 3;
 
 const REFUSAL: u8 = 0;
 const HELLO: u8 = 1;
@@ -214,12 +216,13 @@ fn transcript(end: Side, hello: &[u8], challenge: &[u8]) -> Vec<u8> {
 
 /// Returns the version in the header of a frame; 0 if the frame is too short.
 fn version_of(frame: &[u8]) -> ClusterVersion {
-    frame.get(MAGIC.len()..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u16::from_le_bytes(*bytes))
+    frame.get(VERSION_OFFSET..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u16::from_le_bytes(*bytes))
 }
 
 fn frame_header(version: ClusterVersion, kind: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(MAGIC);
+    out.extend_from_slice(&versions::REVISION.to_le_bytes());
     out.extend_from_slice(&version.to_le_bytes());
     out.push(kind);
     out
@@ -228,9 +231,15 @@ fn frame_header(version: ClusterVersion, kind: u8) -> Vec<u8> {
 /// Checks the header and returns the content of a frame.
 fn frame_content(frame: &[u8], kind: u8) -> Result<&[u8], HandshakeError> {
     let (head, content) = frame.split_first_chunk::<HEADER_BYTES>().ok_or_else(unexpected_response)?;
-    let [magic @ .., _, _, found] = head;
+    let [magic @ .., low, high, _, _, found] = head;
     if magic != MAGIC {
         return Err(unexpected_response());
+    }
+    if u16::from_le_bytes([*low, *high]) != versions::REVISION {
+        return Err(HandshakeError(
+            "the other node runs a development build with other formats; install the same build on all nodes"
+                .to_owned(),
+        ));
     }
     if *found == REFUSAL {
         return Err(HandshakeError(format!(
@@ -239,12 +248,12 @@ fn frame_content(frame: &[u8], kind: u8) -> Result<&[u8], HandshakeError> {
         )));
     }
     let version = version_of(frame);
-    if !versions::supports(versions::NEWEST, version) {
+    if !versions::supports(newest_version(), version) {
         return Err(HandshakeError(format!(
             "{INCOMPATIBLE}: {} to {} here, {version} on the other node; nodes of a cluster can be at most one \
              release apart",
-            versions::OLDEST,
-            versions::NEWEST
+            versions::oldest(newest_version()),
+            newest_version()
         )));
     }
     if *found == kind { Ok(content) } else { Err(unexpected_response()) }
@@ -327,6 +336,13 @@ mod tests {
             ),
         ];
         assert!(others.iter().all(Result::is_err), "{others:?}");
+    }
+
+    #[test]
+    fn a_build_with_other_formats_is_refused() {
+        let mut frame = hello("old").encode();
+        frame[..VERSION_OFFSET].copy_from_slice(b"WARRENPL");
+        assert!(Hello::decode(&frame).unwrap_err().0.contains("a development build with other formats"));
     }
 
     #[test]

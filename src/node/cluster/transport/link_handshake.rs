@@ -1,5 +1,6 @@
 //! Handshake between two nodes over TCP, optionally with TLS.
 
+use crate::broker::versions::FIRST;
 use std::fmt;
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
@@ -10,7 +11,6 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::LinkOptions;
-use crate::broker::versions;
 use crate::node::cluster::transport::handshake::{
     Challenge, FRAME_BYTES_MAX, HandshakeError, Hello, INCOMPATIBLE, Nonce, PeerIdentity, Purpose, Side,
     check_challenge, check_hello, check_proof, encode_proof, encode_refusal,
@@ -85,7 +85,7 @@ pub(super) async fn dial(
     hello: &Hello,
 ) -> Result<(Stream, PeerIdentity), LinkError> {
     match dial_once(options, address, hello).await {
-        Err(LinkError::Other(text)) if text.contains(INCOMPATIBLE) => {
+        Err(LinkError::Other(text)) if text.contains(INCOMPATIBLE) && hello.version > FIRST => {
             let previous = Hello { version: hello.version - 1, nonce: nonce()?, ..hello.clone() };
             dial_once(options, address, &previous).await
         }
@@ -117,7 +117,14 @@ pub(super) fn new_hello(
     to: u16,
     attempt: u64,
 ) -> Result<Hello, LinkError> {
-    Ok(Hello { version: versions::NEWEST, purpose, from: own.clone(), to, attempt, nonce: nonce()? })
+    Ok(Hello {
+        version: crate::storage::newest_version(),
+        purpose,
+        from: own.clone(),
+        to,
+        attempt,
+        nonce: nonce()?,
+    })
 }
 
 /// Tries all addresses of a host name. Returns [`LinkError::Refused`] only if all of them refuse.

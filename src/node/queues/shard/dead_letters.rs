@@ -17,7 +17,6 @@ use crate::broker::channel::routes::RouteCache;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
-use crate::broker::versions;
 use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
 use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
 use crate::node::shared::Shared;
@@ -385,9 +384,7 @@ impl Shard {
             uncommitted.extend(ready.drain(..).map(|batch| (self.log.last_index(), batch)));
             if let Some((leadership, _)) = lease.filter(|(_, until_ms)| now_ms < *until_ms) {
                 ready.extend(take_up_to(uncommitted, self.log.synced_index()));
-                if !ready.is_empty() && self.shared.topology().cluster_version() >= versions::NAMED_LEADERS {
-                    ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
-                }
+                ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
             }
             if !uncommitted.is_empty() {
                 self.log.hurry();

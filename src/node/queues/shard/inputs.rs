@@ -19,7 +19,6 @@ use crate::broker::queue::{
     QueueCounts,
 };
 use crate::broker::topology::QueueEntry;
-use crate::broker::versions;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
 use crate::node::queues::requests::{
@@ -196,7 +195,7 @@ impl Shard {
             QueueRequest::Operator(request) => {
                 return self.execute_for_operator(id, *request, reply_to, now_ms);
             }
-            QueueRequest::Noop | QueueRequest::ConsumeStream(..) => return,
+            QueueRequest::Noop => return,
         };
         reply_to.respond(response);
     }
@@ -553,10 +552,7 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         delivery_limit: entry.settings.delivery_limit,
         retry: entry.settings.retry.schedule(),
         priorities: match entry.settings.queue_type {
-            // Message numbers contain the priority, so a queue cannot get priorities later.
-            QueueType::Quorum if entry.cluster_version >= versions::QUORUM_PRIORITIES => {
-                Some(Priorities::QUORUM)
-            }
+            QueueType::Quorum => Some(Priorities::QUORUM),
             _ => entry.settings.max_priority.map(Priorities::up_to),
         },
         deduplication: entry.settings.deduplication.clone(),

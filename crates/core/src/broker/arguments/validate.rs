@@ -1,14 +1,11 @@
 //! The known arguments of queues and their valid values. See
 //! <https://www.rabbitmq.com/docs/queues#optional-arguments>.
 
-use std::borrow::Cow;
-
 use amq_protocol::types::{AMQPValue, FieldTable, LongString};
 
 use super::retry::{jitter_percent, multiplier_milli};
 use super::value::{integer, number_or_digits, type_name};
 use super::{KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms};
-use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Maximum time to live and queue expiry, as in RabbitMQ: ten years.
@@ -25,8 +22,6 @@ pub(crate) struct ArgumentSpec {
     pub check: ArgumentCheck,
     /// The types of queues that accept the argument.
     pub types: &'static [QueueType],
-    /// Queues that were declared before this cluster version ignore it.
-    since: ClusterVersion,
 }
 
 /// Constraint on the value of an argument.
@@ -114,67 +109,36 @@ pub(crate) const QUEUE_ARGUMENTS: &[ArgumentSpec] = &[
     all("x-cache-size", ArgumentCheck::CacheSize),
     all("x-cache-ttl", ArgumentCheck::CacheTtl),
     all("x-deduplication-header", ArgumentCheck::Name),
-    stream_only("x-stream-initial-offset", ArgumentCheck::Between(0, (1 << 62) - 1)).since(QUEUE_TABLES),
-    both("x-message-group-header", ArgumentCheck::Identifier).since(QUEUE_TABLES),
-    both("x-message-group-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_message_group_property"))
-        .since(QUEUE_TABLES),
-    both("x-message-group-max-unacked", ArgumentCheck::Between(1, 65_535)).since(QUEUE_TABLES),
-    both("x-tenant-header", ArgumentCheck::Identifier).since(QUEUE_TABLES),
-    both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_tenant_property"))
-        .since(QUEUE_TABLES),
-    both("x-tenant-max-unacked", ArgumentCheck::Between(0, 65_535)).since(QUEUE_TABLES),
-    all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "invalid_producer_sequences"))
-        .since(QUEUE_TABLES),
-    all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)).since(QUEUE_TABLES),
+    stream_only("x-stream-initial-offset", ArgumentCheck::Between(0, (1 << 62) - 1)),
+    both("x-message-group-header", ArgumentCheck::Identifier),
+    both("x-message-group-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_message_group_property")),
+    both("x-message-group-max-unacked", ArgumentCheck::Between(1, 65_535)),
+    both("x-tenant-header", ArgumentCheck::Identifier),
+    both("x-tenant-property", ArgumentCheck::OneOf(KEY_PROPERTIES, "invalid_tenant_property")),
+    both("x-tenant-max-unacked", ArgumentCheck::Between(0, 65_535)),
+    all("x-producer-sequences", ArgumentCheck::OneOf(PRODUCER_MODES, "invalid_producer_sequences")),
+    all("x-max-producers", ArgumentCheck::Between(1, PRODUCERS_MAX)),
 ];
 
 const fn all(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, types: &QueueType::ALL, since: versions::FIRST }
+    ArgumentSpec { name, check, types: &QueueType::ALL }
 }
 
 /// Defines an argument of classic and quorum queues.
 const fn both(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, types: &[QueueType::Classic, QueueType::Quorum], since: versions::FIRST }
+    ArgumentSpec { name, check, types: &[QueueType::Classic, QueueType::Quorum] }
 }
 
 const fn classic_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, types: &[QueueType::Classic], since: versions::FIRST }
+    ArgumentSpec { name, check, types: &[QueueType::Classic] }
 }
 
 const fn quorum_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, types: &[QueueType::Quorum], since: versions::FIRST }
+    ArgumentSpec { name, check, types: &[QueueType::Quorum] }
 }
 
 const fn stream_only(name: &'static str, check: ArgumentCheck) -> ArgumentSpec {
-    ArgumentSpec { name, check, types: &[QueueType::Stream], since: versions::FIRST }
-}
-
-impl ArgumentSpec {
-    const fn since(self, since: ClusterVersion) -> Self {
-        Self { since, ..self }
-    }
-}
-
-/// Returns an argument that nodes with this cluster version do not know, and the version that it needs.
-pub(crate) fn newer_argument(
-    arguments: &FieldTable,
-    version: ClusterVersion,
-) -> Option<(&'static str, ClusterVersion)> {
-    let spec =
-        QUEUE_ARGUMENTS.iter().find(|spec| spec.since > version && arguments.contains_key(spec.name))?;
-    Some((spec.name, spec.since))
-}
-
-/// Returns the arguments that count for a queue that was declared at this cluster version. All nodes must read them
-/// in the same way, whatever their release.
-pub(crate) fn known_arguments(arguments: &FieldTable, version: ClusterVersion) -> Cow<'_, FieldTable> {
-    let mut known = Cow::Borrowed(arguments);
-    while let Some((name, _)) = newer_argument(&known, version) {
-        let mut fields = known.inner().clone();
-        fields.remove(name);
-        known = Cow::Owned(fields.into());
-    }
-    known
+    ArgumentSpec { name, check, types: &[QueueType::Stream] }
 }
 
 /// Returns RabbitMQ's error for an invalid argument of this object.

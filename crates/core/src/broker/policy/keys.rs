@@ -11,8 +11,6 @@ use crate::broker::arguments::QueueType::{Classic, Quorum};
 use crate::broker::arguments::{
     KEY_PROPERTIES, PRODUCER_MODES, PRODUCERS_MAX, QueueType, age_ms, erlang_term, integer,
 };
-use crate::broker::versions::{self, ClusterVersion, QUEUE_TABLES};
-use crate::protocol::error::AmqpError;
 use crate::protocol::frame::comma_separated;
 
 /// Maximum segment size of a stream.
@@ -27,8 +25,6 @@ struct PolicyKey {
     operator: bool,
     /// A policy with this key does not apply to queues of these types. For streams see [`STREAM_KEYS`].
     unsupported_by: &'static [QueueType],
-    /// Nodes with an older cluster version refuse the key.
-    since: ClusterVersion,
 }
 
 #[derive(Clone, Copy)]
@@ -83,20 +79,18 @@ const POLICY_KEYS: &[PolicyKey] = &[
     operator_key("max-in-memory-length", AtLeast(0), MEMORY).unsupported_by(&[Classic]),
     operator_key("max-length", AtLeast(0), "is not a valid maximum length"),
     operator_key("max-length-bytes", AtLeast(0), "is not a valid maximum length in bytes"),
-    key("max-producers", Between(1, PRODUCERS_MAX), "is not a valid number of producers").since(QUEUE_TABLES),
+    key("max-producers", Between(1, PRODUCERS_MAX), "is not a valid number of producers"),
     operator_key("member-placement-tag", NotEmpty, PLACEMENT_TAG),
-    key("message-group-header", Identifier, "is not a valid header name").since(QUEUE_TABLES),
-    key("message-group-max-unacked", Between(1, 65_535), "is not a valid number of messages")
-        .since(QUEUE_TABLES),
-    key("message-group-property", OneOf(KEY_PROPERTIES), "is not a valid property").since(QUEUE_TABLES),
+    key("message-group-header", Identifier, "is not a valid header name"),
+    key("message-group-max-unacked", Between(1, 65_535), "is not a valid number of messages"),
+    key("message-group-property", OneOf(KEY_PROPERTIES), "is not a valid property"),
     operator_key("message-ttl", AtLeast(0), "is not a valid message TTL"),
     operator_key(
         "overflow",
         OneOf(&["drop-head", "reject-publish", "reject-publish-dlx"]),
         "is not a valid overflow value",
     ),
-    key("producer-sequences", OneOf(PRODUCER_MODES), "is not a valid producer-sequences value")
-        .since(QUEUE_TABLES),
+    key("producer-sequences", OneOf(PRODUCER_MODES), "is not a valid producer-sequences value"),
     key("queue-leader-locator", LOCATORS, "is not a valid queue leader locator value"),
     operator_key("queue-master-locator", LOCATORS, "is not a valid master locator").unsupported_by(&[Quorum]),
     key("queue-mode", OneOf(&["default", "lazy"]), "is not a valid queue-mode value")
@@ -109,14 +103,14 @@ const POLICY_KEYS: &[PolicyKey] = &[
         .unsupported_by(&[Classic, Quorum]),
     operator_key("target-group-size", AtLeast(1), "is not a valid qq target count value")
         .unsupported_by(&[Classic]),
-    key("tenant-header", Identifier, "is not a valid header name").since(QUEUE_TABLES),
-    key("tenant-max-unacked", Between(0, 65_535), "is not a valid number of messages").since(QUEUE_TABLES),
-    key("tenant-property", OneOf(KEY_PROPERTIES), "is not a valid property").since(QUEUE_TABLES),
-    key("trace", Bool, "is not a valid boolean").since(QUEUE_TABLES),
-    key("transaction-check-interval", AtLeast(1), "is not a valid interval").since(QUEUE_TABLES),
-    key("transaction-check-max", Between(1, 1000), "is not a valid number of checks").since(QUEUE_TABLES),
-    key("transaction-check-queue", Identifier, "is not a valid queue name").since(QUEUE_TABLES),
-    key("transaction-timeout", AtLeast(1), "is not a valid timeout").since(QUEUE_TABLES),
+    key("tenant-header", Identifier, "is not a valid header name"),
+    key("tenant-max-unacked", Between(0, 65_535), "is not a valid number of messages"),
+    key("tenant-property", OneOf(KEY_PROPERTIES), "is not a valid property"),
+    key("trace", Bool, "is not a valid boolean"),
+    key("transaction-check-interval", AtLeast(1), "is not a valid interval"),
+    key("transaction-check-max", Between(1, 1000), "is not a valid number of checks"),
+    key("transaction-check-queue", Identifier, "is not a valid queue name"),
+    key("transaction-timeout", AtLeast(1), "is not a valid timeout"),
 ];
 
 /// A policy with another key does not apply to streams.
@@ -140,19 +134,15 @@ const PLACEMENT_TAG: &str = "is not a valid member-placement-tag value. Must be 
 const FILTER_SIZE: &str = "is not a valid filter size. Valid range is 16-255";
 
 const fn key(name: &'static str, check: ValueCheck, reason: &'static str) -> PolicyKey {
-    PolicyKey { name, check, reason, operator: false, unsupported_by: &[], since: versions::FIRST }
+    PolicyKey { name, check, reason, operator: false, unsupported_by: &[] }
 }
 
 /// Defines a key that is also allowed in operator policies.
 const fn operator_key(name: &'static str, check: ValueCheck, reason: &'static str) -> PolicyKey {
-    PolicyKey { name, check, reason, operator: true, unsupported_by: &[], since: versions::FIRST }
+    PolicyKey { name, check, reason, operator: true, unsupported_by: &[] }
 }
 
 impl PolicyKey {
-    const fn since(self, since: ClusterVersion) -> Self {
-        Self { since, ..self }
-    }
-
     const fn unsupported_by(self, unsupported_by: &'static [QueueType]) -> Self {
         Self { unsupported_by, ..self }
     }
@@ -196,15 +186,6 @@ pub(super) fn is_unsupported(name: &str, queue_type: QueueType, apply_to: ApplyT
         return false;
     }
     find(name).is_some_and(|key| key.unsupported_by.contains(&queue_type))
-}
-
-/// Checks that all nodes of a cluster with this version know the keys of a definition.
-pub(in crate::broker) fn check_version(
-    definition: &FieldTable,
-    version: ClusterVersion,
-) -> Result<(), AmqpError> {
-    let mut keys = definition.inner().keys().filter_map(|name| find(name.as_str()));
-    keys.try_for_each(|key| versions::require(version, key.since, key.name))
 }
 
 fn find(name: &str) -> Option<&'static PolicyKey> {

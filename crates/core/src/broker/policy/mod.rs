@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use super::arguments::QueueType;
 use super::codec::field_table;
-pub(super) use keys::check_version;
 pub use merge::EffectivePolicy;
 pub use pattern::Pattern;
 pub use ranked::RankedPolicies;

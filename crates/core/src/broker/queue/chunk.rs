@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::bits::BitSet;
 use super::body_lengths::BodyLengths;
 use super::due_index::DueIndex;
-use super::named::SegmentNames;
+use super::named::{NameEntry, SegmentNames};
 use super::requeues::Requeues;
 use super::segment::{Extras, LARGE_SEGMENT_BYTES, Segment, SegmentData, StoreState, to_u32, to_usize};
 use crate::broker::{batch, codec};
@@ -40,6 +40,10 @@ struct Descriptor<'s> {
     requeues: Cow<'s, Requeues>,
     /// See [`DueIndex::saved`].
     due_index: Option<(u32, Cow<'s, [u64]>)>,
+    /// See [`Extras::extent`].
+    extent: Option<(u64, u64)>,
+    /// See [`SegmentNames::by_position`].
+    names: Vec<NameEntry>,
 }
 
 /// A chunk for the cold store. It shares the records with the segment in memory.
@@ -195,20 +199,19 @@ impl Segment {
             body_lengths: Cow::Borrowed(&self.body_lengths),
             requeues: Cow::Borrowed(&self.requeues),
             due_index: due_index.map(|(drained, parts)| (drained, Cow::Borrowed(parts))),
+            extent: self.extras.as_ref().and_then(|extras| extras.extent),
+            names: self.extras.as_ref().map(|extras| extras.names.by_position()).unwrap_or_default(),
         };
-        let mut out = codec::encode(VERSION, &descriptor);
-        if let Some(extras) = &self.extras {
-            codec::put(&mut out, &extras.extent);
-            extras.names.encode(&mut out);
-        }
-        out
+        codec::encode(VERSION, &descriptor)
     }
 
     /// Creates a segment from a descriptor. Its transient messages count as settled, because they did not
     /// survive the restart.
-    pub(super) fn restore(first: u64, mut bytes: &[u8]) -> Option<Self> {
-        let descriptor: Descriptor<'_> = codec::decode_first(VERSION, &mut bytes).ok()?;
-        let extras = if bytes.is_empty() { None } else { Some(read_extras(bytes)?) };
+    pub(super) fn restore(first: u64, bytes: &[u8]) -> Option<Self> {
+        let descriptor: Descriptor<'_> = codec::decode(VERSION, bytes).ok()?;
+        let (extent, names) = (descriptor.extent, descriptor.names.as_slice());
+        let extras = (extent.is_some() || !names.is_empty())
+            .then(|| Box::new(Extras { extent, names: SegmentNames::decode(names) }));
         let Descriptor { span, persistent, first_enqueued_ms, .. } = descriptor;
         first.checked_add(u64::from(span))?;
         let (mut settled, transient) = (descriptor.settled.into_owned(), descriptor.transient.into_owned());
@@ -296,13 +299,6 @@ pub(super) fn records_in_part(part: &[u8]) -> Option<Vec<(u32, &[u8])>> {
         records = rest;
     }
     records.is_empty().then_some(found)
-}
-
-fn read_extras(mut bytes: &[u8]) -> Option<Box<Extras>> {
-    let extent: Option<_> = codec::take(&mut bytes).ok()?;
-    let (names, rest) = bytes.as_chunks();
-    let is_valid = rest.is_empty() && (extent.is_some() || !names.is_empty());
-    is_valid.then(|| Box::new(Extras { extent, names: SegmentNames::decode(names) }))
 }
 
 fn is_in_parts(count: [u8; 4]) -> bool {

@@ -51,7 +51,6 @@ pub struct ConsumerSpec {
     /// It received messages before the leader change. With a single active consumer, this was the active one.
     pub was_active: bool,
     /// Present if the queue is a stream.
-    #[serde(skip)]
     pub stream: Option<Box<StreamConsumer>>,
 }
 

@@ -21,7 +21,7 @@ use crate::broker::batch::{Message, Role};
 use crate::broker::codec;
 
 /// Each priority needs two lanes. Above this maximum priority, the lanes are halved for that.
-pub const MIGRATED_PRIORITY_MAX: u8 = u8::MAX / 2;
+pub(super) const MIGRATED_PRIORITY_MAX: u8 = u8::MAX / 2;
 /// Publishes are rejected while the headers of unchecked ones take more than this. Their IDs become one Raft
 /// entry, which must fit into a message to the other members.
 pub(super) const UNCHECKED_BYTES_MAX: usize = if crate::HAS_SMALL_LIMITS { 64 << 10 } else { 16 << 20 };

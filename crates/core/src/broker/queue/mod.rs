@@ -94,7 +94,7 @@ pub use effect::{
 };
 pub use features::FeatureStats;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
-pub use migration::{MIGRATED_PRIORITY_MAX, MigrationState, wrap_migrated};
+pub use migration::{MigrationState, wrap_migrated};
 pub use named::{WaitingStats, commit_key};
 pub use operations::{Operation, OperationResult};
 pub use options::Options;

@@ -211,9 +211,9 @@ impl Queue {
             }
             match self.options.migration {
                 MigrationState::InProgress => self.enqueue_migrated(&batch, 0, now_ms, effects),
-                // In cluster version 1 they may be late messages of the predecessor, which would lose rejected ones.
-                MigrationState::Complete => self.enqueue_all(&batch, now_ms, effects),
-                MigrationState::None => self.enqueue_within_limits(&batch, position, now_ms, effects),
+                MigrationState::Complete | MigrationState::None => {
+                    self.enqueue_within_limits(&batch, position, now_ms, effects)
+                }
             }
         }
     }

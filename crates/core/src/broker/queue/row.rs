@@ -9,13 +9,13 @@ use super::states::MessageStates;
 use crate::broker::codec;
 
 const VERSION: u8 = 1;
-/// The same fields for a queue with halved lanes. Since cluster version 2.
-const VERSION_HALVED: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct QueueRow {
     /// With priorities: minimum counter for new lanes.
     floor: Option<u64>,
+    /// Whether each priority has two lanes with half of its message numbers each.
+    is_halved: bool,
     /// Next message number and first undelivered number of each lane.
     lanes: Vec<(u64, u64)>,
     reservations: Reservations,
@@ -26,19 +26,19 @@ impl QueueRow {
         let lanes = states.lanes();
         let row = Self {
             floor: lanes.is_split().then(|| lanes.floor()),
+            is_halved: lanes.is_halved(),
             lanes: lanes.iter().map(|lane| (end(lane), lane.delivered_below())).collect(),
             reservations: states.reservations.clone(),
         };
-        codec::encode(if lanes.is_halved() { VERSION_HALVED } else { VERSION }, &row)
+        codec::encode(VERSION, &row)
     }
 
     /// Restores the lanes and reservations. Returns the rest of the row, or `None` if the row is invalid.
     pub(super) fn restore<'r>(states: &mut MessageStates, row: &'r [u8]) -> Option<&'r [u8]> {
-        let (mut ids, is_halved) = (row, row.first() == Some(&VERSION_HALVED));
-        let row: Self =
-            codec::decode_first(if is_halved { VERSION_HALVED } else { VERSION }, &mut ids).ok()?;
+        let mut ids = row;
+        let row: Self = codec::decode_first(VERSION, &mut ids).ok()?;
         let lanes = &mut states.messages.lanes;
-        lanes.set_halved(is_halved);
+        lanes.set_halved(row.is_halved);
         if let Some(floor) = row.floor {
             lanes.split();
             lanes.raise_floor(floor);

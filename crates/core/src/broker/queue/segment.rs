@@ -50,7 +50,7 @@ pub(super) enum StoreState {
     Stored,
 }
 
-/// Data that only some features need. It stays in memory, and follows the descriptor in the cold store.
+/// Data that only some features need. It stays in memory, and is part of the descriptor in the cold store.
 #[derive(Debug, Default)]
 pub(super) struct Extras {
     /// In a stream: length of the records, and arrival time of the last one. Determined when the segment is written.

@@ -1,4 +1,4 @@
-//! Durable state of a queue besides its messages, since cluster version 2.
+//! Durable state of a queue besides its messages.
 //!
 //! Tables change only through [`Change`], in the same way on a leader, on a follower and at a restart. Changes are
 //! logged together with the next messages, so that a crash cannot separate them. A checkpoint saves the tables in the
@@ -22,7 +22,6 @@ use crate::broker::codec;
 /// First bytes of a change and of saved tables. Entries of the ID cache, which may follow, begin with lower ones.
 const CHANGE: u8 = 16;
 const SAVED: u8 = 17;
-const SAVED_MIGRATION: u8 = 18;
 
 pub(super) const OUTCOMES_MAX: usize = 1_000_000;
 /// Twice the number of messages that an exchange has in flight.
@@ -88,8 +87,6 @@ struct Tables {
     released: BTreeSet<u64>,
     outcomes: Recent<[u8; 11], u8>,
     committed: Recent<u64, ()>,
-    /// Saved after the other tables.
-    #[serde(skip)]
     migration: Option<Box<MigrationTables>>,
     /// Released messages that were still here at the last restart or leader change.
     #[serde(skip)]
@@ -274,7 +271,6 @@ impl QueueTables {
             tables.released.retain(|seq| states.messages.is_alive(*seq));
             tables.is_unsaved = false;
             codec::append(row, SAVED, tables);
-            tables.migration.iter().for_each(|migration| codec::append(row, SAVED_MIGRATION, migration));
         }
     }
 
@@ -282,9 +278,6 @@ impl QueueTables {
     pub(super) fn replay<'b>(&mut self, states: &mut MessageStates, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
         if bytes.first() == Some(&SAVED) {
             self.0 = Some(codec::decode_first(SAVED, &mut bytes).ok()?);
-        }
-        if bytes.first() == Some(&SAVED_MIGRATION) {
-            self.0.as_mut()?.migration = Some(codec::decode_first(SAVED_MIGRATION, &mut bytes).ok()?);
         }
         while bytes.first() == Some(&CHANGE) {
             let (stamp, change) = codec::decode_first(CHANGE, &mut bytes).ok()?;
@@ -328,12 +321,6 @@ fn the_format_is_unchanged() {
         changes.iter().for_each(|change| tables.change(&mut states, &Options::default(), change.clone()));
         tables.0.unwrap()
     };
-    crate::golden::check(
-        "queue-migration-tables",
-        proptest::strategy::LazyJust::new(|| tables().migration.unwrap()),
-        |migration| codec::encode(SAVED_MIGRATION, migration),
-        |bytes| codec::decode(SAVED_MIGRATION, bytes).ok(),
-    );
     crate::golden::check(
         "queue-tables",
         proptest::strategy::LazyJust::new(tables),

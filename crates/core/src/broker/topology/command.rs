@@ -132,10 +132,10 @@ pub enum Command {
     /// not exist.
     CompleteMigration { id: QueueId },
     /// Switches to newer formats. The caller has checked that all nodes support them. No effect if the version is
-    /// in use already. Since version 2.
+    /// in use already.
     RaiseClusterVersion { version: ClusterVersion },
     /// Creates a shovel, or replaces and restarts it; `None` deletes it. With `expected`, fails unless that is the
-    /// stored shovel. Since version 2.
+    /// stored shovel.
     PutShovel { vhost: String, name: String, spec: Option<ShovelSpec>, expected: Option<ShovelSpec> },
 }
 

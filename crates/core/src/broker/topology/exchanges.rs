@@ -13,12 +13,11 @@ use crate::broker::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate
 use crate::broker::ids::NodeId;
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
-use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{self, without_line_breaks};
-use super::internal_queues::{HISTORY_LENGTH, check_cluster_support, check_history_length, is_deduplicating};
+use super::internal_queues::{HISTORY_LENGTH, check_history_length, is_deduplicating};
 use super::memory::exchange_bytes;
 use super::queues::Queues;
 use super::vhost::Vhost;
@@ -175,10 +174,8 @@ impl Vhost {
         name: &str,
         declaration: ExchangeDeclaration,
         requesting_node: NodeId,
-        version: ClusterVersion,
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let supports_transactions = version >= versions::QUEUE_TABLES;
         let existing = self.exchanges.find(name).map(|slot| self.exchanges.get(slot));
         let object = describe_object("exchange", name, &self.name);
         let delayed = declaration.kind == DELAYED;
@@ -198,13 +195,8 @@ impl Vhost {
             check_history_length(&declaration.arguments)?;
         }
         check_deduplication(&declaration.arguments, &object)?;
-        if supports_transactions {
-            for (name, check) in TRANSACTION_ARGUMENTS {
-                check.require(name, &declaration.arguments, &object)?;
-            }
-        }
-        if queues.is_clustered() {
-            check_cluster_support(version, kind, &declaration.arguments)?;
+        for (name, check) in TRANSACTION_ARGUMENTS {
+            check.require(name, &declaration.arguments, &object)?;
         }
         let ExchangeDeclaration { durable, auto_delete, internal, arguments, .. } = declaration;
         let mut changes = Vec::new();
@@ -220,7 +212,7 @@ impl Vhost {
             let (id, home) = queues.place_next(true, requesting_node, &mut changes);
             queues.add_internal_queue(id, &self.name, &mut exchange, home);
         }
-        if supports_transactions && self.policies.may_need_half_queue(&exchange) {
+        if self.policies.may_need_half_queue(&exchange) {
             exchange.create_half_queue(&self.name, requesting_node, queues, &mut changes);
         }
         let queue = exchange.delay_queue.clone();

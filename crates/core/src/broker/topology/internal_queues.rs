@@ -13,7 +13,6 @@ use crate::broker::arguments::{QueueSettings, erlang_term, has_deduplication, in
 use crate::broker::deduplication::Deduplication;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::ids::{Home, QueueId, TargetQueue};
-use crate::broker::versions;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
@@ -63,22 +62,6 @@ pub(super) fn check_history_length(arguments: &FieldTable) -> Result<(), AmqpErr
         ))),
         Some(_) | None => Ok(()),
     }
-}
-
-/// Refuses exchanges with an internal queue while some nodes cannot reach it.
-pub(super) fn check_cluster_support(
-    version: versions::ClusterVersion,
-    kind: ExchangeKind,
-    arguments: &FieldTable,
-) -> Result<(), AmqpError> {
-    let feature = match kind {
-        ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
-            format!("exchange type '{}'", kind.name())
-        }
-        _ if is_deduplicating(kind, arguments) => "x-message-deduplication on exchanges".to_owned(),
-        _ => return Ok(()),
-    };
-    versions::require(version, versions::REPLICATED_EXCHANGES, &feature)
 }
 
 impl ExchangeEntry {

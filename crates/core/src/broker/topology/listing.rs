@@ -149,7 +149,7 @@ impl Topology {
     #[must_use]
     pub fn rows(&self) -> Vec<Row> {
         let mut rows = vec![self.queues.counter_row()];
-        rows.extend(self.versions.row());
+        rows.extend(self.cluster_version_row());
         rows.extend(self.users.iter().flat_map(User::rows));
         let parameter =
             |(name, value): (&str, &str)| Row::Parameter { name: name.to_owned(), value: value.to_owned() };

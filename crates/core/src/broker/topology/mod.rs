@@ -6,7 +6,6 @@
 //! - `half_queues`: queues in which exchanges store transactional messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
-//! - `cluster_version`: the version of the formats
 //! - `permissions`: permissions of users in vhosts
 //! - `policies`: policies for queues and exchanges
 //! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
@@ -17,7 +16,6 @@
 //! - `errors`: errors shared by several commands
 
 mod bindings;
-mod cluster_version;
 mod command;
 mod errors;
 mod exchanges;
@@ -40,10 +38,10 @@ mod vhost;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::broker::arguments::{CHECK_QUEUE, newer_argument, text};
+use crate::broker::arguments::text;
 use crate::broker::ids::MailboxLayout;
 use crate::broker::maps::Map;
-use crate::broker::policy::{Pattern, check_version};
+use crate::broker::policy::Pattern;
 use crate::broker::rights::{Permission, TopicPermission};
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
@@ -64,7 +62,6 @@ pub use users::{User, UserLimits};
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};
 
 use bindings::BindingRequest;
-use cluster_version::VersionHistory;
 use exchanges::ExchangeDeclaration;
 use queues::{QueueDeclaration, Queues};
 use shovels::Shovels;
@@ -80,7 +77,7 @@ pub struct Topology {
     parameters: BTreeMap<String, String>,
     shovels: Shovels,
     queues: Queues,
-    versions: VersionHistory,
+    cluster_version: ClusterVersion,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
     vhosts_with_new_policies: BTreeSet<Arc<str>>,
     version: u64,
@@ -96,7 +93,7 @@ impl Topology {
             parameters: BTreeMap::new(),
             shovels: Shovels::default(),
             queues: Queues::new(layout),
-            versions: VersionHistory::default(),
+            cluster_version: versions::FIRST,
             vhosts_with_new_policies: BTreeSet::new(),
             version: 0,
         }
@@ -127,16 +124,14 @@ impl Topology {
         command: Command,
     ) -> Result<Outcome, AmqpError> {
         let requesting_node = requesting_node.into();
-        let (node, version) = (requesting_node.node, self.cluster_version());
+        let node = requesting_node.node;
         match command {
             Command::CreateVhost { name } => Ok(self.create_vhost(&name)),
             Command::DeleteVhost { name } => self.delete_vhost(&name),
             Command::PutUser { name, password_hash, tags } => Ok(self.users.put(&name, password_hash, tags)),
             Command::DeleteUser { name } => self.users.delete(&name).inspect(|_| self.version += 1),
             Command::UpdateVhostMetadata { name, description, tags, default_queue_type } => {
-                default_queue_type
-                    .iter()
-                    .try_for_each(|name| vhost::check_default_queue_type(name, version))?;
+                default_queue_type.iter().try_for_each(|name| vhost::check_default_queue_type(name))?;
                 Ok(self.vhost_mut(&name)?.update_settings(|settings| {
                     *settings = VhostSettings { description, tags, default_queue_type, ..*settings };
                 }))
@@ -170,12 +165,8 @@ impl Topology {
                 let exchange = exchange.as_deref();
                 self.change_rights(&user, &vhost, |user, vhost| user.clear_topic_permissions(vhost, exchange))
             }
-            Command::SetPolicy { vhost, scope, name, spec } => {
-                check_version(&spec.definition, version)?;
-                self.change_policies(&vhost, |vhost, queues| {
-                    vhost.set_policy(scope, &name, spec, node, queues)
-                })
-            }
+            Command::SetPolicy { vhost, scope, name, spec } => self
+                .change_policies(&vhost, |vhost, queues| vhost.set_policy(scope, &name, spec, node, queues)),
             Command::ClearPolicy { vhost, scope, name } => {
                 self.change_policies(&vhost, |vhost, _| vhost.clear_policy(scope, &name))
             }
@@ -189,7 +180,7 @@ impl Topology {
                 let name = exchanges::clean_name(name)?;
                 let declaration = ExchangeDeclaration { kind, durable, auto_delete, internal, arguments };
                 self.change_objects(&vhost, |vhost, queues| {
-                    vhost.declare_exchange(&name, declaration, node, version, queues)
+                    vhost.declare_exchange(&name, declaration, node, queues)
                 })
             }
             Command::DeleteExchange { vhost, name, if_unused } => {
@@ -215,7 +206,7 @@ impl Topology {
                 let declaration = QueueDeclaration { generated, durable, exclusive, auto_delete, arguments };
                 let name = declaration.clean_name(name)?;
                 self.change_objects(&vhost, |vhost, queues| {
-                    vhost.declare_queue(&name, declaration, requesting_node, version, queues)
+                    vhost.declare_queue(&name, declaration, requesting_node, queues)
                 })
             }
             Command::DeleteQueue { .. } => Err(precondition_failed("queues can only be deleted by ID")),
@@ -236,14 +227,23 @@ impl Topology {
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),
             Command::DeleteTransientQueues { node } => Ok(self.delete_transient_queues(node)),
             Command::ForgetNode { node, replacement } => Ok(self.forget_node(node, replacement)),
-            Command::StartMigration { id } => Ok(self.migrate(|queues| queues.start_migration(id, version))),
+            Command::StartMigration { id } => Ok(self.migrate(|queues| queues.start_migration(id))),
             Command::CompleteMigration { id } => Ok(self.migrate(|queues| queues.complete_migration(id))),
-            Command::RaiseClusterVersion { version } => {
-                let outcome = self.versions.raise(version, self.queues.peek_next_id());
-                // In a new cluster version, policies can migrate more queues.
-                Ok(Outcome { affects_policies: true, ..outcome })
-            }
+            Command::RaiseClusterVersion { version } => Ok(self.raise_cluster_version(version)),
         }
+    }
+
+    fn raise_cluster_version(&mut self, version: ClusterVersion) -> Outcome {
+        if version <= self.cluster_version {
+            return Outcome::default();
+        }
+        self.cluster_version = version;
+        Outcome::of(self.cluster_version_row().map(Change::Put))
+    }
+
+    /// Returns `None` before the first upgrade: a topology without this row has the first version.
+    fn cluster_version_row(&self) -> Option<Row> {
+        (self.cluster_version > versions::FIRST).then_some(Row::ClusterVersion(self.cluster_version))
     }
 
     fn create_vhost(&mut self, name: &str) -> Outcome {
@@ -342,7 +342,7 @@ impl Topology {
     /// Returns the version of the formats that all nodes use.
     #[must_use]
     pub fn cluster_version(&self) -> ClusterVersion {
-        self.versions.current()
+        self.cluster_version
     }
 
     /// Checks a command on the node that has received it. These checks cannot be part of applying the command, which
@@ -350,28 +350,11 @@ impl Topology {
     /// checked again.
     ///
     /// # Errors
-    /// 406 if an argument needs a newer cluster version, if a name or pattern is too large, or if a new object
-    /// does not fit into `vhost_bytes_max`.
+    /// 406 if a name or pattern is too large, or if a new object does not fit into `vhost_bytes_max`.
     pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
-        self.check_arguments_known(command)?;
         check_name_lengths(command)?;
         check_pattern_sizes(command).map_err(precondition_failed)?;
         memory::check(self, command, vhost_bytes_max)
-    }
-
-    /// Refuses a declaration with an argument that older nodes would accept and ignore.
-    fn check_arguments_known(&self, command: &Command) -> Result<(), AmqpError> {
-        let version = self.cluster_version();
-        let newer = match command {
-            Command::DeclareQueue { arguments, passive: false, .. } => newer_argument(arguments, version),
-            Command::DeclareExchange { arguments, passive: false, .. }
-                if arguments.contains_key(CHECK_QUEUE) =>
-            {
-                Some((CHECK_QUEUE, versions::QUEUE_TABLES))
-            }
-            _ => None,
-        };
-        newer.map_or(Ok(()), |(name, needed)| versions::require(version, needed, name))
     }
 
     /// A number that increases with every change that can affect routes or permissions.

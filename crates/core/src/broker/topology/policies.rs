@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::arguments::known_arguments;
 use crate::broker::ids::NodeId;
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, PolicySpec, RankedPolicies};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
@@ -210,8 +209,7 @@ impl QueueEntry {
     fn with_policy(&self, effective_policy: Option<Arc<EffectivePolicy>>) -> Self {
         let empty = FieldTable::default();
         let policy = effective_policy.as_ref().map_or(&empty, |policy| &policy.definition);
-        let settings =
-            self.settings.with_policy(&known_arguments(&self.arguments, self.cluster_version), policy);
+        let settings = self.settings.with_policy(&self.arguments, policy);
         Self { settings, effective_policy, ..self.clone() }
     }
 }

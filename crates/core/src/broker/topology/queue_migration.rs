@@ -10,10 +10,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::arguments::{Features, QueueSettings, newer_argument};
+use crate::broker::arguments::{Features, QueueSettings};
 use crate::broker::ids::{Home, NodeId, QueueId};
-use crate::broker::queue::MIGRATED_PRIORITY_MAX;
-use crate::broker::versions::{self, ClusterVersion};
 
 use super::queues::{Queues, is_replicated};
 use super::{Change, Outcome, QueueEntry};
@@ -28,19 +26,13 @@ pub struct MigrationState {
 }
 
 impl QueueEntry {
-    /// Returns whether a policy asks for replicas of this queue with a single replica, and nodes of this version
-    /// can migrate it.
+    /// Returns whether a policy asks for replicas of this queue with a single replica.
     #[must_use]
-    pub fn needs_migration(&self, cluster_version: ClusterVersion) -> bool {
-        let is_supported = cluster_version >= versions::FULL_MIGRATION
-            || !self.drops_duplicates() && self.settings.max_priority <= Some(MIGRATED_PRIORITY_MAX);
+    pub fn needs_migration(&self) -> bool {
         matches!(self.home, Home::Node(_))
             && self.durable
             && self.delay_queue_of.is_none()
             && self.successor.is_none()
-            && is_supported
-            // The successor would obey arguments that were ignored, and never checked, when this queue was declared.
-            && newer_argument(&self.arguments, self.cluster_version).is_none_or(|(_, since)| since > cluster_version)
             && is_replicated(&self.settings, self.durable, self.effective_policy.as_deref())
     }
 
@@ -95,8 +87,8 @@ impl Queues {
 
     /// Creates the replicated successor of a queue. No effect if the queue does not exist or has a successor
     /// already.
-    pub(super) fn start_migration(&mut self, id: QueueId, cluster_version: ClusterVersion) -> Outcome {
-        let is_due = |queue: &&Arc<QueueEntry>| self.is_clustered() && queue.needs_migration(cluster_version);
+    pub(super) fn start_migration(&mut self, id: QueueId) -> Outcome {
+        let is_due = |queue: &&Arc<QueueEntry>| self.is_clustered() && queue.needs_migration();
         let Some(predecessor) = self.get(id).filter(is_due).cloned() else { return Outcome::default() };
         let Home::Node(node) = predecessor.home else { return Outcome::default() };
         let mut changes = Vec::new();
@@ -106,7 +98,6 @@ impl Queues {
             home,
             shard: self.shard_of(home, id),
             migration: Some(MigrationState { predecessor: Some((predecessor.id, node)), is_complete: false }),
-            cluster_version,
             ..QueueEntry::clone(&predecessor)
         });
         self.insert(&successor);

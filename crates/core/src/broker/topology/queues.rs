@@ -6,13 +6,12 @@ use std::sync::Arc;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use crate::broker::arguments::{
-    QueueSettings, QueueType, check_equivalence, compare_property, describe_object, known_arguments,
+    QueueSettings, QueueType, check_equivalence, compare_property, describe_object,
 };
 use crate::broker::exchange::Hop;
 use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
-use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
@@ -63,8 +62,6 @@ pub struct QueueEntry {
     pub migration: Option<MigrationState>,
     /// The replicated successor, which has taken over the name of this queue.
     pub successor: Option<QueueId>,
-    /// The cluster version at the declaration. Internal queues have the first one.
-    pub cluster_version: ClusterVersion,
 }
 
 impl QueueEntry {
@@ -118,20 +115,14 @@ impl QueueEntry {
         }
     }
 
-    fn check_equivalence(
-        &self,
-        declaration: &QueueDeclaration,
-        version: ClusterVersion,
-    ) -> Result<(), AmqpError> {
+    fn check_equivalence(&self, declaration: &QueueDeclaration) -> Result<(), AmqpError> {
         if self.exclusive != declaration.exclusive {
             return Err(errors::queue_is_locked(&self.name, &self.vhost));
         }
         let object = describe_object("queue", &self.name, &self.vhost);
         compare_property("durable", self.durable, declaration.is_durable(), &object)?;
         compare_property("auto_delete", self.auto_delete, declaration.auto_delete, &object)?;
-        let [current, requested] =
-            [&self.arguments, &declaration.arguments].map(|arguments| known_arguments(arguments, version));
-        check_equivalence(&current, &requested, &object)
+        check_equivalence(&self.arguments, &declaration.arguments, &object)
     }
 }
 
@@ -169,11 +160,8 @@ impl QueueDeclaration {
         self
     }
 
-    fn settings(&self, name: &str, vhost: &str, version: ClusterVersion) -> Result<QueueSettings, AmqpError> {
-        let settings = QueueSettings::parse(&known_arguments(&self.arguments, version), name, vhost)?;
-        if settings.is_stream() {
-            versions::require(version, versions::QUEUE_TABLES, "a stream")?;
-        }
+    fn settings(&self, name: &str, vhost: &str) -> Result<QueueSettings, AmqpError> {
+        let settings = QueueSettings::parse(&self.arguments, name, vhost)?;
         if self.generated && settings.queue_type != QueueType::Classic {
             let kind = settings.queue_type.name();
             return Err(precondition_failed(format!(
@@ -206,20 +194,18 @@ impl Vhost {
         name: &str,
         declaration: QueueDeclaration,
         requesting_node: RequestingNode,
-        version: ClusterVersion,
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
         let declaration = declaration.with_default_type(self.settings.default_queue_type.as_deref());
         if let Some(existing) = self.queues.get(name) {
-            existing.check_equivalence(&declaration, version)?;
+            existing.check_equivalence(&declaration)?;
             return Ok(Outcome { queue: Some(Arc::clone(existing)), ..Outcome::default() });
         }
-        let mut settings = declaration.settings(name, &self.name, version)?;
+        let mut settings = declaration.settings(name, &self.name)?;
         self.check_queue_limit(name)?;
         let effective_policy = self.policies.effective(ObjectKind::Queue(settings.queue_type), name);
         if let Some(policy) = &effective_policy {
-            settings =
-                settings.with_policy(&known_arguments(&declaration.arguments, version), &policy.definition);
+            settings = settings.with_policy(&declaration.arguments, &policy.definition);
         }
         let is_replicated = is_replicated(&settings, declaration.is_durable(), effective_policy.as_deref());
         if requesting_node.is_leaving && declaration.is_durable() && !is_replicated {
@@ -234,7 +220,6 @@ impl Vhost {
             arguments: declaration.arguments,
             settings,
             effective_policy,
-            cluster_version: version,
             ..queues.plain_entry(id, home, &self.name, name)
         });
         changes.extend(queue.row(queues).map(Change::Put));
@@ -401,7 +386,6 @@ impl Queues {
             settings: QueueSettings::default(),
             effective_policy: None,
             delay_queue_of: None,
-            cluster_version: versions::FIRST,
             paused: false,
             migration: None,
             successor: None,

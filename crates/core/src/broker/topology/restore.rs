@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 
-use crate::broker::arguments::{QueueSettings, known_arguments};
+use crate::broker::arguments::QueueSettings;
 use crate::broker::ids::{ConnectionId, Home, MailboxLayout, QueueId};
 use crate::broker::policy::{ObjectKind, Policy};
 
 use super::bindings::Binding;
-use super::cluster_version::VersionHistory;
 use super::exchanges::ExchangeEntry;
 use super::memory::exchange_bytes;
 use super::queues::is_replicated;
@@ -70,7 +69,7 @@ impl Topology {
 
     fn restore_row(&mut self, row: Row) -> Result<(), Reason> {
         match row {
-            Row::ClusterVersions(raises) => self.versions = VersionHistory::restore(raises),
+            Row::ClusterVersion(version) => self.cluster_version = version,
             Row::Counter { next_queue } => self.queues.resume_ids_at(next_queue),
             Row::User { name, password_hash, tags } => drop(self.users.put(&name, password_hash, tags)),
             Row::UserLimits { user, limits } => {
@@ -173,12 +172,11 @@ impl Topology {
         if is_used(id) || predecessor.is_some_and(is_used) || self.queue(vhost, name).is_some() {
             return Err("its ID or name is in use".into());
         }
-        let known = known_arguments(&arguments, self.versions.of_queue(id));
-        let mut settings = QueueSettings::parse(&known, name, vhost)?;
+        let mut settings = QueueSettings::parse(&arguments, name, vhost)?;
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
         let effective_policy = vhost.policies.effective(ObjectKind::Queue(settings.queue_type), name);
         if let Some(policy) = &effective_policy {
-            settings = settings.with_policy(&known, &policy.definition);
+            settings = settings.with_policy(&arguments, &policy.definition);
         }
         let is_replicated = is_replicated(&settings, durable, effective_policy.as_deref());
         let home = self.queues.restore_home(id, home, is_replicated);
@@ -191,7 +189,6 @@ impl Topology {
             effective_policy,
             paused,
             migration,
-            cluster_version: self.versions.of_queue(id),
             ..self.queues.plain_entry(id, home, &vhost.name, name)
         });
         vhost.add_queue(&queue, &mut self.queues);
@@ -248,7 +245,7 @@ fn describe(row: &Row) -> String {
         Row::Policy { name, .. } => format!("policy '{name}'"),
         Row::VhostSettings { .. } => "a setting".to_owned(),
         // Restoring these never fails.
-        Row::ClusterVersions(_)
+        Row::ClusterVersion(_)
         | Row::Counter { .. }
         | Row::User { .. }
         | Row::Vhost { .. }

@@ -19,7 +19,7 @@ use super::{Destination, MigrationState, UserLimits, VhostSettings};
 /// Version of a row's value and of a change.
 const VERSION: u8 = 1;
 
-const CLUSTER_VERSIONS: u8 = 0;
+const CLUSTER_VERSION: u8 = 0;
 const COUNTER: u8 = 1;
 const USER: u8 = 2;
 const VHOST: u8 = 3;
@@ -105,11 +105,11 @@ pub enum Row {
     Parameter { name: String, value: String },
     /// Data of the cluster that is stored with the topology and not interpreted here.
     Cluster { key: Vec<u8>, value: Vec<u8> },
-    /// Each raise of the cluster version, with the ID of the next queue at that time. Since version 2.
-    ClusterVersions(Vec<(ClusterVersion, QueueId)>),
-    /// The queue for the half messages of an exchange. Since version 2.
+    /// The cluster version, if it has been raised.
+    ClusterVersion(ClusterVersion),
+    /// The queue for the half messages of an exchange.
     HalfQueue { vhost: String, exchange: String, id: QueueId, home: Option<Home> },
-    /// A shovel. Since version 2.
+    /// A shovel.
     Shovel { vhost: String, name: String, spec: ShovelSpec },
 }
 
@@ -142,7 +142,7 @@ impl Row {
     #[must_use]
     pub fn key(&self) -> RowKey {
         match self {
-            Self::ClusterVersions(_) => RowKey::new(CLUSTER_VERSIONS, &[]),
+            Self::ClusterVersion(_) => RowKey::new(CLUSTER_VERSION, &[]),
             Self::Counter { .. } => RowKey::new(COUNTER, &[]),
             Self::User { name, .. } => RowKey::new(USER, &[name]),
             Self::Vhost { name } => RowKey::new(VHOST, &[name]),

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::broker::arguments::QueueType;
 use crate::broker::exchange::ExchangeKind;
 use crate::broker::maps::Map;
-use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 use super::bindings::{Binding, BindingRequest};
@@ -64,10 +63,9 @@ impl VhostLimits {
 }
 
 /// Checks that a vhost can have this default queue type.
-pub(super) fn check_default_queue_type(name: &str, version: ClusterVersion) -> Result<(), AmqpError> {
+pub(super) fn check_default_queue_type(name: &str) -> Result<(), AmqpError> {
     match QueueType::from_name(name) {
         None => Err(precondition_failed(format!("unsupported queue type '{name}'"))),
-        Some(QueueType::Stream) => versions::require(version, versions::QUEUE_TABLES, "a stream"),
         Some(_) => Ok(()),
     }
 }

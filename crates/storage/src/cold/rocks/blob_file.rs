@@ -12,7 +12,6 @@ use std::{fs, path::Path};
 
 use crc32c::crc32c;
 
-use crate::cold::compression::decompress_after;
 use crate::error::StorageError;
 
 const MAGIC: u32 = 0x0024_8f37;
@@ -20,7 +19,6 @@ const HEADER_BYTES: usize = 30;
 const COMPRESSION_OFFSET: usize = 13;
 const RECORD_HEADER_BYTES: usize = 32;
 const NO_COMPRESSION: u8 = 0;
-const LZ4_COMPRESSION: u8 = 4;
 
 /// Receives the key and value of a record.
 type RecordHandler<'h> = &'h mut dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError>;
@@ -29,24 +27,14 @@ type RecordHandler<'h> = &'h mut dyn FnMut(&[u8], &[u8]) -> Result<(), StorageEr
 pub(super) fn read_records(path: &Path, handle: RecordHandler<'_>) -> Result<(), StorageError> {
     let file = fs::read(path).map_err(StorageError::io("read", path))?;
     let Some((header, mut rest)) = file.split_at_checked(HEADER_BYTES) else { return Ok(()) };
-    if u32_at(header, 0) != Some(MAGIC) {
+    if u32_at(header, 0) != Some(MAGIC) || header[COMPRESSION_OFFSET] != NO_COMPRESSION {
         return Ok(());
     }
-    let is_compressed = match header[COMPRESSION_OFFSET] {
-        NO_COMPRESSION => false,
-        LZ4_COMPRESSION => true,
-        _ => return Ok(()),
-    };
     // The file ends with a footer, which is not a valid record.
     while let Some((record, next)) = Record::next(rest) {
         rest = next;
-        if !record.is_intact {
-            continue;
-        }
-        if !is_compressed {
+        if record.is_intact {
             handle(record.key, record.value)?;
-        } else if let Some(value) = decompress(record.value) {
-            handle(record.key, &value)?;
         }
     }
     Ok(())
@@ -82,27 +70,15 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Decompresses an LZ4 block that follows its uncompressed length. Only files of cluster version 1 have these.
-fn decompress(mut bytes: &[u8]) -> Option<Vec<u8>> {
-    let length = prost::decode_length_delimiter(&mut bytes).ok()?;
-    decompress_after(&[], bytes, length)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cold::{ColdBatch, ColdOptions, ColdStore, batch::Family, rocks::Rocks};
+    use crate::cold::{ColdBatch, ColdOptions, ColdStore, compression::decompress, rocks::Rocks};
 
     #[test]
     fn blobs_written_by_rocksdb_are_read_back() {
-        ["kNoCompression", "kLZ4Compression"].into_iter().for_each(write_and_read);
-    }
-
-    fn write_and_read(compression: &str) {
         let dir = tempfile::tempdir().unwrap();
         let rocks = Rocks::open(dir.path(), &ColdOptions::default()).unwrap();
-        let options = [("blob_compression_type", compression)];
-        rocks.db.set_options_cf(rocks.family(Family::Data).unwrap(), &options).unwrap();
         let store = ColdStore::with_engine(rocks, dir.path()).unwrap();
         let mut state = 1u64;
         let mut random = || {
@@ -111,7 +87,7 @@ mod tests {
         };
         let noise: Vec<_> = (0..100_000).map(|_| random()).collect();
         let mixed = [&noise[..5000], &[7; 70_000], &noise[..9000], b"the end"].concat();
-        let chunks = [vec![0; 300_000], noise, mixed, b"word ".repeat(5000)];
+        let chunks = [noise.clone(), mixed, noise[..20_000].to_vec(), noise[20_000..].to_vec()];
         let mut batch = ColdBatch::new();
         (0..).zip(&chunks).for_each(|(first, chunk)| batch.put_chunk(1, first, b"descriptor", chunk));
         store.write(batch).unwrap();
@@ -124,7 +100,7 @@ mod tests {
             found.clear();
             read_records(path, &mut |key, value| {
                 assert_eq!(key, crate::cold::keys::chunk(1, found.len() as u64));
-                found.push(value.to_vec());
+                found.push(decompress(value.to_vec()).unwrap());
                 Ok(())
             })
             .unwrap();

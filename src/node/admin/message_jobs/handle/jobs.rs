@@ -5,7 +5,6 @@ use crate::broker::ids::NodeId;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
-use crate::broker::versions;
 use crate::node::admin::control::ask_manager;
 use crate::node::admin::message_jobs;
 use crate::node::admin::message_jobs::job_request::{
@@ -91,13 +90,6 @@ impl Messages {
         request: JobRequest,
     ) -> Result<JobResponse, ControlError> {
         let node = queue_access::find_leader(&self.shared, entry).await.map_err(ControlError::Invalid)?;
-        // An older node would take the name for that of a queue, and could not replay the changes.
-        let only_reads =
-            matches!(request, JobRequest::Search(..) | JobRequest::Operate(_, Operation::Statistics));
-        if entry.delay_queue_of.is_some() && !(only_reads && node == self.shared.own_node()) {
-            let version = self.shared.topology().cluster_version();
-            versions::require(version, versions::QUEUE_TABLES, "access to delayed messages")?;
-        }
         self.send_to_node(node, request).await
     }
 

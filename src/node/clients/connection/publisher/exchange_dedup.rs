@@ -7,7 +7,6 @@ use crate::broker::batch::Batch;
 use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::topology::DedupCheck;
-use crate::broker::versions;
 use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{DedupRequest, QueueRequest};
@@ -32,14 +31,6 @@ impl Publisher {
             )));
         }
         let queue = check.internal_queue;
-        if context.shared.cluster.is_some() {
-            // The exchange may be from a single node that has created the cluster.
-            versions::require(
-                context.shared.topology().cluster_version(),
-                versions::REPLICATED_EXCHANGES,
-                "deduplication",
-            )?;
-        }
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.publish(1));

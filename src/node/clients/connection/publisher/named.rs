@@ -9,10 +9,10 @@ use crate::broker::arguments::describe_object;
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
+use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
 use crate::broker::named::{self, Failure, InvalidHeader};
 use crate::broker::topology::RouteInfo;
-use crate::broker::{delay, versions};
 use crate::node::clients::connection::context::Context;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::inbound::Publish;
@@ -82,7 +82,6 @@ impl Waiting {
                 _ => Err(missing()),
             };
         }
-        versions::require(context.shared.topology().cluster_version(), versions::QUEUE_TABLES, "x-delay-id")?;
         Ok(match (role, routed.own_delay_queue) {
             (Role::Cancel, Some(queue)) => Self::Request(queue, role),
             (Role::Replacement, _) if routed.delay_queues.is_empty() => Self::UndelayedReplacement,

@@ -416,9 +416,9 @@ async fn the_rejection_of_another_protocol_version_keeps_its_format() {
     socket.write_all(&hello).await.unwrap();
     let mut answer = Vec::new();
     timeout(TIMEOUT, socket.read_to_end(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(&answer[4..15], b"WARRENPL\x01\x00\x00");
+    assert_eq!(&answer[4..15], b"WARREN\x01\x00\x01\x00\x00");
     let text = String::from_utf8_lossy(&answer[15..]);
-    assert!(text.starts_with("incompatible protocol versions: 1 to 2 here, 77 on the other node"), "{text}");
+    assert!(text.starts_with("incompatible protocol versions: 1 to 1 here, 77 on the other node"), "{text}");
 }
 
 #[tokio::test]
@@ -426,7 +426,7 @@ async fn nodes_connect_if_they_are_at_most_one_release_apart() {
     use crate::broker::versions::NEWEST;
     let options = secret("a secret");
     let node = TestNode::start(2, 21, options.clone()).await;
-    for (version, connects) in [(NEWEST - 1, true), (NEWEST + 1, true), (NEWEST + 2, false)] {
+    for (version, connects) in [(NEWEST, true), (NEWEST + 1, true), (NEWEST + 2, false)] {
         let hello = link_handshake::new_hello(&identity(1, 11), handshake::Purpose::Request, 2, 1).unwrap();
         let hello = handshake::Hello { version, ..hello };
         let result = link_handshake::dial(&options, &node.address.to_string(), &hello).await;

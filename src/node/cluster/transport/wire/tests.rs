@@ -125,11 +125,12 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         PublishSource::Publisher,
         PublishSource::DeadLetters,
         PublishSource::Transfer,
-        PublishSource::Connection(0),
         PublishSource::Leader { leadership: Leadership { group: 3, term: 300 }, are_dead_letters: true },
     ]);
-    let publish = (vec(0..6000usize, 0..5), source)
-        .prop_map(|(bodies, source)| QueueRequest::Publish { batch: batch(&bodies), source });
+    let publish = (vec(0..6000usize, 0..5), source).prop_map(|(bodies, source)| QueueRequest::Publish {
+        batch: Batch { publisher: 7, ..batch(&bodies) },
+        source,
+    });
     let delete = any::<(bool, bool, Option<u64>)>().prop_map(|(if_unused, if_empty, idle_since_ms)| {
         QueueRequest::Delete(DeleteCondition { if_unused, if_empty, idle_since_ms, check_only: if_empty })
     });

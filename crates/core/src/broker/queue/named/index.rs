@@ -58,12 +58,11 @@ pub(in crate::broker::queue) struct SegmentNames {
 }
 
 impl SegmentNames {
-    /// Appends an entry for each position up to the last message with an ID. Gaps are all zero.
-    pub(in crate::broker::queue) fn encode(&self, out: &mut Vec<u8>) {
-        let start = out.len();
-        out.resize(start + to_usize(self.end) * size_of::<NameEntry>(), 0);
-        let (encoded, _) = out[start..].as_chunks_mut();
-        self.iter().for_each(|(position, entry)| encoded[to_usize(position)] = *entry);
+    /// Returns an entry for each position up to the last message with an ID. Gaps are all zero.
+    pub(in crate::broker::queue) fn by_position(&self) -> Vec<NameEntry> {
+        let mut entries = vec![NameEntry::default(); to_usize(self.end)];
+        self.iter().for_each(|(position, entry)| entries[to_usize(position)] = *entry);
+        entries
     }
 
     pub(in crate::broker::queue) fn decode(encoded: &[NameEntry]) -> Self {

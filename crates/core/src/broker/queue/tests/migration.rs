@@ -4,6 +4,7 @@ use super::*;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{Message, read};
 use crate::broker::queue::Priorities;
+use crate::broker::queue::migration::MIGRATED_PRIORITY_MAX;
 
 const NOW_MS: u64 = 1000;
 

@@ -106,36 +106,13 @@ fn grown_from(commands: impl IntoIterator<Item = Command>) -> Topology {
 }
 
 #[test]
-fn the_state_of_exchanges_is_replicated_when_all_nodes_support_it() {
-    let deduplicating = |kind| {
-        let arguments =
-            [("x-message-deduplication", AMQPValue::Boolean(true)), ("x-delayed-type", string("direct"))];
-        with_flag(exchange_with("x", kind, table(&arguments)), "durable")
-    };
+fn the_state_of_exchanges_is_replicated() {
     let history = with_flag(exchange("h", "x-recent-history"), "durable");
     let mut topology = topology_on(1);
-    let next = topology.queues.peek_next_id();
-    for (command, feature) in [
-        (history.clone(), "exchange type 'x-recent-history'"),
-        (exchange("x", "x-message-deduplication"), "exchange type 'x-message-deduplication'"),
-        (deduplicating("topic"), "x-message-deduplication on exchanges"),
-        (deduplicating("x-delayed-message"), "x-message-deduplication on exchanges"),
-    ] {
-        let error = topology.apply_from(2, command).unwrap_err();
-        assert_eq!(error.code, ReplyCode::PreconditionFailed);
-        assert_eq!(
-            error.text,
-            format!("{feature} needs cluster version 2: upgrade all nodes and finalize the upgrade")
-        );
-    }
-    assert_eq!(topology.queues.peek_next_id(), next, "an error changes nothing");
-    topology.apply(Command::RaiseClusterVersion { version: 2 }).unwrap();
-    for command in [history.clone(), exchange("x", "x-message-deduplication")] {
+    for command in [history, exchange("x", "x-message-deduplication")] {
         let queue = topology.apply_from(2, command).unwrap().new_queues.remove(0);
         assert!(queue.durable && matches!(queue.home, Home::Group(_)));
     }
-    // Clients can still declare exchanges that a single node had before it created the cluster.
-    grown_from([history.clone()]).apply(history).unwrap();
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Tests of the migration of existing queues to replicated ones.
 
 use crate::broker::ids::{Home, QueueId};
-use crate::broker::versions;
 
 use super::*;
 
@@ -49,7 +48,7 @@ fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_nod
     );
     let predecessor = topology.queue_by_id(QueueId(1)).unwrap();
     assert_eq!(
-        (predecessor.home, predecessor.successor, predecessor.needs_migration(versions::NEWEST)),
+        (predecessor.home, predecessor.successor, predecessor.needs_migration()),
         (Home::Node(2), Some(successor.id), false)
     );
     assert_eq!(topology.successor_of(predecessor.id), Some(&successor));
@@ -62,11 +61,6 @@ fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_nod
 
 #[test]
 fn only_eligible_queues_are_migrated_and_only_once() {
-    check_eligible_queues(versions::FIRST, &["priorities", "plain"]);
-    check_eligible_queues(versions::FULL_MIGRATION, &["priorities", "many priorities", "ids", "plain"]);
-}
-
-fn check_eligible_queues(version: ClusterVersion, expected: &[&str]) {
     let mut topology = topology_on(1);
     let with = |name: &str, key: &str, value: AMQPValue| {
         with_flag(queue_with(name, table(&[(key, value)])), "durable")
@@ -81,30 +75,18 @@ fn check_eligible_queues(version: ClusterVersion, expected: &[&str]) {
         with_flag(queue("other"), "durable"),
         mirror_policy("^[^o]"),
         with_flag(queue("new"), "durable"),
-        Command::RaiseClusterVersion { version },
     ] {
         topology.apply(command).unwrap();
     }
     let eligible: Vec<_> =
-        topology.all_queues().into_iter().filter(|queue| queue.needs_migration(version)).collect();
+        topology.all_queues().into_iter().filter(|queue| queue.needs_migration()).collect();
     let eligible: Vec<_> = eligible.iter().map(|queue| &*queue.name).collect();
-    assert_eq!(eligible, expected);
+    assert_eq!(eligible, ["priorities", "many priorities", "ids", "plain"]);
     for queue in topology.all_queues() {
         let outcome = topology.apply(Command::StartMigration { id: queue.id }).unwrap();
         assert_eq!(outcome.created, eligible.contains(&&*queue.name), "{}", queue.name);
         assert!(!topology.apply(Command::StartMigration { id: queue.id }).unwrap().created, "only once");
     }
-}
-
-#[test]
-fn a_queue_is_not_migrated_if_an_ignored_argument_would_take_effect() {
-    let mut topology = migrated_topology(1);
-    topology.apply(with_flag(queue("q2"), "durable")).unwrap();
-    let mut queue = QueueEntry::clone(topology.queue("/", "q2").unwrap());
-    queue.home = Home::Node(1);
-    assert!(queue.needs_migration(versions::NEWEST));
-    queue.arguments = table(&[("x-tenant-header", AMQPValue::LongInt(5))]);
-    assert!(queue.needs_migration(versions::FIRST) && !queue.needs_migration(versions::NEWEST));
 }
 
 #[test]
@@ -115,7 +97,6 @@ fn a_predecessor_keeps_its_ids_and_producers() {
         ("x-producer-sequences", string("deduplicate")),
     ];
     for command in [
-        Command::RaiseClusterVersion { version: versions::FULL_MIGRATION },
         Command::CreateVhost { name: "/".to_owned() },
         with_flag(queue_with("q", table(&arguments)), "durable"),
         mirror_policy("^q"),

@@ -398,7 +398,7 @@ fn the_format_is_unchanged() {
     let shovel = Row::Shovel { vhost: "/".to_owned(), name: "s".to_owned(), spec };
     let half_queue =
         Row::HalfQueue { vhost: "/".to_owned(), exchange: "x".to_owned(), id: QueueId(7), home: None };
-    let rows = prop_oneof![9 => any_row(), 1 => Just(half_queue), 1 => Just(shovel), 1 => Just(Row::ClusterVersions(vec![(2, QueueId(300))]))];
+    let rows = prop_oneof![9 => any_row(), 1 => Just(half_queue), 1 => Just(shovel), 1 => Just(Row::ClusterVersion(2))];
     // The deletion contains the key of the row.
     let encode = |row: &Row| {
         let mut bytes = Vec::new();
