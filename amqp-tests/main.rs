@@ -84,6 +84,7 @@ mod crash_recovery;
 mod damaged_files;
 mod dead_letter_kills;
 mod message_jobs_kills;
+mod quorum_storage;
 mod startup;
 mod transaction_kills;
 mod upgrades;

@@ -545,7 +545,7 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
         dead_letters: entry.settings.dead_letter_exchange.is_some() || entry.delay_queue_of.is_some(),
         is_delay_queue: entry.delay_queue_of.is_some(),
         single_active_consumer: entry.settings.single_active_consumer,
-        yields_to_priority: entry.settings.queue_type == QueueType::Quorum,
+        is_quorum: entry.settings.queue_type == QueueType::Quorum,
         max_length: entry.settings.max_length,
         max_length_bytes: entry.settings.max_length_bytes,
         overflow: entry.settings.overflow,

@@ -111,7 +111,10 @@ impl Queue {
         let is_tick = matches!(command, QueueCommand::Tick);
         let mut command =
             if self.has_features() { self.before_command(command, now_ms, effects) } else { command };
-        let arrived = command.new_messages().map(|batch| u64::from(batch.count));
+        let arrived = command.new_messages().map(|batch| {
+            *batch = self.adapt_batch(std::mem::take(batch));
+            u64::from(batch.count)
+        });
         // Enqueuing serves consumers and expires messages by itself.
         if let Some(count) = arrived {
             self.counters.messages.publish += count;

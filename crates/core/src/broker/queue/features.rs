@@ -79,8 +79,7 @@ impl Queue {
         self.features.set_time(now_ms);
         self.tables.forget_old_outcomes(&mut self.states, &self.options, now_ms);
         self.check_stored_publishes(effects);
-        if let Some(batch) = command.new_messages() {
-            *batch = self.adapt_batch(std::mem::take(batch));
+        if command.new_messages().is_some() {
             return command;
         }
         if self.options.is_stream() {
@@ -147,8 +146,9 @@ impl Queue {
         stream_ms.into_iter().chain(gaps_ms).min()
     }
 
-    /// Messages in streams do not expire. They are all persistent, and so are those whose sequence numbers are
-    /// remembered.
+    /// Returns new messages as this queue stores them: persistent if it stores all, and in a stream without a due time.
+    /// Every way into the queue passes here.
+    #[inline]
     pub(super) fn adapt_batch(&self, batch: Batch) -> Batch {
         let messages = batch::messages(&batch.records);
         if self.options.is_stream() && messages.clone().any(|message| message.due_at_ms.is_some()) {
@@ -156,11 +156,7 @@ impl Queue {
             return Batch { publisher: batch.publisher, ..Batch::of(kept) };
         }
         drop(messages);
-        if self.options.is_stream() || self.options.settings().producers.is_some() {
-            batch.into_persistent()
-        } else {
-            batch
-        }
+        if self.options.stores_all() { batch.into_persistent() } else { batch }
     }
 
     /// Handles messages that were just added, before they are logged.

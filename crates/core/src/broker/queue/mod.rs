@@ -181,7 +181,7 @@ impl Queue {
             self.states.messages.lanes.set_halved(options.has_halved_lanes());
             self.states.messages.lanes.split();
         }
-        self.consumers.set_single_active(options.single_active_consumer, options.yields_to_priority);
+        self.consumers.set_single_active(options.single_active_consumer, options.is_quorum);
         self.states.set_limits(&options);
         self.store_options(options);
         self.reconfigure_features();

@@ -24,8 +24,9 @@ pub struct Options {
     pub is_delay_queue: bool,
     /// Deliver to one consumer at a time.
     pub single_active_consumer: bool,
-    /// The single active consumer is replaced by one with a higher priority (RabbitMQ: Quorum Queues).
-    pub yields_to_priority: bool,
+    /// A quorum queue stores every message, and replaces its single active consumer by one with a higher priority
+    /// (RabbitMQ: Quorum Queues).
+    pub is_quorum: bool,
     /// Maximum number of ready messages.
     pub max_length: Option<u64>,
     /// Maximum total body size of ready messages.
@@ -58,6 +59,15 @@ impl Options {
     #[inline]
     pub(super) fn is_stream(&self) -> bool {
         self.settings().stream.is_some()
+    }
+
+    /// Whether messages are persistent whatever their delivery mode.
+    ///
+    /// Many clients set no delivery mode, and rely on the type of the queue. A queue that remembers sequence numbers
+    /// must not forget their messages, or it would drop the repetition of a message that a restart has removed.
+    #[inline]
+    pub(super) fn stores_all(&self) -> bool {
+        self.is_quorum || self.is_stream() || self.settings().producers.is_some()
     }
 
     /// Returns `None` if the queue ignores priorities.

@@ -35,6 +35,7 @@ use self::routing::{PublishRoute, RouteParts, Router};
 use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
 use super::context::{Context, channel_not_open};
+use crate::broker::arguments::QueueType;
 use crate::broker::batch::{Batch, Message, Role};
 use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::ClosedBatch;
@@ -318,7 +319,12 @@ impl Publisher {
         // If the header was changed, the record cannot be built in the receive buffer.
         let mut prepared = None;
         if is_large && message.header.as_ptr() == publish.header.as_ptr() {
-            prepared = Some(Box::new(PreparedPublish::of(message, channel_id, targets, number)));
+            // The targets share one record. Each that stores all messages would copy it to mark it as persistent, so
+            // a fan-out to many quorum queues would need the memory for as many copies.
+            let persistent =
+                message.persistent || targets.len() > 1 && any_stores_all(&context.shared, targets);
+            let message = Message { persistent, ..*message };
+            prepared = Some(Box::new(PreparedPublish::of(&message, channel_id, targets, number)));
         } else if let ([target], true) =
             (delay_queues, publish.mandatory && route.waiting().is_some_and(Waiting::is_only_request))
         {
@@ -419,6 +425,13 @@ impl Publisher {
         }
         context.send_settled();
     }
+}
+
+/// Whether one of the queues stores messages whatever their delivery mode.
+fn any_stores_all(shared: &Shared, targets: &[TargetQueue]) -> bool {
+    let topology = shared.topology();
+    let mut queues = targets.iter().filter_map(|target| topology.queue_by_id(target.id));
+    queues.any(|queue| queue.settings.queue_type != QueueType::Classic)
 }
 
 /// Returns the number by which queues distinguish this connection from others.

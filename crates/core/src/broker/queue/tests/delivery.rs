@@ -208,7 +208,7 @@ fn the_next_active_consumer_is_chosen_by_priority_and_age() {
 
 #[test]
 fn the_active_consumer_yields_to_a_higher_priority_after_its_last_settlement() {
-    let options = Options { single_active_consumer: true, yields_to_priority: true, ..Options::default() };
+    let options = Options { single_active_consumer: true, is_quorum: true, ..Options::default() };
     let mut queue = test_queue(options);
     queue.publish_bodies(&[1, 2, 3, 4]);
     queue.consume(1, |spec| spec.prefetch = 2);
@@ -233,7 +233,7 @@ fn the_active_consumer_yields_to_a_higher_priority_after_its_last_settlement() {
 
 #[test]
 fn the_active_consumer_yields_only_after_consumer_recovery() {
-    let options = Options { single_active_consumer: true, yields_to_priority: true, ..Options::default() };
+    let options = Options { single_active_consumer: true, is_quorum: true, ..Options::default() };
     let mut queue = test_queue(options);
     queue.queue.begin_consumer_recovery();
     queue.consume(7, |spec| (spec.is_recovered, spec.was_active) = (true, true));

@@ -124,8 +124,8 @@ pub(super) fn options(durable: bool) -> impl Strategy<Value = Options> {
             priorities: max_priority.map(Priorities::up_to),
             ..limits
         };
-        let yields_to_priority = message_ttl_ms.is_none();
-        Options { dead_letters, single_active_consumer, yields_to_priority, delivery_limit, ..limits }
+        let is_quorum = message_ttl_ms.is_none();
+        Options { dead_letters, single_active_consumer, is_quorum, delivery_limit, ..limits }
     })
 }
 
