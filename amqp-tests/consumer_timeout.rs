@@ -1,4 +1,5 @@
-//! Consumer timeout: unacknowledged messages are requeued and the consumer is cancelled (behaviour 162).
+//! Consumer timeout: unacknowledged messages are requeued and the consumer is cancelled or its channel closed
+//! (behaviour 162).
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,11 @@ const LATE_MAX: Duration = Duration::from_millis(100);
 
 fn queue_with_timeout(ch: Channel<'_>, timeout_ms: i32) -> String {
     let queue = unique("timeout");
-    ch.queue_declare(&queue).exclusive().arg("x-consumer-timeout", timeout_ms).ok();
+    ch.queue_declare(&queue)
+        .durable()
+        .arg("x-queue-type", "quorum")
+        .arg("x-consumer-timeout", timeout_ms)
+        .ok();
     queue
 }
 
@@ -147,9 +152,10 @@ fn the_configured_timeout_applies_unless_the_queue_disables_it() {
     ch.consume(&unlimited, "unlimited").ok();
     ch.delivery();
     ch.put(&plain, "m");
-    ch.consume(&plain, "plain").ok();
-    ch.delivery();
-    assert_eq!(expect_cancel(ch), "plain");
+    let other = conn.channel(2);
+    other.consume(&plain, "plain").ok();
+    other.delivery();
+    other.expect_close(406, (0, 0), &timeout_text(250).replace("channel 1", "channel 2"));
     ch.expect_silence();
     assert_eq!(ch.counts(&unlimited), (0, 1));
 }
@@ -160,8 +166,10 @@ fn the_next_single_active_consumer_takes_over_after_a_timeout() {
     let ch = conn.channel(1);
     let queue = unique("timeout");
     ch.queue_declare(&queue)
-        .exclusive()
-        .args(table([("x-consumer-timeout", 250.into()), ("x-single-active-consumer", true.into())]))
+        .durable()
+        .arg("x-queue-type", "quorum")
+        .arg("x-consumer-timeout", 250)
+        .arg("x-single-active-consumer", true)
         .ok();
     ch.qos(0, 2, false).ok();
     ch.consume(&queue, "first").ok();
@@ -205,7 +213,7 @@ fn a_timeout_after_basic_get_closes_the_channel() {
 }
 
 #[test]
-fn a_timeout_in_a_quorum_queue_counts_as_a_delivery_attempt() {
+fn a_timeout_starts_the_retry_delay_but_is_no_delivery_attempt() {
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = unique("timeout");
@@ -214,6 +222,7 @@ fn a_timeout_in_a_quorum_queue_counts_as_a_delivery_attempt() {
         .args(table([
             ("x-queue-type", "quorum".into()),
             ("x-consumer-timeout", 200.into()),
+            ("x-delivery-limit", 0.into()),
             ("x-delayed-retry-type", "returned".into()),
             ("x-delayed-retry-min", 300.into()),
         ]))
@@ -225,8 +234,32 @@ fn a_timeout_in_a_quorum_queue_counts_as_a_delivery_attempt() {
     let start = Instant::now();
     let requeued = ch.pull_soon(&queue);
     assert!(start.elapsed() > Duration::from_millis(200), "the retry delay applies");
-    assert_eq!(requeued.props.header("x-delivery-count"), &Value::I64(1));
+    assert!(requeued.redelivered);
     ch.queue_delete(&queue).ok();
+}
+
+#[test]
+fn a_timeout_in_a_classic_queue_closes_the_channel_and_counts_for_none_of_its_deliveries() {
+    let conn = Conn::open();
+    let ch = conn.channel(1);
+    let queues = [200, 0].map(|timeout_ms| {
+        let queue = unique("timeout");
+        ch.queue_declare(&queue)
+            .exclusive()
+            .arg("x-consumer-timeout", timeout_ms)
+            .arg("x-delivery-limit", 0)
+            .ok();
+        ch.put(&queue, "m");
+        queue
+    });
+    ch.get_soon(&queues[1]);
+    ch.consume(&queues[0], "t").ok();
+    ch.delivery();
+    ch.expect_close(406, (0, 0), &timeout_text(200));
+    ch.open().ok();
+    for queue in &queues {
+        assert!(ch.pull_soon(queue).redelivered);
+    }
 }
 
 #[test]

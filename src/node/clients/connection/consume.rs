@@ -251,13 +251,22 @@ impl Session {
     }
 
     /// Requeues all messages of this source and cancels its consumer. If there is no consumer, or the client
-    /// does not support cancel notifications, the channel is closed.
+    /// does not support cancel notifications, the channel is closed. So it is for a classic queue, as in RabbitMQ:
+    /// many workers ignore a cancellation, and would stay alive without a consumer.
     async fn time_out_consumer(&mut self, number: u16, source: DeliverySource, timeout_ms: u64) {
         let consumer =
             self.context.channels.get(number).and_then(|channel| channel.consumers.get(source.consumer));
         let tag = consumer.map(|consumer| consumer.tag.clone());
-        let tag = tag.filter(|_| self.connection.has_capability("consumer_cancel_notify"));
-        let Some(tag) = tag else {
+        let queue_type = self
+            .context
+            .shared
+            .topology()
+            .queue_by_id(source.target.id)
+            .map(|queue| queue.settings.queue_type);
+        let may_cancel = queue_type != Some(QueueType::Classic)
+            && self.connection.has_capability("consumer_cancel_notify");
+        let Some(tag) = tag.filter(|_| may_cancel) else {
+            self.withdraw_deliveries(number).await;
             return self.close_with_error(number, &ack_timed_out(number, timeout_ms), (0, 0)).await;
         };
         let (consumer, target) = (source.consumer, source.target);

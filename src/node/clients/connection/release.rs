@@ -21,6 +21,18 @@ impl Session {
         self.end_channel(number).await;
     }
 
+    /// Requeues all deliveries of a channel that a consumer timeout is about to close. The end of the channel would
+    /// count them as failed, also those of its other consumers, and repeated timeouts would use up their delivery limit.
+    pub(super) async fn withdraw_deliveries(&mut self, number: u16) {
+        self.publisher.send_pending(&mut self.context);
+        let consumers = self.context.channels.get(number).map(channel_consumers).unwrap_or_default();
+        self.suspend_consumers(&consumers).await;
+        if let Some(channel) = self.context.channels.get_mut(number) {
+            channel.unacked.rollback();
+        }
+        self.context.requeue_from(number, |_| true);
+    }
+
     /// Suspends consumers. When this returns, all their deliveries have been handled.
     pub(super) async fn suspend_consumers(&mut self, consumers: &[(ConsumerId, TargetQueue)]) {
         self.context.shared.request_for_each(consumers, QueueRequest::Suspend).await;

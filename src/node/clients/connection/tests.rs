@@ -28,7 +28,6 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const CONNECTION_CLOSE: MethodId = (10, 50);
 const CHANNEL_CLOSE: MethodId = (20, 40);
-const BASIC_CANCEL: MethodId = (60, 30);
 const BASIC_CANCEL_OK: MethodId = (60, 31);
 const BASIC_DELIVER: MethodId = (60, 60);
 const TX_SELECT_OK: MethodId = (90, 11);
@@ -469,7 +468,7 @@ async fn delivery_times_out_after_its_acknowledgement_is_rolled_back() {
         pass_consumer_timeout(&shared, now_ms, peer).await;
         assert_eq!(next_method(peer).await, TX_SELECT_OK);
         send(peer, AMQPClass::Tx(tx::AMQPMethod::Rollback(tx::Rollback {}))).await;
-        for method in [TX_ROLLBACK_OK, BASIC_DELIVER, BASIC_CANCEL] {
+        for method in [TX_ROLLBACK_OK, BASIC_DELIVER, CHANNEL_CLOSE] {
             assert_eq!(next_method(peer).await, method);
         }
     })

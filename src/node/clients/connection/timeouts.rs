@@ -1,5 +1,5 @@
-//! Delivery acknowledgement timeout: requeues the messages and cancels the consumer (RabbitMQ: Consumers,
-//! Delivery Acknowledgement Timeout).
+//! Delivery acknowledgement timeout: requeues the messages, and closes the channel or cancels the consumer
+//! (RabbitMQ: Consumers, Delivery Acknowledgement Timeout).
 
 use super::context::Context;
 use crate::broker::channel::unacked::{AckTimeout, DeliverySource};

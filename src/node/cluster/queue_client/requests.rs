@@ -143,7 +143,7 @@ impl QueueClient {
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         let (queue, ranges) = (attached.queue, attached.take_withheld());
         if !ranges.is_empty() {
-            self.settle(queue, consumer, Settlement::Requeue, ranges);
+            self.settle(queue, consumer, Settlement::Withdraw, ranges);
         }
     }
 

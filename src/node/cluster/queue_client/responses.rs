@@ -124,7 +124,7 @@ impl QueueClient {
             }
             (QueueRequest::Get { no_ack }, QueueResponse::Get(Some(GetReply::Message { seq, .. }))) => {
                 if no_ack || !is_received {
-                    let kind = if is_received { Settlement::Ack } else { Settlement::Requeue };
+                    let kind = if is_received { Settlement::Ack } else { Settlement::Withdraw };
                     self.settle(queue, BASIC_GET_CONSUMER, kind, vec![(seq, 1)]);
                 } else if self.is_replicated() {
                     self.unacked.add(queue, BASIC_GET_CONSUMER, std::iter::once(seq));

@@ -355,7 +355,7 @@ impl Shard {
         self.slots.get(&id).filter(|slot| slot.entry.durable && !slot.entry.settings.is_stream()).is_some_and(
             |slot| match settlement {
                 Settlement::Ack => true,
-                Settlement::Requeue | Settlement::Fail | Settlement::Recall => false,
+                Settlement::Requeue | Settlement::Fail | Settlement::Recall | Settlement::Withdraw => false,
                 Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
             },
         )

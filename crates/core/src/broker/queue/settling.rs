@@ -22,6 +22,9 @@ pub enum Settlement {
     Reject,
     /// Returned to the queue because its node lost contact with the consumer's node. Never sent to another node.
     Recall,
+    /// Taken back by the broker, as after a consumer timeout. This does not count towards the delivery limit: a
+    /// worker that holds messages for later, or has merely prefetched them, has not failed to process them.
+    Withdraw,
 }
 
 /// Settles the deliveries of one command.
@@ -46,8 +49,9 @@ impl Settler<'_> {
         let count = match settlement {
             Settlement::Reject if self.options.dead_letters => self.dead_letter(ranges, effects),
             Settlement::Ack | Settlement::Reject => self.ack(ranges),
-            Settlement::Requeue => self.requeue(ranges, RequeueCause::Returned, now_ms, effects),
-            Settlement::Fail => self.requeue(ranges, RequeueCause::Failed, now_ms, effects),
+            Settlement::Requeue | Settlement::Fail | Settlement::Withdraw => {
+                self.requeue(ranges, settlement, now_ms, effects)
+            }
             // Recalled deliveries do not count as failed. Otherwise an unstable link between two nodes could use up the
             // delivery limit of a message.
             Settlement::Recall => {
@@ -82,19 +86,22 @@ impl Settler<'_> {
     fn requeue(
         &mut self,
         ranges: &[SeqRange],
-        cause: RequeueCause,
+        settlement: Settlement,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) -> u64 {
+        let cause =
+            if settlement == Settlement::Fail { RequeueCause::Failed } else { RequeueCause::Returned };
+        let limit = self.options.requeue_limit().filter(|_| settlement != Settlement::Withdraw);
         let (mut runs, mut retries) = (Vec::new(), Vec::new());
         let count = self.for_each_unacked(ranges, |settler, seq| {
-            if let Some(limit) = settler.options.requeue_limit()
+            if let Some(limit) = limit
                 && !settler.count_requeue(seq, limit, &mut runs)
             {
                 settler.states.messages.trace(settler.options, Event::Dropped, seq, effects);
                 return settler.remove_delivery(seq, DeathReason::DeliveryLimit, effects);
             }
-            let requeues = settler.states.messages.requeues(seq);
+            let requeues = settler.states.messages.requeues(seq).max(1);
             let Some(delay_ms) = settler.options.retry.and_then(|retry| retry.delay_ms(cause, seq, requeues))
             else {
                 return settler.states.requeue_delivery(seq, effects);

@@ -76,7 +76,7 @@ fn deliveries_to_a_client_that_is_gone_are_requeued() {
     test.round(0);
     assert!(received(&test).is_empty());
     let requested = requests(&test);
-    let QueueRequest::Settle { consumer: 8, kind: Settlement::Requeue, ranges } = &requested[0] else {
+    let QueueRequest::Settle { consumer: 8, kind: Settlement::Withdraw, ranges } = &requested[0] else {
         panic!("{requested:?}")
     };
     assert_eq!(*ranges, [(44, 1)]);
@@ -152,7 +152,7 @@ fn a_message_received_after_the_request_timed_out_is_requeued() {
     test.answer(&sent, vec![Response::Reply(1, QueueResponse::Get(Some(message))), Response::Done(1, 1)]);
     test.round(0);
     let requested = requests(&test);
-    let QueueRequest::Settle { kind: Settlement::Requeue, ranges, .. } = &requested[0] else {
+    let QueueRequest::Settle { kind: Settlement::Withdraw, ranges, .. } = &requested[0] else {
         panic!("{requested:?}")
     };
     assert_eq!(*ranges, [(44, 1)]);
@@ -175,7 +175,7 @@ fn a_consumer_confirmed_after_the_request_timed_out_is_cancelled() {
     assert!(
         matches!(
             requested[..],
-            [QueueRequest::Settle { kind: Settlement::Requeue, .. }, QueueRequest::Cancel(8)]
+            [QueueRequest::Settle { kind: Settlement::Withdraw, .. }, QueueRequest::Cancel(8)]
         ),
         "{requested:?}"
     );
@@ -207,7 +207,7 @@ fn deliveries_to_a_consumer_whose_cancel_timed_out_are_requeued() {
     assert!(received(&test).is_empty());
     let requested = requests(&test);
     assert!(
-        matches!(requested[..], [QueueRequest::Settle { kind: Settlement::Requeue, .. }]),
+        matches!(requested[..], [QueueRequest::Settle { kind: Settlement::Withdraw, .. }]),
         "{requested:?}"
     );
 }

@@ -238,7 +238,7 @@ fn a_message_for_a_cancelled_get_is_requeued() {
     let QueueRequest::Settle { kind, .. } = test.sent_batches(2)[0].requests[0].operation.clone() else {
         panic!()
     };
-    assert_eq!(kind, Settlement::Requeue);
+    assert_eq!(kind, Settlement::Withdraw);
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn deliveries_in_flight_to_a_closed_client_are_requeued() {
     else {
         panic!()
     };
-    assert_eq!((consumer, kind, ranges), (8, Settlement::Requeue, vec![(44, 1)]));
+    assert_eq!((consumer, kind, ranges), (8, Settlement::Withdraw, vec![(44, 1)]));
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(received.is_empty());

@@ -144,7 +144,7 @@ fn withheld_messages_are_requeued_before_their_consumer_is_cancelled() {
     });
     let [
         QueueRequest::Suspend(8),
-        QueueRequest::Settle { consumer: 8, kind: Settlement::Requeue, ranges },
+        QueueRequest::Settle { consumer: 8, kind: Settlement::Withdraw, ranges },
         QueueRequest::Cancel(8),
     ] = &cancelled[..]
     else {
@@ -163,7 +163,7 @@ fn withheld_messages_are_requeued_when_the_channel_closes() {
     let (.., suspended) = requests_at_the_end(|reply| {
         ShardInput::Request(QUEUE, QueueRequest::Suspend(8), ReplyTo::Requester(reply))
     });
-    let [QueueRequest::Suspend(8), QueueRequest::Settle { kind: Settlement::Requeue, ranges, .. }] =
+    let [QueueRequest::Suspend(8), QueueRequest::Settle { kind: Settlement::Withdraw, ranges, .. }] =
         &suspended[..]
     else {
         panic!("{suspended:?}")

@@ -458,7 +458,10 @@ impl TestLeader {
             }
             ShardInput::Request(
                 _,
-                QueueRequest::Settle { kind: Settlement::Fail | Settlement::Recall, .. },
+                QueueRequest::Settle {
+                    kind: Settlement::Fail | Settlement::Recall | Settlement::Withdraw,
+                    ..
+                },
                 ReplyTo::None,
             ) => {}
             ShardInput::Request(_, QueueRequest::Consume(spec), ReplyTo::Consumer(link, reply)) => {

@@ -211,7 +211,8 @@ impl Unacked {
         next_ms.map(AckTimeout::NextCheckIn)
     }
 
-    /// Requeues all deliveries from a source. Later acknowledgements of their tags are accepted and ignored.
+    /// Requeues all deliveries from a source without counting them towards the delivery limit. Later
+    /// acknowledgements of their tags are accepted and ignored.
     pub fn requeue_from(&mut self, source: DeliverySource) {
         let before = self.count;
         let Some(index) = self.sources.iter().position(|other| *other == source) else { return };
@@ -220,7 +221,7 @@ impl Unacked {
             if entry.source_index() == index && !entry.has_flag(SETTLED | TIMED_OUT) {
                 let delivery = *entry;
                 entry.source |= TIMED_OUT;
-                self.record_settlement::<false>(delivery, Settlement::Requeue);
+                self.record_settlement::<false>(delivery, Settlement::Withdraw);
             }
         }
         self.timed_out += before - self.count;

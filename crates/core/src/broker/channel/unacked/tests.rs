@@ -77,7 +77,10 @@ fn late_acknowledgements_of_requeued_deliveries_are_ignored() {
         unacked.requeue_from(source_of(7));
         assert_eq!(unacked.take_freed_places(), freed);
     }
-    assert_eq!(ranges(&mut unacked), [(Ack, vec![(101, 1)]), (Requeue, vec![(100, 1), (102, 2)])]);
+    assert_eq!(
+        ranges(&mut unacked),
+        [(Ack, vec![(101, 1)]), (Settlement::Withdraw, vec![(100, 1), (102, 2)])]
+    );
     assert_eq!(unacked.count(), 1);
     assert!(unacked.check_timeouts(u64::MAX / 2, &[0, u64::MAX]).is_some());
     assert_eq!(unacked.settle(3, false, Ack), Some(0));

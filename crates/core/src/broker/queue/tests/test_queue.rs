@@ -304,7 +304,9 @@ impl TestQueue {
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
-                Settlement::Recall => unreachable!("the model does not recall deliveries"),
+                Settlement::Recall | Settlement::Withdraw => {
+                    unreachable!("the model does not take deliveries back")
+                }
             };
         }
         if let Some(spec) = self.specs.get(&consumer) {
