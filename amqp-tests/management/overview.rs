@@ -117,6 +117,22 @@ fn unsupported_features_return_empty_lists() {
 }
 
 #[test]
+fn version_feature_flags_and_delivery_limits_are_those_of_rabbitmq_4() {
+    let Some(broker) = Broker::own() else { return };
+    let http = Http::of(&broker);
+    assert_eq!(http.get("/overview").body["rabbitmq_version"], "4.3.0");
+    assert_eq!(http.get("/definitions").body["rabbitmq_version"], "4.3.0");
+    let flags = http.get("/feature-flags").body;
+    assert!(flags.as_array().expect("a list").iter().any(|flag| flag["name"] == "stream_queue"));
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("default").durable().arg("x-queue-type", "quorum").ok();
+    ch.queue_declare("lifted").durable().arg("x-queue-type", "quorum").arg("x-delivery-limit", -1).ok();
+    assert_eq!(http.get("/queues/%2F/default").body["delivery_limit"], 20);
+    assert_eq!(http.get("/queues/%2F/lifted").body["delivery_limit"], "unlimited");
+}
+
+#[test]
 fn listeners_are_listed_with_their_actual_ports() {
     let Some(broker) = Broker::own() else { return };
     let http = Http::of(&broker);

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::management::http::{Administrator, Api, ApiError, ApiResult, Caller, Monitoring, reply};
 
-/// Lists that are always empty, because Warren has no federation, streams or traces.
+/// Lists that are always empty, because Warren has no federation, stream protocol or traces.
 const EMPTY: [&str; 13] = [
     "/api/federation-links",
     "/api/federation-links/{vhost}",
@@ -28,7 +28,7 @@ const EMPTY: [&str; 13] = [
 ];
 
 /// RabbitMQ's feature flags that clients check. All of them are always enabled.
-const FLAGS: [(&str, &str); 9] = [
+const FLAGS: [(&str, &str); 17] = [
     ("classic_mirrored_queue_version", "Support setting version for classic mirrored queues"),
     ("drop_unroutable_metric", "Count unroutable publishes to be dropped in stats"),
     ("empty_basic_get_metric", "Count AMQP `basic.get` on empty queues in stats"),
@@ -41,6 +41,14 @@ const FLAGS: [(&str, &str); 9] = [
     ("user_limits", "Configure connection and channel limits for a user"),
     ("virtual_host_metadata", "Virtual host metadata (description, tags, etc)"),
     ("direct_exchange_routing_v2", "v2 direct exchange routing implementation"),
+    ("stream_queue", "Support queues of type `stream`"),
+    ("stream_filtering", "Consumers of streams can filter messages"),
+    ("stream_single_active_consumer", "Single active consumer for streams"),
+    ("detailed_queues_endpoint", "The HTTP API lists queues with all details at `/api/queues/detailed`"),
+    ("rabbitmq_4.0.0", "Behaviour of RabbitMQ 4.0"),
+    ("rabbitmq_4.1.0", "Behaviour of RabbitMQ 4.1"),
+    ("rabbitmq_4.2.0", "Behaviour of RabbitMQ 4.2"),
+    ("rabbitmq_4.3.0", "Behaviour of RabbitMQ 4.3"),
 ];
 
 pub(super) fn routes() -> Router<Api> {

@@ -2,6 +2,7 @@
 
 use super::text::{Kind, Text, to_f64};
 use crate::node::statistics::{NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
+use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
 const PREFIX: &str = "rabbitmq_";
 const WARREN_PREFIX: &str = "warren_";
@@ -114,7 +115,7 @@ pub(super) fn write_identity(text: &mut Text, node: &NodeStats, cluster: &str, e
     text.family(PREFIX, "build_info", Kind::Untyped, "Version of the broker");
     let version = node.version.as_str();
     let labels = [
-        ("rabbitmq_version", version),
+        ("rabbitmq_version", COMPATIBLE_VERSION),
         ("product_name", "Warren"),
         ("product_version", version),
         ("prometheus_plugin_version", version),

@@ -17,7 +17,7 @@ pub const MECHANISMS: &str = "PLAIN AMQPLAIN";
 pub const LOCALES: &str = "en_US";
 
 /// The RabbitMQ version with which Warren is compatible. Clients parse it and enable features by it.
-pub const COMPATIBLE_VERSION: &str = "3.13.7";
+pub const COMPATIBLE_VERSION: &str = "4.3.0";
 
 const CAPABILITIES: [&str; 9] = [
     "publisher_confirms",

@@ -108,6 +108,11 @@ impl Row {
     }
 }
 
+/// Returns a delivery limit as RabbitMQ shows it. NServiceBus reads it to decide whether it must lift the limit.
+fn delivery_limit(limit: u64) -> serde_json::Value {
+    if limit == u64::MAX { "unlimited".into() } else { limit.into() }
+}
+
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let no_stats = QueueStats { active_ms: self.now_ms, ..QueueStats::default() };
@@ -143,6 +148,7 @@ impl Serialize for Row {
         object.field("consumer_utilisation", f64::from(stats.consumers.capacity))?;
         object.field("consumers", stats.consumers.count)?;
         object.optional("deliveries", consumers.map(|_| EMPTY_LIST))?;
+        object.optional("delivery_limit", entry.settings.delivery_limit.map(delivery_limit))?;
         object.field("durable", entry.durable)?;
         object.field("effective_policy_definition", Table(definition))?;
         object.field("exclusive", entry.exclusive.is_some())?;
