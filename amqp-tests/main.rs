@@ -41,6 +41,7 @@ mod repeated_publishes;
 mod reply_to;
 mod transactional_messages;
 mod transactions;
+mod ways;
 
 // Consuming
 mod acknowledgements;

@@ -158,13 +158,13 @@ fn producers_and_missing_ranges_are_limited() {
     let ch = conn.channel(1);
     declare(ch).ok();
     let acked = offer(ch, (0..=10_001).map(|number| number * 2));
-    assert_eq!(acked.iter().position(|acked| !acked), Some(10_001));
+    assert!(!acked.contains(&false), "gaps must not cause refusals");
     assert_eq!(offer(ch, [1, 20_002]), [true, true]);
     let acked = ch.offer("q", (0..100_000).map(|name| (String::new(), headers(&name.to_string(), 0))));
     assert_eq!(acked.iter().position(|acked| !acked), Some(99_999));
     assert_eq!(offer(ch, [3]), [true]);
     let reason = "the queue has reached x-max-producers";
-    api.await_queue("q", json!({"producers": {"count": 100_000, "refused": 2, "refused_reason": reason}}));
+    api.await_queue("q", json!({"producers": {"count": 100_000, "refused": 1, "refused_reason": reason}}));
     broker.log_with(&["messages of a producer are refused"]);
 }
 
@@ -246,4 +246,16 @@ fn offsets_and_order_survive_kills() {
         broker.kill();
         broker.restart();
     });
+}
+
+#[test]
+fn increasing_numbers_may_have_any_number_of_gaps() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().arg(MODE, "increasing").ok();
+    for _ in 0..2 {
+        assert!(!offer(ch, (0..10_500).map(|number| number * 3)).contains(&false));
+        assert_eq!(ch.counts("q").0, 10_500);
+    }
 }

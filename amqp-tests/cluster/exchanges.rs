@@ -139,3 +139,19 @@ fn the_history_reaches_queues_bound_through_any_node_while_one_is_down() {
     }
     assert_eq!(connect(&nodes, 0).channel(1).pull_all("q"), texts(0..end));
 }
+
+#[test]
+fn a_channel_keeps_its_order_past_deduplication_on_other_nodes() {
+    let _alone = alone();
+    let nodes = cluster_with("x-message-deduplication");
+    for index in 0..3 {
+        await_service(&nodes, index);
+        let conn = connect(&nodes, index);
+        let ch = conn.channel(1);
+        for (body, exchange) in texts(0..30).iter().zip(["", "x", ""].into_iter().cycle()) {
+            ch.publish(exchange, "q", body).send();
+        }
+        ch.await_ready("q", 30);
+        assert_eq!(ch.pull_all("q"), texts(0..30));
+    }
+}

@@ -210,3 +210,30 @@ fn a_message_is_found_in_every_state_through_every_node() {
     let (places, incomplete) = search(&ann, "message_id", "wanted");
     assert!(places == json!([]) && incomplete.contains("\"ready\""), "{places} {incomplete}");
 }
+
+#[test]
+fn a_job_follows_the_leader_when_its_node_stops() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    let runtime = Runtime::new().expect("a runtime");
+    let (connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
+    nodes.await_healthy();
+    runtime.block_on(async {
+        declare(&channel, "here").await;
+        declare(&channel, "there").await;
+        publish(&channel, "here", 600, BasicProperties::default()).await;
+    });
+    drop((connection, channel));
+    let (api, leader_index) = follower_api(&nodes, "here");
+    let body = json!({"filter": {}, "destination_queue": "there", "rate": 100});
+    let (status, job) = api.request("POST", "/queues/%2F/here/messages/move", &body);
+    assert_eq!(status, 201, "{job}");
+    nodes.stop(leader_index);
+    let ended = await_job(&api, &job);
+    assert_eq!((&ended["state"], &ended["done"]), (&json!("finished"), &json!(600)), "{ended}");
+    assert_ne!(ended["node"], job["node"]);
+    for (queue, count) in [("here", 0), ("there", 600)] {
+        let (_, page) = api.get(&format!("/queues/%2F/{queue}/messages?count=1000"));
+        assert_eq!(page["messages"].as_array().map(Vec::len), Some(count), "{queue}");
+    }
+}

@@ -226,7 +226,7 @@ impl Transactions {
         }
     }
 
-    /// Sends the commit to the shards, messages before settlements. The client gets its reply when all parts
+    /// Sends the commit to the shards. The client gets its reply when all parts
     /// are done.
     fn apply(&self, parts: Vec<ShardPart>, reply: CommitReply) {
         let responder = Arc::new(CommitResponder::new(CommitReceiver::Client(reply)));
@@ -237,7 +237,17 @@ impl Transactions {
     fn apply_part(&self, part: ShardPart, responder: &Arc<CommitResponder>) {
         let is_local = part.shard < self.shared.local_shards().len();
         let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
-        let mut inputs: Vec<_> = if is_local {
+        // A consumer retries a message by acknowledging it and publishing it again. If the queue still had the original
+        // when it checks the copy, it would drop the copy as a duplicate and then remove the original.
+        let frees_ids = |settled: &SettledDeliveries| {
+            let is_checked = |publishes: &QueuePublishes| {
+                publishes.target.drops_duplicates && publishes.target.id == settled.source.target.id
+            };
+            matches!(settled.settlement, Settlement::Ack | Settlement::Reject)
+                && part.publishes.iter().any(is_checked)
+        };
+        let (early, late): (Vec<_>, Vec<_>) = part.settled.into_iter().partition(frees_ids);
+        let enqueues: Vec<_> = if is_local {
             let ids = part.publishes.iter().map(|publishes| publishes.target.id);
             let enqueue = ids.zip(part.reserved.publishes).flat_map(|(id, batches)| {
                 batches.into_iter().map(move |(first, batch)| {
@@ -251,7 +261,9 @@ impl Transactions {
             };
             part.publishes.into_iter().map(enqueue).collect()
         };
-        inputs.extend(part.settled.into_iter().map(ShardInput::settle));
+        let (early, late) =
+            (early.into_iter().map(ShardInput::settle), late.into_iter().map(ShardInput::settle));
+        let inputs = early.chain(enqueues).chain(late).collect();
         let responder = (!is_local || part.reserved.logs_dedup_ids).then(|| Arc::clone(responder));
         self.shared.shards[part.shard].push_counted(ShardInput::Apply(inputs, responder), bytes);
     }

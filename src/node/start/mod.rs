@@ -313,8 +313,9 @@ impl Node {
     /// # Errors
     /// Returns the failure that stopped the node.
     pub async fn stop(self) -> Result<(), String> {
-        tokio::join!(self.cancel_jobs(), self.shared.shovels.stop());
+        self.shared.shovels.stop().await;
         self.drain().await;
+        self.cancel_jobs().await;
         self.shared.begin_stop();
         self.wait_for_clients().await;
         for shard in self.shared.local_shards() {
@@ -343,8 +344,13 @@ impl Node {
     }
 
     /// Cancels message jobs and waits until they have settled the messages they have moved. This needs the
-    /// queues, so it comes first.
+    /// queues, so it comes before they stop. In a cluster, jobs first get time to follow the leaders that have moved.
     async fn cancel_jobs(&self) {
+        if self.shared.cluster.is_some() {
+            let handed_over = ends_in_time(|| self.shared.admin.message_jobs.are_running());
+            // The remaining jobs are on queues that stay on this node.
+            let _ = tokio::time::timeout(JOB_HANDOVER_TIMEOUT, handed_over).await;
+        }
         self.shared.admin.message_jobs.list().iter().for_each(|job| job.cancel());
         if !ends_in_time(|| self.shared.admin.message_jobs.are_running()).await {
             tracing::warn!(
@@ -361,6 +367,9 @@ impl Node {
         }
     }
 }
+
+/// A job with the lowest rate notices after a second that its leader has moved.
+const JOB_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Watches the log until it is closed. Notifies group leaders when the disk does not respond, so that other
 /// members can take over.

@@ -153,6 +153,20 @@ fn new_event(
     event
 }
 
+/// Returns the queues that have dead-lettered a message with these headers, according to its `x-death`.
+pub fn former_queues(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
+    events(headers).filter_map(|event| table::find(event, b"queue")?.as_bytes())
+}
+
+/// Whether a message with these headers has come through this exchange before it was dead-lettered.
+#[must_use]
+pub fn has_passed_exchange(headers: &[u8], exchange: &[u8]) -> bool {
+    // An event that is counted again keeps its first exchange.
+    let last = table::find(headers, b"x-last-death-exchange");
+    let of_events = events(headers).filter_map(|event| table::find(event, b"exchange"));
+    of_events.chain(last).any(|field| field.as_bytes() == Some(exchange))
+}
+
 /// Iterates over the events in `x-death`, which are raw tables.
 fn events(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
     let items = table::find(headers, X_DEATH).map(|field| field.items());

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::handover::follow_leader;
 use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
-use super::queue_access::QueueAccess;
+use super::queue_access::{AccessError, QueueAccess};
 use super::transfers::prepare_transfer;
 use super::{Yielding, read_message};
 use crate::broker::queue::{BrowseRequest, MessageState, Operation, OperationResult, is_before_ends};
 use crate::broker::{batch, delay};
 use crate::node::admin::message_jobs::job_request::{
-    JobAction, JobSpec, JobState, JobStatus, TransferDestination,
+    JobAction, JobPosition, JobSpec, JobState, JobStatus, TransferDestination,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::queues::requests::{OperatorRequest, PublishSource, ReplyTo};
@@ -28,6 +29,9 @@ const FAILED_MAX: u64 = 1000;
 /// Maximum number of released messages in flight.
 const RELEASED_MAX: u64 = 32 * 1024;
 
+/// A job makes sure of its removals when it has made this number of them.
+const REMOVED_MAX: usize = 8 * 1024;
+
 /// A rate limit is applied in steps of this frequency.
 const RATE_STEPS_PER_SECOND: u64 = 20;
 /// How often a job that is stopped by a resource alarm checks whether the alarm is over.
@@ -36,8 +40,8 @@ const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Runs the job and records its result.
-pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJob) {
-    let JobStatus { id, spec, .. } = job.status().clone();
+pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJob, position: JobPosition) {
+    let JobStatus { id, spec, handovers, .. } = job.status().clone();
     tracing::info!(
         job = id,
         user = spec.user,
@@ -45,10 +49,30 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJ
         queue = spec.name.queue,
         action = spec.action.name(),
         dry_run = spec.dry_run,
+        handovers,
         "message job started"
     );
-    let job_run = JobRun { shared, queue, job, spec: &spec };
-    let state = match job_run.run().await {
+    let mut job_run = JobRun { shared, queue, job, spec: &spec, position };
+    let result = loop {
+        match job_run.run().await {
+            Ok(()) => break Ok(()),
+            Err(Interruption::Failed(reason)) => break Err(reason),
+            Err(Interruption::LeaderMoved) => {}
+        }
+        match follow_leader(shared, &job_run.queue.entry, job, &job_run.position).await {
+            Ok(Some(leader)) if leader == shared.own_node() => {}
+            Ok(Some(leader)) => {
+                tracing::info!(
+                    job = id,
+                    node = shared.node_name(leader),
+                    "message job handed over to the new leader"
+                );
+                return;
+            }
+            result => break result.map(drop),
+        }
+    };
+    let state = match result {
         Ok(()) if job.is_cancelled() => JobState::Cancelled,
         Ok(()) => JobState::Finished,
         Err(reason) => {
@@ -79,6 +103,22 @@ struct JobRun<'a> {
     queue: QueueAccess,
     job: &'a MessageJob,
     spec: &'a JobSpec,
+    position: JobPosition,
+}
+
+/// Why a job cannot continue on this node.
+enum Interruption {
+    LeaderMoved,
+    Failed(String),
+}
+
+impl From<AccessError> for Interruption {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Moved => Self::LeaderMoved,
+            AccessError::Deleted => Self::Failed(error.into()),
+        }
+    }
 }
 
 impl Drop for JobRun<'_> {
@@ -89,33 +129,76 @@ impl Drop for JobRun<'_> {
 }
 
 impl JobRun<'_> {
-    async fn run(&self) -> Result<(), String> {
-        let counts = self.queue.counts().await?;
-        self.job.status().total = counts.ready + counts.unacked + counts.delayed;
-        let request = BrowseRequest { messages_max: self.page_messages(), ..FIRST_PAGE };
-        let mut pages = MessagePages::new(self.queue.clone(), request);
+    /// Runs the job from its position on.
+    async fn run(&mut self) -> Result<(), Interruption> {
+        if self.position.end_seqs.is_none() {
+            let counts = self.queue.counts().await?;
+            self.job.status().total = counts.ready + counts.unacked + counts.delayed;
+        } else {
+            self.complete_removals().await?;
+        }
+        let request =
+            BrowseRequest { from: self.position.next_seq, messages_max: self.page_messages(), ..FIRST_PAGE };
+        let mut pages =
+            MessagePages::new(self.queue.clone(), request).with_end_seqs(self.position.end_seqs.clone());
         pages.narrow(&self.spec.filter, &self.shared.clock).await?;
-        let started = Instant::now();
-        while self.may_continue().await
+        let (started, processed_before) = (Instant::now(), self.processed());
+        while self.remaining() > 0
+            && self.may_continue().await
             && let Some(page) = pages.next(self.spec.filter.ids.as_deref()).await?
         {
-            let selected = self.choose(page, &mut pages).await;
-            if !selected.is_empty() && !self.spec.dry_run {
-                self.process(selected).await?;
+            self.position.end_seqs.get_or_insert_with(|| pages.end_seqs().to_vec());
+            self.process_page(page, &mut pages).await?;
+            self.position.next_seq = pages.position();
+            if self.position.removed.len() >= REMOVED_MAX {
+                self.complete_removals().await?;
             }
-            if self.remaining() == 0 {
-                break;
+            if self.remaining() > 0 {
+                self.limit_rate(started, processed_before).await;
             }
-            self.limit_rate(started).await;
             tokio::task::consume_budget().await;
         }
         // A failure must not bring back the messages that a finished job has removed.
+        let (job, shared) = (self.job, self.shared);
         tokio::select! {
             biased;
-            () = self.job.cancelled() => Ok(()),
-            () = self.shared.stopped() => Err("the node has stopped; start the job again".to_owned()),
-            result = self.queue.sync() => result,
+            () = job.cancelled() => Ok(()),
+            () = shared.stopped() => Err(Interruption::Failed("the node has stopped; start the job again".to_owned())),
+            result = self.complete_removals() => result,
         }
+    }
+
+    async fn process_page(
+        &mut self,
+        page: Vec<PageMessage>,
+        pages: &mut MessagePages,
+    ) -> Result<(), Interruption> {
+        let before = {
+            let status = self.job.status();
+            (status.scanned, status.matched)
+        };
+        let selected = self.choose(page, pages).await;
+        if selected.is_empty() || self.spec.dry_run {
+            return Ok(());
+        }
+        let result = self.process(selected).await;
+        if matches!(result, Err(Interruption::LeaderMoved)) {
+            // The next leader reads this page again.
+            let mut status = self.job.status();
+            (status.scanned, status.matched) = before;
+        }
+        result
+    }
+
+    /// Waits until the removals so far are durable. A change of the leader releases all claims and may undo the latest
+    /// removals. Their messages are ready again although their targets have them, so they are removed once more.
+    async fn complete_removals(&mut self) -> Result<(), Interruption> {
+        if !self.position.removed.is_empty() {
+            self.claim(self.position.removed.clone()).await?.settle();
+        }
+        self.queue.sync().await?;
+        self.position.removed.clear();
+        Ok(())
     }
 
     /// Whether the job should continue. Jobs that publish wait for resource alarms like publishers; deleting
@@ -181,13 +264,17 @@ impl JobRun<'_> {
         if self.spec.dry_run { progress.matched } else { progress.done + progress.failed }
     }
 
-    async fn limit_rate(&self, started: Instant) {
+    /// `processed_before` is the number of messages that were processed when this run `started`.
+    async fn limit_rate(&self, started: Instant, processed_before: u64) {
         let Some(rate) = self.spec.rate.filter(|rate| *rate > 0) else { return };
-        let next_at = started + Duration::from_millis(self.processed().saturating_mul(1000) / rate);
+        let next_at = started
+            + Duration::from_millis(
+                self.processed().saturating_sub(processed_before).saturating_mul(1000) / rate,
+            );
         let _ = timeout_at(next_at, self.interrupted()).await;
     }
 
-    async fn process(&self, selected: Vec<PageMessage>) -> Result<(), String> {
+    async fn process(&mut self, selected: Vec<PageMessage>) -> Result<(), Interruption> {
         match &self.spec.action {
             JobAction::Delete => self.delete(&selected).await,
             JobAction::Release => self.release(&selected).await,
@@ -196,14 +283,15 @@ impl JobRun<'_> {
         }
     }
 
-    async fn delete(&self, selected: &[PageMessage]) -> Result<(), String> {
+    async fn delete(&mut self, selected: &[PageMessage]) -> Result<(), Interruption> {
         let claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         self.job.status().done += claimed.seqs.len() as u64;
+        self.position.removed.extend(&claimed.seqs);
         claimed.settle();
         Ok(())
     }
 
-    async fn release(&self, selected: &[PageMessage]) -> Result<(), String> {
+    async fn release(&self, selected: &[PageMessage]) -> Result<(), Interruption> {
         let operation = Operation::Release(selected.iter().map(|message| message.seq).collect());
         if let OperationResult::Done(count) = self.queue.operate(operation, Vec::new()).await? {
             self.job.status().done += count;
@@ -215,19 +303,24 @@ impl JobRun<'_> {
         Ok(())
     }
 
-    async fn copy_to(&self, selected: &[PageMessage], to: &TransferDestination) -> Result<(), String> {
+    async fn copy_to(&self, selected: &[PageMessage], to: &TransferDestination) -> Result<(), Interruption> {
         let (seqs, transfers) = self.transfers(selected, to)?;
         let stored = self.send(&seqs, transfers).await.len();
         self.count(stored, seqs.len() - stored)
     }
 
-    async fn move_to(&self, selected: Vec<PageMessage>, to: &TransferDestination) -> Result<(), String> {
+    async fn move_to(
+        &mut self,
+        selected: Vec<PageMessage>,
+        to: &TransferDestination,
+    ) -> Result<(), Interruption> {
         let mut claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         let is_claimed = |message: &PageMessage| claimed.seqs.binary_search(&message.seq).is_ok();
         let selected: Vec<_> = selected.into_iter().filter(is_claimed).collect();
         // `claimed` releases all messages that are not settled.
         let (seqs, transfers) = self.transfers(&selected, to)?;
         let stored = self.send(&seqs, transfers).await;
+        self.position.removed.extend(&stored);
         claimed.settle_some(&stored);
         self.count(stored.len(), seqs.len() - stored.len())
     }
@@ -243,7 +336,7 @@ impl JobRun<'_> {
         &self,
         selected: &[PageMessage],
         to: &TransferDestination,
-    ) -> Result<(Vec<u64>, TaskTransfers), String> {
+    ) -> Result<(Vec<u64>, TaskTransfers), Interruption> {
         let now_ms = self.shared.clock.now_ms();
         let vhost = &self.spec.name.vhost;
         let (mut seqs, mut transfers) = (Vec::new(), TaskTransfers::new(PublishSource::Transfer));
@@ -267,21 +360,23 @@ impl JobRun<'_> {
         Ok((seqs, transfers))
     }
 
-    fn count(&self, done: usize, failed: usize) -> Result<(), String> {
+    fn count(&self, done: usize, failed: usize) -> Result<(), Interruption> {
         let mut progress = self.job.status();
         progress.done += done as u64;
         progress.failed += failed as u64;
         if failed > 0 && progress.reason.is_none() {
-            progress.reason = Some("a target queue rejects messages or cannot be reached".to_owned());
+            progress.reason = Some("a target queue is full or cannot be reached".to_owned());
         }
         if progress.failed > FAILED_MAX {
             let reason = progress.reason.clone().unwrap_or_default();
-            return Err(format!("more than {FAILED_MAX} messages could not be transferred: {reason}"));
+            return Err(Interruption::Failed(format!(
+                "more than {FAILED_MAX} messages could not be transferred: {reason}"
+            )));
         }
         Ok(())
     }
 
-    async fn claim(&self, seqs: Vec<u64>) -> Result<ClaimedMessages, String> {
+    async fn claim(&self, seqs: Vec<u64>) -> Result<ClaimedMessages, Interruption> {
         let mut seqs = self.queue.claim(seqs).await?;
         seqs.sort_unstable();
         Ok(ClaimedMessages { queue: self.queue.clone(), seqs })

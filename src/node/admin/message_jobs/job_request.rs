@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
+use crate::broker::ids::QueueId;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::{QueueEntry, Topology};
 
@@ -177,10 +178,12 @@ pub enum JobState {
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct JobStatus {
-    /// ID of the job, which includes the node's ID.
+    /// ID of the job, which begins with the ID of the node that started it.
     pub id: String,
     /// Name of the node that runs the job.
     pub node: String,
+    /// How often the job has followed the leader of its queue to another node.
+    pub handovers: u32,
     pub spec: JobSpec,
     pub state: JobState,
     /// Number of checked messages.
@@ -201,12 +204,33 @@ pub struct JobStatus {
     pub reason: Option<String>,
 }
 
+/// How far a job has come. Message numbers are the same on all replicas, so the next leader can continue from here.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct JobPosition {
+    /// The numbers mean nothing in another queue of the same name.
+    pub(super) queue: QueueId,
+    /// Number of the first message that is not processed.
+    pub(super) next_seq: u64,
+    /// For each lane, the next number when the job read its first page.
+    pub(super) end_seqs: Option<Vec<u64>>,
+    /// Messages that count as done, but whose removal may not be durable yet.
+    pub(super) removed: Vec<u64>,
+}
+
+impl JobPosition {
+    pub(super) fn start_of(queue: QueueId) -> Self {
+        Self { queue, next_seq: 0, end_seqs: None, removed: Vec::new() }
+    }
+}
+
 /// Request to the node that holds a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum JobRequest {
     Search(QueueName, MessageSearch),
     Operate(QueueName, Operation),
     Begin(JobSpec),
+    /// Takes over a job from the previous leader of its queue.
+    Continue(Box<JobStatus>, JobPosition),
     Jobs,
     Cancel(String),
 }

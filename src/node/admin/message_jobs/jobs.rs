@@ -50,6 +50,7 @@ impl MessageJobs {
         let status = JobStatus {
             id: format!("{node}-{now_ms}-{number}"),
             node: String::new(),
+            handovers: 0,
             spec,
             state: JobState::Running,
             scanned: 0,
@@ -62,13 +63,25 @@ impl MessageJobs {
             reason: None,
         };
         let job = Arc::new(MessageJob { status: Mutex::new(status), cancelled: SetOnce::new() });
-        all.push_back(Arc::clone(&job));
-        while all.len() > FINISHED_JOBS_MAX
-            && let Some(oldest) = all.iter().position(|job| !job.is_running())
-        {
-            all.remove(oldest);
+        Ok(insert(&mut all, job))
+    }
+
+    /// Adds a job that another node hands over. Returns `None` if this node has taken it over before. The limits do not
+    /// apply, because the job was accepted when it began.
+    pub(crate) fn take_over(&self, status: JobStatus) -> Option<Arc<MessageJob>> {
+        let mut all = lock(&self.all);
+        let is_same = |job: &Arc<MessageJob>| job.status().id == status.id;
+        if all.iter().any(|job| is_same(job) && job.status().handovers >= status.handovers) {
+            return None;
         }
-        Ok(job)
+        all.retain(|job| !is_same(job));
+        let job = Arc::new(MessageJob { status: Mutex::new(status), cancelled: SetOnce::new() });
+        Some(insert(&mut all, job))
+    }
+
+    /// Forgets a job that another node has taken over.
+    pub(crate) fn remove(&self, job: &MessageJob) {
+        lock(&self.all).retain(|other| !std::ptr::eq(&**other, job));
     }
 
     /// Returns all jobs, newest first.
@@ -84,6 +97,17 @@ impl MessageJobs {
     pub(crate) fn are_running(&self) -> bool {
         lock(&self.all).iter().any(|job| job.is_running())
     }
+}
+
+/// Adds a job, and forgets the oldest finished ones above the limit.
+fn insert(all: &mut VecDeque<Arc<MessageJob>>, job: Arc<MessageJob>) -> Arc<MessageJob> {
+    all.push_back(Arc::clone(&job));
+    while all.len() > FINISHED_JOBS_MAX
+        && let Some(oldest) = all.iter().position(|job| !job.is_running())
+    {
+        all.remove(oldest);
+    }
+    job
 }
 
 impl MessageJob {

@@ -5,12 +5,13 @@
 //! - `queue_access`: access to a queue, or the node that leads it
 //! - `pages`: reads messages page by page, including those in the cold store
 //! - `operations`: requests for the features of a queue
-//! - `job`: runs a job
+//! - `job`: runs a job; `handover`: passes it to the next leader of its queue
 //! - `transfers`: prepares messages for their destination
 
 pub(crate) mod filter;
 pub(crate) mod found_message;
 pub(crate) mod handle;
+mod handover;
 mod job;
 pub(crate) mod job_request;
 pub(crate) mod jobs;
@@ -30,7 +31,7 @@ use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
 use crate::node::admin::message_jobs::found_message::FoundMessage;
 use crate::node::admin::message_jobs::job_request::{
-    JobRequest, JobResponse, JobSpec, JobStatus, MessageSearch, QueueName, SearchResult,
+    JobPosition, JobRequest, JobResponse, JobSpec, JobStatus, MessageSearch, QueueName, SearchResult,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
@@ -58,6 +59,9 @@ async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobRes
             result.map(JobResponse::Operated).map_err(JobResponse::Rejected)
         }
         JobRequest::Begin(spec) => start_job(shared, own_queue(shared, &spec.name).await?, spec),
+        JobRequest::Continue(status, position) => {
+            continue_job(shared, own_queue(shared, &status.spec.name).await?, *status, position)
+        }
         JobRequest::Jobs => {
             Ok(JobResponse::Jobs(jobs.list().iter().map(|job| status(shared, job)).collect()))
         }
@@ -203,7 +207,6 @@ fn found_message(
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "each job runs in its own task")]
 fn start_job(
     shared: &Arc<Shared>,
     queue: QueueAccess,
@@ -213,7 +216,35 @@ fn start_job(
     transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
     let job = shared.admin.message_jobs.begin(shared.own_node(), spec, shared.clock.now_ms());
     let job = job.map_err(JobResponse::Rejected)?;
+    let position = JobPosition::start_of(queue.entry.id);
+    Ok(spawn_job(shared, queue, job, position))
+}
+
+fn continue_job(
+    shared: &Arc<Shared>,
+    queue: QueueAccess,
+    mut status: JobStatus,
+    position: JobPosition,
+) -> Result<JobResponse, JobResponse> {
+    if position.queue != queue.entry.id {
+        return Err(JobResponse::NotFound(queue_access::AccessError::Deleted.into()));
+    }
+    prepare_filter(&mut status.spec.filter, &queue).map_err(JobResponse::Rejected)?;
+    let started_ms = shared.clock.node_ms_of(status.started_ms);
+    Ok(match shared.admin.message_jobs.take_over(JobStatus { started_ms, ..status.clone() }) {
+        Some(job) => spawn_job(shared, queue, job, position),
+        None => JobResponse::Job(Box::new(status)),
+    })
+}
+
+#[expect(clippy::disallowed_methods, reason = "each job runs in its own task")]
+fn spawn_job(
+    shared: &Arc<Shared>,
+    queue: QueueAccess,
+    job: Arc<MessageJob>,
+    position: JobPosition,
+) -> JobResponse {
     let (status, shared) = (status(shared, &job), Arc::clone(shared));
-    tokio::spawn(async move { job::run(&shared, queue, &job).await });
-    Ok(JobResponse::Job(Box::new(status)))
+    tokio::spawn(async move { job::run(&shared, queue, &job, position).await });
+    JobResponse::Job(Box::new(status))
 }

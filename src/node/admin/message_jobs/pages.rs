@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::filter::MessageFilter;
-use super::queue_access::QueueAccess;
+use super::queue_access::{AccessError, QueueAccess};
 use crate::broker::queue::{
     BrowseRequest, BrowsedMessage, MessageState, Operation, OperationResult, RecordLocation, records_in_chunk,
 };
@@ -56,8 +56,18 @@ impl MessagePages {
         }
     }
 
+    /// Reads only up to the messages that existed when another node read the first page.
+    pub(super) fn with_end_seqs(self, end_seqs: Option<Vec<u64>>) -> Self {
+        Self { end_seqs, ..self }
+    }
+
+    /// Returns the number at which the next page begins.
+    pub(super) fn position(&self) -> u64 {
+        if self.is_over { u64::MAX } else { self.request.from }
+    }
+
     /// Skips the messages that cannot match because of their position.
-    pub(super) async fn narrow(&mut self, filter: &MessageFilter, clock: &Clock) -> Result<(), String> {
+    pub(super) async fn narrow(&mut self, filter: &MessageFilter, clock: &Clock) -> Result<(), AccessError> {
         let since_ms = filter
             .since_ms
             .filter(|_| self.queue.entry.settings.is_stream())
@@ -82,7 +92,10 @@ impl MessagePages {
     ///
     /// # Errors
     /// When the queue can no longer be reached.
-    pub(super) async fn next(&mut self, ids: Option<&[u64]>) -> Result<Option<Vec<PageMessage>>, String> {
+    pub(super) async fn next(
+        &mut self,
+        ids: Option<&[u64]>,
+    ) -> Result<Option<Vec<PageMessage>>, AccessError> {
         if self.is_over || self.request.from >= self.before {
             return Ok(None);
         }
@@ -117,7 +130,7 @@ impl MessagePages {
         }
     }
 
-    async fn next_in_order(&mut self) -> Result<Vec<BrowsedMessage>, String> {
+    async fn next_in_order(&mut self) -> Result<Vec<BrowsedMessage>, AccessError> {
         let result = self.queue.browse(self.request).await?;
         self.end_seqs.get_or_insert(result.ends);
         self.request.skip = 0;
@@ -128,7 +141,7 @@ impl MessagePages {
         Ok(result.messages)
     }
 
-    async fn next_by_id(&mut self, ids: &[u64]) -> Result<Vec<BrowsedMessage>, String> {
+    async fn next_by_id(&mut self, ids: &[u64]) -> Result<Vec<BrowsedMessage>, AccessError> {
         let from = self.request.from;
         if self.end_seqs.is_none() {
             let request = BrowseRequest { messages_max: 0, ..self.request };
@@ -150,7 +163,7 @@ impl MessagePages {
     }
 
     /// Returns a message's record, or `None` if the message is gone.
-    async fn record(&mut self, message: &BrowsedMessage) -> Result<Option<Bytes>, String> {
+    async fn record(&mut self, message: &BrowsedMessage) -> Result<Option<Bytes>, AccessError> {
         let (first, position) = match &message.record {
             RecordLocation::InMemory(record) => {
                 self.bytes += record.len();

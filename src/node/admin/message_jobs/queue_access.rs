@@ -16,8 +16,21 @@ use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
 
-const DELETED: &str = "the queue was deleted";
-const MOVED: &str = "the queue is led by another node now";
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AccessError {
+    Deleted,
+    /// This node no longer leads the queue. The request may have been executed.
+    Moved,
+}
+
+impl From<AccessError> for String {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Deleted => "the queue was deleted".to_owned(),
+            AccessError::Moved => "the queue is led by another node now".to_owned(),
+        }
+    }
+}
 
 /// Access to a queue on this node. Requests fail when the queue was deleted or is led by another node now.
 #[derive(Clone)]
@@ -46,22 +59,22 @@ impl QueueAccess {
         Self { entry, mailbox }
     }
 
-    pub(super) async fn counts(&self) -> Result<QueueCounts, String> {
+    pub(super) async fn counts(&self) -> Result<QueueCounts, AccessError> {
         let response = self.request(QueueRequest::Counts).await;
-        let QueueResponse::Counts(counts) = response else { return Err(MOVED.to_owned()) };
-        counts.ok_or_else(|| DELETED.to_owned())
+        let QueueResponse::Counts(counts) = response else { return Err(AccessError::Moved) };
+        counts.ok_or(AccessError::Deleted)
     }
 
-    pub(super) async fn browse(&self, request: BrowseRequest) -> Result<Box<BrowsePage>, String> {
+    pub(super) async fn browse(&self, request: BrowseRequest) -> Result<Box<BrowsePage>, AccessError> {
         let response = self.request(OperatorRequest::Browse(request)).await;
-        let QueueResponse::Browse(page) = response else { return Err(MOVED.to_owned()) };
-        page.ok_or_else(|| DELETED.to_owned())
+        let QueueResponse::Browse(page) = response else { return Err(AccessError::Moved) };
+        page.ok_or(AccessError::Deleted)
     }
 
-    pub(super) async fn browse_messages(&self, seqs: Vec<u64>) -> Result<Vec<BrowsedMessage>, String> {
+    pub(super) async fn browse_messages(&self, seqs: Vec<u64>) -> Result<Vec<BrowsedMessage>, AccessError> {
         let response = self.request(OperatorRequest::BrowseMessages(seqs)).await;
-        let QueueResponse::BrowseMessages(messages) = response else { return Err(MOVED.to_owned()) };
-        messages.ok_or_else(|| DELETED.to_owned())
+        let QueueResponse::BrowseMessages(messages) = response else { return Err(AccessError::Moved) };
+        messages.ok_or(AccessError::Deleted)
     }
 
     /// Returns `None` if the chunk or its queue is gone.
@@ -71,10 +84,10 @@ impl QueueAccess {
         chunk
     }
 
-    pub(super) async fn claim(&self, seqs: Vec<u64>) -> Result<Vec<u64>, String> {
+    pub(super) async fn claim(&self, seqs: Vec<u64>) -> Result<Vec<u64>, AccessError> {
         let response = self.request(OperatorRequest::Claim(seqs)).await;
-        let QueueResponse::Claim(claimed) = response else { return Err(MOVED.to_owned()) };
-        claimed.ok_or_else(|| DELETED.to_owned())
+        let QueueResponse::Claim(claimed) = response else { return Err(AccessError::Moved) };
+        claimed.ok_or(AccessError::Deleted)
     }
 
     /// Executes an operation with the records that it needs.
@@ -82,16 +95,16 @@ impl QueueAccess {
         &self,
         operation: Operation,
         records: Vec<(u64, Bytes)>,
-    ) -> Result<OperationResult, String> {
+    ) -> Result<OperationResult, AccessError> {
         let response = self.request(OperatorRequest::Operate { operation, records }).await;
-        let QueueResponse::Operate(result) = response else { return Err(MOVED.to_owned()) };
-        result.ok_or_else(|| DELETED.to_owned())
+        let QueueResponse::Operate(result) = response else { return Err(AccessError::Moved) };
+        result.ok_or(AccessError::Deleted)
     }
 
     /// Waits until all earlier changes are durable.
-    pub(super) async fn sync(&self) -> Result<(), String> {
+    pub(super) async fn sync(&self) -> Result<(), AccessError> {
         let QueueResponse::Done = self.request(OperatorRequest::Sync).await else {
-            return Err(MOVED.to_owned());
+            return Err(AccessError::Moved);
         };
         Ok(())
     }

@@ -19,7 +19,7 @@ use crate::broker::topology::{self, Topology};
 use crate::config::Config;
 use crate::node::admin::message_jobs::filter::MessageFilter;
 use crate::node::admin::message_jobs::job_request::{
-    JobAction, JobSpec, JobState, QueueName, TransferDestination,
+    JobAction, JobPosition, JobSpec, JobState, QueueName, TransferDestination,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
@@ -125,7 +125,7 @@ impl TestQueues {
 
     async fn run(&mut self, job: &Arc<MessageJob>) {
         let (shared, queue) = (Arc::clone(&self.shared), self.access());
-        self.serve(job::run(&shared, queue, job)).await;
+        self.serve(job::run(&shared, queue.clone(), job, JobPosition::start_of(queue.entry.id))).await;
     }
 
     /// Answers requests to the shard until `work` is done.
@@ -291,7 +291,7 @@ async fn moves_wait_for_resource_alarms() {
     queues.shared.resources.alarms.set(Resource::Disk, true);
     let job = queues.begin(move_all(), None);
     let (shared, queue) = (Arc::clone(&queues.shared), queues.access());
-    let mut run = pin!(job::run(&shared, queue, &job));
+    let mut run = pin!(job::run(&shared, queue.clone(), &job, JobPosition::start_of(queue.entry.id)));
     assert!(queues.serve(tokio::time::timeout(Duration::from_secs(60), run.as_mut())).await.is_err());
     assert_eq!((queues.bodies(TO), queues.bodies(FROM)), (vec![], vec![0, 1, 2]));
     let deletion = queues.begin(JobAction::Delete, Some(1));

@@ -62,8 +62,9 @@ pub(super) fn prepare_transfer(
         }
         TransferDestination::FirstDeathExchange => {
             let death = first_death(&properties).ok_or_else(no_death_header)?;
+            let targets = route_to_former_queue(shared, vhost, &death, &properties)?;
             (exchange, key) = (death.exchange, death.key);
-            route(shared, vhost, &exchange, &key, &properties)?
+            targets
         }
     };
     // A client can forge `x-death` with names of any length.
@@ -94,6 +95,33 @@ fn queue(shared: &Shared, vhost: &str, name: &str) -> Result<Vec<TargetQueue>, S
     let topology = shared.topology();
     let entry = topology.queue(vhost, name);
     entry.map(|entry| vec![entry.target()]).ok_or_else(|| format!("no queue '{name}' in vhost '{vhost}'"))
+}
+
+/// Returns the targets of a dead letter that is published again with the key that had led it to its queue. `x-death`
+/// does not contain the keys of `BCC`. So if no key leads to the queue although it is still bound, the message goes to
+/// that queue alone. Otherwise another queue would get it twice, and the one that has not processed it never.
+fn route_to_former_queue(
+    shared: &Shared,
+    vhost: &str,
+    death: &FirstDeath,
+    properties: &Properties<'_>,
+) -> Result<Vec<TargetQueue>, String> {
+    let route_by = |key: &str| route(shared, vhost, &death.exchange, key, properties);
+    let by_first_key = route_by(&death.key);
+    let Some(former) = shared.topology().queue(vhost, &death.queue).map(|queue| queue.target()) else {
+        return by_first_key;
+    };
+    let reaches_former = |targets: &Vec<TargetQueue>| targets.iter().any(|target| target.id == former.id);
+    let is_usable =
+        shared.topology().exchange(vhost, &death.exchange).is_some_and(|exchange| !exchange.internal);
+    if !is_usable || by_first_key.as_ref().is_ok_and(reaches_former) {
+        return by_first_key;
+    }
+    if let Some(targets) = death.cc_keys.iter().filter_map(|key| route_by(key).ok()).find(reaches_former) {
+        return Ok(targets);
+    }
+    let is_bound = death.exchange.is_empty() || shared.topology().has_bindings(vhost, &death.queue);
+    if is_bound { Ok(vec![former]) } else { by_first_key }
 }
 
 /// Returns the queues that an exchange routes a message to. `CC` and `BCC` keys are ignored; they had their
@@ -130,6 +158,7 @@ struct FirstDeath {
     queue: String,
     exchange: String,
     key: String,
+    cc_keys: Vec<String>,
 }
 
 fn first_death(properties: &Properties<'_>) -> Option<FirstDeath> {
@@ -155,9 +184,10 @@ fn death(value: &AMQPValue) -> Option<FirstDeath> {
         _ => None,
     };
     let keys = table.inner().get("routing-keys").and_then(AMQPValue::as_array);
-    let key = keys.and_then(|keys| keys.as_slice().first()?.as_long_string());
-    let key = key.map(|key| text(key.as_bytes())).unwrap_or_default();
-    Some(FirstDeath { queue: field("queue")?, exchange: field("exchange").unwrap_or_default(), key })
+    let keys = keys.into_iter().flat_map(|keys| keys.as_slice()).filter_map(AMQPValue::as_long_string);
+    let mut keys = keys.map(|key| text(key.as_bytes()));
+    let (key, cc_keys) = (keys.next().unwrap_or_default(), keys.collect());
+    Some(FirstDeath { queue: field("queue")?, exchange: field("exchange").unwrap_or_default(), key, cc_keys })
 }
 
 fn text(bytes: &[u8]) -> String {

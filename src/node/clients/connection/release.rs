@@ -77,6 +77,7 @@ impl Session {
         if std::mem::replace(&mut self.is_released, true) {
             return;
         }
+        self.publisher.send_held(&self.context);
         self.publisher.send_pending(&mut self.context);
         // Suspend all consumers first. Otherwise messages requeued by one channel would be delivered to the
         // next, and each time count as a failed delivery.

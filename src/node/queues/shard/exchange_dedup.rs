@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::log::ShardLog;
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::deduplication::Id;
+use crate::broker::deduplication::{Id, transient_id};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::named::Failure;
@@ -53,12 +53,17 @@ impl ExchangeDedup {
         &mut self,
         queue: QueueId,
         request: &DedupRequest,
+        forms: &[Form<'_>],
         has_seen: impl Fn(&Id) -> bool,
         mut publisher: ReplyTo,
         log: &mut ShardLog,
     ) -> Option<PassedMessage> {
-        let key = request.id.as_deref().map(|id| (queue, Id::from(id)));
-        if let Some(key) = &key {
+        let is_durable = forms
+            .iter()
+            .any(|(message, targets)| message.persistent && targets.iter().any(|target| target.durable));
+        let durable_key = request.id.as_deref().map(|id| (queue, Id::from(id)));
+        let transient_key = request.id.as_deref().filter(|_| !is_durable).map(|id| (queue, transient_id(id)));
+        for key in durable_key.iter().chain(&transient_key) {
             if has_seen(&key.1) {
                 log.confirm_at(Some(log.last_index()), publisher);
                 return None;
@@ -72,14 +77,14 @@ impl ExchangeDedup {
             log.reject(publisher.split_off(Failure::RESULTS, &[(Failure::NotFound as u32, 1)]));
         }
         // A single node forgets an ID together with its message. The next leader of a group must know all of them.
-        let is_id_durable = log.is_group();
+        let (key, is_id_durable) = (transient_key.or(durable_key), is_durable || log.is_group());
         Some(PassedMessage { key, id_expires_at_ms: request.id_expires_at_ms, is_id_durable, publisher })
     }
 
     /// Transfers a message to its targets. They report to `shard`.
     pub(super) fn transfer(
         &mut self,
-        mut passed: PassedMessage,
+        passed: PassedMessage,
         forms: &[Form<'_>],
         shard: &Arc<Mailbox<ShardInput>>,
         log: &mut ShardLog,
@@ -94,7 +99,6 @@ impl ExchangeDedup {
         let ticket = Ticket::new(shard, Origin::Deduplication(self.last_number));
         ticket.split_target(target_count);
         for (message, targets) in forms {
-            passed.is_id_durable |= message.persistent && targets.iter().any(|target| target.durable);
             batches.add(PublishSource::Publisher, targets, message, 0, Some(&ticket));
         }
         self.duplicates.extend(passed.key.clone().map(|key| (key, Vec::new())));

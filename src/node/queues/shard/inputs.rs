@@ -179,8 +179,8 @@ impl Shard {
                 let has_seen = |message_id: &Id| {
                     slots.get(&id).is_some_and(|slot| slot.queue.has_seen_id(message_id, now_ms))
                 };
-                if let Some(message) = exchange_dedup.check(id, &check, has_seen, reply_to, log) {
-                    let forms = exchange_dedup::forms(shared, &batch, &check);
+                let forms = exchange_dedup::forms(shared, &batch, &check);
+                if let Some(message) = exchange_dedup.check(id, &check, &forms, has_seen, reply_to, log) {
                     exchange_dedup.transfer(message, &forms, mailbox, log, &mut transfers.batches);
                 }
                 return;
@@ -257,6 +257,10 @@ impl Shard {
         self.memory.batch_received(batch.records.len());
         let command = match source {
             PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
+            // The history of an exchange has only copies, and always makes room for the latest.
+            PublishSource::Transfer if self.slots.get(&id).is_some_and(|slot| slot.entry.is_history()) => {
+                QueueCommand::Enqueue(batch)
+            }
             PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
             _ => QueueCommand::Enqueue(batch),
         };
@@ -535,6 +539,9 @@ pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
     let mut features = entry.settings.features.clone();
     if let Some(exchange) = &entry.delay_queue_of {
         features.get_or_insert_default().exchange = Some(Arc::clone(exchange));
+    }
+    if entry.drops_duplicates() {
+        features.get_or_insert_default().queue_name = Some(Arc::clone(&entry.name));
     }
     Options {
         durable: entry.durable,

@@ -17,8 +17,8 @@ pub(crate) use deduplication::{
 pub(crate) use equivalence::{check_equivalence, compare_argument, compare_property};
 pub(crate) use keys::PROPERTIES as KEY_PROPERTIES;
 pub use keys::{KeySettings, MessageKey};
-pub use producers::ProducerSettings;
 pub(crate) use producers::{MODES as PRODUCER_MODES, PRODUCERS_MAX};
+pub use producers::{ProducerSettings, SequenceMode};
 pub use retry::{RequeueCause, RetrySchedule, RetrySettings, RetryType};
 pub(crate) use settings::merge_delivery_limits;
 pub use settings::{Features, Overflow, QueueSettings, QueueType};

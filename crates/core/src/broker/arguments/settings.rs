@@ -57,6 +57,8 @@ pub struct QueueSettings {
 /// Settings that the queue's state machine receives unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Features {
+    /// The name of a queue that drops duplicates, by which it recognises its own dead letters.
+    pub queue_name: Option<Arc<str>>,
     /// Present if the queue is a stream.
     pub stream: Option<StreamSettings>,
     /// `x-message-group-header` and related arguments.
@@ -79,6 +81,7 @@ impl Features {
     #[must_use]
     pub fn or_none(features: Option<&Self>) -> &Self {
         static NONE: Features = Features {
+            queue_name: None,
             stream: None,
             groups: None,
             tenants: None,
@@ -92,6 +95,7 @@ impl Features {
 
     fn read(merged: &MergedArguments<'_>, queue_type: QueueType) -> Option<Box<Self>> {
         let features = Self {
+            queue_name: None,
             stream: (queue_type == QueueType::Stream).then(|| StreamSettings::read(merged)),
             groups: keys::GROUPS.read(merged),
             tenants: keys::TENANTS.read(merged),

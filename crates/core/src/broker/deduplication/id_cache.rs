@@ -93,6 +93,12 @@ impl IdCache {
         self.ids.get(id).map(|cached| cached.lifetime)
     }
 
+    /// Whether the ID is known and survives a restart.
+    #[must_use]
+    pub fn is_durable(&self, id: &[u8]) -> bool {
+        self.ids.get(id).is_some_and(|cached| cached.is_durable)
+    }
+
     /// Returns the IDs that survive a restart, the oldest first.
     pub fn durable_ids(&self) -> impl Iterator<Item = (&[u8], Lifetime)> {
         let all = self.by_stamp.values().filter_map(|id| Some((id, self.ids.get(id)?)));

@@ -24,6 +24,16 @@ const VALUE_BYTES_MAX: usize = 64;
 /// Type of a hashed value. No field has it.
 const HASHED: u8 = b'#';
 
+/// Precedes the ID of a message that a restart loses, see [`transient_id`]. No field has this type.
+const TRANSIENT: u8 = b'~';
+
+/// Returns the form in which an exchange remembers the ID of a message that a restart loses. A message that survives a
+/// restart is not compared with this form, because it is no duplicate of a less safe one.
+#[must_use]
+pub fn transient_id(id: &[u8]) -> Id {
+    std::iter::once(TRANSIENT).chain(id.iter().copied()).collect()
+}
+
 /// Message ID: type and value of the header, compared byte by byte.
 pub type Id = Arc<[u8]>;
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::delivery::Dispatcher;
 use super::pending_deletion::PendingDeletion;
 use super::segment::StoreState;
+use super::ways::Way;
 use super::{
     ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange, Settlement,
 };
@@ -26,7 +27,7 @@ pub enum QueueCommand {
     Enqueue(Batch),
     /// Enqueue dead letters. They are not checked for duplicates.
     EnqueueDeadLetters(Batch),
-    /// Enqueue messages that an operator moves or copies. They are not checked for duplicates.
+    /// Enqueue messages that an operator moves or copies. They never push out others.
     EnqueueMoved(Batch),
     /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
     RecordId(Id, u64, bool),
@@ -158,14 +159,13 @@ impl Queue {
             QueueCommand::Synced | QueueCommand::Tick => {}
             QueueCommand::Enqueue(batch) => self.enqueue_published(batch, now_ms, effects),
             QueueCommand::EnqueueDeadLetters(batch) => self.enqueue_transferred(batch, now_ms, effects),
-            QueueCommand::EnqueueMoved(batch) => self.enqueue_within_limits(&batch, 0, now_ms, effects),
+            QueueCommand::EnqueueMoved(batch) => self.admit(Way::Job, &batch, 0, now_ms, effects),
             QueueCommand::FillReservation(first, batch) => {
                 self.counters.messages.publish += u64::from(batch.count);
                 self.fill_reservation(first, &batch, now_ms, effects);
             }
             QueueCommand::ReleaseReservation(first) => {
                 self.states.reservations.take(first);
-                self.sequences().release_ranges(first);
             }
             QueueCommand::Settle(settlement, consumer, ranges) => {
                 self.counters.messages.ack +=

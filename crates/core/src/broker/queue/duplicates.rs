@@ -44,6 +44,22 @@ impl MessageIds {
         }
     }
 
+    /// Whether a message with this ID must be dropped. A persistent message is no duplicate of a transient one: its
+    /// confirm promises that it survives a restart, which the first copy would not.
+    fn is_duplicate(
+        &self,
+        states: &MessageStates,
+        options: &Options,
+        id: &[u8],
+        message: &Message<'_>,
+        now_ms: u64,
+    ) -> bool {
+        let is_first_durable = || self.cache.as_ref().is_some_and(|id_cache| id_cache.is_durable(id));
+        self.contains(states, id, now_ms)
+            && (!(options.durable && message.persistent) || is_first_durable())
+            && !options.is_own_dead_letter(message)
+    }
+
     /// Removes the longest run from the start of `rest` whose messages are either all new or all duplicates.
     /// A new run contains each ID once.
     pub(super) fn split_new(
@@ -57,7 +73,8 @@ impl MessageIds {
         let run = rest.split_while(|message| {
             let id =
                 options.deduplication.as_ref().and_then(|settings| settings.message_id(headers_of(message)));
-            let is_duplicate = id.as_ref().is_some_and(|id| self.contains(states, id, now_ms));
+            let is_duplicate =
+                id.as_ref().is_some_and(|id| self.is_duplicate(states, options, id, message, now_ms));
             let is_repeated_in_run = id.is_some_and(|id| !is_duplicate && !ids.insert(id));
             !is_repeated_in_run && *is_new.get_or_insert(!is_duplicate) != is_duplicate
         });
@@ -118,7 +135,7 @@ impl MessageIds {
         {
             let headers = headers_of(&message);
             let Some(id) = deduplication.message_id(headers) else { continue };
-            if self.contains(states, &id, now_ms) {
+            if self.is_duplicate(states, options, &id, &message, now_ms) {
                 duplicates.push(seq);
             } else if let Some(id_cache) = &mut self.cache {
                 let lifetime = deduplication.lifetime(seq, headers, now_ms);

@@ -7,7 +7,7 @@
 //!
 //! - `command`, `effect`: requests to the queue and to its caller; `operations`: requests of operators
 //! - `options`: settings from the declaration and policies
-//! - `publishing`: the way of new messages into the queue
+//! - `publishing`: the steps of new messages into the queue; `ways`: which checks apply to which messages
 //! - `recovery`: checkpoints, restarts and followers
 //! - `features`: where optional features join in
 //!
@@ -79,6 +79,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 mod turns;
+mod ways;
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,11 @@
 //! The options of a queue.
 
 use super::{MigrationState, Priorities};
-use crate::broker::arguments::{Features, Overflow, RetrySchedule};
+use crate::broker::arguments::{Features, Overflow, RetrySchedule, SequenceMode};
+use crate::broker::batch::Message;
+use crate::broker::dead_letter;
 use crate::broker::deduplication::Deduplication;
+use crate::protocol::properties;
 
 /// Options from the declaration and policies of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,7 +79,14 @@ impl Options {
     }
 
     pub(super) fn detects_gaps(&self) -> bool {
-        self.settings().producers.is_some_and(|settings| settings.detects_gaps)
+        self.settings().producers.is_some_and(|settings| settings.mode == SequenceMode::DetectGaps)
+    }
+
+    /// Whether the message is a dead letter of this queue. If a shovel or a client returns it, it has the ID and the
+    /// sequence number of its first arrival, but it is no duplicate: its sender removes the only other copy.
+    pub(super) fn is_own_dead_letter(&self, message: &Message<'_>) -> bool {
+        let Some(own) = &self.settings().queue_name else { return false };
+        dead_letter::former_queues(properties::headers(message.header)).any(|name| name == own.as_bytes())
     }
 
     /// Returns the maximum number of requeues if they are counted. Retry delays depend on the count.

@@ -1,7 +1,7 @@
 //! The way of new messages into a queue.
 //!
 //! A batch passes these steps, and each may divide it: requests for named messages or producer sequences,
-//! deduplication, length limits, and the choice of lanes.
+//! deduplication, length limits, and the choice of lanes. [`Way::rules`] says which checks apply to it.
 
 use bytes::Bytes;
 
@@ -13,6 +13,7 @@ use super::priorities::{split, split_by_priority, summarize_priorities};
 use super::segment::to_usize;
 use super::states::MessageStates;
 use super::tables::Change;
+use super::ways::{Way, WhenFull};
 use super::{Effect, MigrationState, Priorities, Queue};
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::maps::Set;
@@ -27,10 +28,28 @@ impl Queue {
             effects.push(Effect::PublishRejected { position: 0, count: batch.count, records: batch.records });
         } else if self.awaits_ids() {
             self.enqueue_unchecked(batch, now_ms, effects);
-        } else if self.options.settings().producers.is_some() {
-            self.enqueue_in_sequence(&batch, now_ms, effects);
         } else {
-            self.enqueue_without_duplicates(&batch, 0, now_ms, effects);
+            self.admit(Way::Publish, &batch, 0, now_ms, effects);
+        }
+    }
+
+    /// Enqueues the messages that pass the checks of their way. `position` is that of the first message in the
+    /// original batch.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        way: Way,
+        batch: &Batch,
+        position: u32,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !way.rules().drops_duplicates {
+            self.enqueue_within_limits(way, batch, position, now_ms, effects);
+        } else if self.options.settings().producers.is_some() {
+            self.enqueue_in_sequence(way, batch, now_ms, effects);
+        } else {
+            self.enqueue_without_duplicates(way, batch, position, now_ms, effects);
         }
     }
 
@@ -58,11 +77,11 @@ impl Queue {
         }
     }
 
-    fn enqueue_in_sequence(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+    fn enqueue_in_sequence(&mut self, way: Way, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         let mut rest = batch.clone();
         while let Some(run) = self.sequences().next_run(batch, &mut rest, now_ms, effects) {
             let before = effects.len();
-            self.enqueue_without_duplicates(&run.batch, run.position, now_ms, effects);
+            self.enqueue_without_duplicates(way, &run.batch, run.position, now_ms, effects);
             self.sequences().finish_run(&run, before, now_ms, effects);
         }
     }
@@ -71,20 +90,21 @@ impl Queue {
     /// batch.
     fn enqueue_without_duplicates(
         &mut self,
+        way: Way,
         batch: &Batch,
         position: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
         if self.options.deduplication.is_none() {
-            return self.enqueue_within_limits(batch, position, now_ms, effects);
+            return self.enqueue_within_limits(way, batch, position, now_ms, effects);
         }
         let mut rest = batch.clone();
         while rest.count > 0 {
             let position = position + batch.count - rest.count;
             let (run, is_new) = self.ids.split_new(&self.states, &self.options, &mut rest, now_ms);
             if is_new {
-                self.enqueue_within_limits(&run, position, now_ms, effects);
+                self.enqueue_within_limits(way, &run, position, now_ms, effects);
             } else if self.options.durable {
                 effects.push(Effect::DuplicatesDropped);
             }
@@ -121,7 +141,7 @@ impl Queue {
         while rest.count > 0 {
             let (position, mut left) = (count - rest.count, 0..run_max);
             let run = rest.split_while(|_| left.next().is_some());
-            self.enqueue_within_limits(&run, position, now_ms, effects);
+            self.enqueue_within_limits(Way::Publish, &run, position, now_ms, effects);
         }
         for effect in &effects[before..] {
             let Effect::LogEnqueue { first, records, .. } = effect else { continue };
@@ -212,7 +232,7 @@ impl Queue {
             match self.options.migration {
                 MigrationState::InProgress => self.enqueue_migrated(&batch, 0, now_ms, effects),
                 MigrationState::Complete | MigrationState::None => {
-                    self.enqueue_within_limits(&batch, position, now_ms, effects)
+                    self.admit(Way::DeadLetter, &batch, position, now_ms, effects);
                 }
             }
         }
@@ -249,7 +269,7 @@ impl Queue {
             {
                 run = self.named().delay_committed(message);
             }
-            self.enqueue_all(&run, now_ms, effects);
+            self.admit(Way::Commit, &run, 0, now_ms, effects);
         }
     }
 
@@ -326,29 +346,60 @@ impl Queue {
 
     /// Enqueues the messages of a batch that fit and rejects the others. `position` is the index of the first
     /// message in the original batch.
-    pub(super) fn enqueue_within_limits(
+    fn enqueue_within_limits(
         &mut self,
+        way: Way,
         batch: &Batch,
         position: u32,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        if !self.states.limits().may_reject() {
+        if !self.may_refuse(way) {
             return self.enqueue_all(batch, now_ms, effects);
         }
         let mut rest = batch.clone();
         while rest.count > 0 {
             let position = position + batch.count - rest.count;
-            let tenants = self.features.tenants().zip(self.options.max_length);
-            let mut shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
-            let has_share = |message: &Message<'_>| shares.as_mut().is_none_or(|shares| shares.take(message));
-            let (run, fits) = self.states.split_fitting(&mut rest, has_share);
+            let (run, fits) = match self.usage() {
+                Some(usage) => self.states.split_fitting(&mut rest, usage, self.share_check(way)),
+                None => (std::mem::take(&mut rest), false),
+            };
             if fits {
                 self.enqueue_all(&run, now_ms, effects);
             } else {
                 effects.push(Effect::PublishRejected { position, count: run.count, records: run.records });
             }
         }
+    }
+
+    /// Whether a length limit can refuse messages that come this way.
+    #[inline]
+    fn may_refuse(&self, way: Way) -> bool {
+        match way.rules().when_full {
+            WhenFull::Overflow => self.states.limits().may_reject(),
+            WhenFull::Refuse => {
+                self.options.max_length.or(self.options.max_length_bytes).is_some()
+                    && !self.options.is_stream()
+            }
+            WhenFull::Store => false,
+        }
+    }
+
+    /// Returns the number and body size of the messages that leave no room for new ones. With `drop-head` an estimate
+    /// that is too low would lose messages, so the result is `None` while some are not counted or still migrating.
+    fn usage(&self) -> Option<(u64, u64)> {
+        if self.states.limits().may_reject() {
+            return Some(self.states.usage_with_reservations());
+        }
+        self.states.usage_with_claims().filter(|_| self.options.migration != MigrationState::InProgress)
+    }
+
+    /// Returns a function that counts a message for its tenant, and returns false if that has more than its share.
+    fn share_check(&self, way: Way) -> impl FnMut(&Message<'_>) -> bool {
+        let applies = way.rules().limits_tenants && self.states.limits().may_reject();
+        let tenants = self.features.tenants().filter(|_| applies).zip(self.options.max_length);
+        let mut shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
+        move |message: &Message<'_>| shares.as_mut().is_none_or(|shares| shares.take(message))
     }
 
     fn enqueue_all(&mut self, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
@@ -457,8 +508,14 @@ impl Queue {
         }
         let (ready, bytes) = self.states.usage_with_reservations();
         let (ready, bytes) = (ready.saturating_add(batch.count.into()), bytes.saturating_add(body_bytes));
-        if self.states.limits().may_reject() && self.states.limits().exceeded_by(ready, bytes) {
-            return Err("is full and rejects publishes".to_owned());
+        if self.may_refuse(Way::Transaction) {
+            if self.states.limits().exceeded_by(ready, bytes) {
+                return Err("is full and rejects publishes".to_owned());
+            }
+            let mut has_share = self.share_check(Way::Transaction);
+            if !batch::messages(&batch.records).all(|message| has_share(&message)) {
+                return Err("rejects publishes of a tenant that has more than its share".to_owned());
+            }
         }
         if let Some(reason) = self.sequences().refuse_transaction(batch) {
             return Err(format!("refuses a producer: {reason}"));
@@ -482,9 +539,6 @@ impl Queue {
         // The lanes are created again, with higher numbers, when the messages arrive.
         messages.drop_idle_lanes();
         numbered.iter_mut().for_each(|(_, part)| part.publisher = batch.publisher);
-        if let Some((first, _)) = numbered.last() {
-            self.sequences().reserve_ranges(*first, batch);
-        }
         Ok(numbered)
     }
 

@@ -34,7 +34,7 @@ impl Binding {
     }
 
     /// Returns the lowest binding to this destination in the order of the set.
-    fn first_to(destination: Hop) -> Self {
+    pub(super) fn first_to(destination: Hop) -> Self {
         Self { destination, source: ExchangeSlot(0), key: Box::default(), arguments: Box::default() }
     }
 

@@ -26,6 +26,7 @@ pub(super) const HISTORY_LENGTH: &str = "x-recent-history-length";
 const HISTORY_LENGTH_DEFAULT: u64 = 20;
 /// Upper limit for the bodies in a history, in bytes, whatever its length in messages.
 const HISTORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const NAME_PREFIX: &str = "amq.exchange.";
 /// Messages with this header are not added to the history.
 const NO_STORE: &[u8] = b"x-recent-history-no-store";
 
@@ -111,6 +112,14 @@ impl ExchangeEntry {
     }
 }
 
+impl QueueEntry {
+    /// Whether this is the internal queue with the recent messages of an exchange.
+    #[must_use]
+    pub fn is_history(&self) -> bool {
+        self.name.starts_with(NAME_PREFIX) && self.settings.max_length.is_some()
+    }
+}
+
 impl Queues {
     /// Creates the internal queue of an exchange.
     pub(super) fn add_internal_queue(
@@ -121,7 +130,7 @@ impl Queues {
         home: Home,
     ) {
         // Clients cannot declare a name with this prefix, and this queue cannot be found by its name.
-        let name = format!("amq.exchange.{}", exchange.name);
+        let name = format!("{NAME_PREFIX}{}", exchange.name);
         let internal_queue = Arc::new(QueueEntry {
             durable: exchange.durable || matches!(home, Home::Group(_)),
             settings: exchange.internal_queue_settings(),

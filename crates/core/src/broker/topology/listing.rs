@@ -208,6 +208,20 @@ impl Topology {
         exchanges
     }
 
+    /// Whether a queue is bound to any exchange besides the default one.
+    #[must_use]
+    pub fn has_bindings(&self, vhost: &str, queue: &str) -> bool {
+        let Some(vhost) = self.vhosts.get(vhost) else { return false };
+        let Ok((hop, _)) = vhost.destination(&Destination::Queue(queue.to_owned())) else {
+            return false;
+        };
+        vhost
+            .bindings
+            .range(super::bindings::Binding::first_to(hop)..)
+            .next()
+            .is_some_and(|binding| binding.destination == hop)
+    }
+
     /// Returns the bindings of a vhost without those of the default exchange, sorted by source, destination
     /// and key. Empty if the vhost does not exist.
     #[must_use]

@@ -29,7 +29,7 @@ const QUEUE = [
     text('tenant-header', 'Header that identifies the tenant; tenants take turns', 'customer'),
     choice('tenant-property', KEY_PROPERTIES, 'Property that identifies the tenant instead of a header'),
     number('tenant-max-unacked', 'Unacknowledged messages per tenant; 0 means no limit', '5'),
-    choice('producer-sequences', ['deduplicate', 'detect-gaps'], 'Drop repeated sequence numbers; detect-gaps also reports missing ones'),
+    choice('producer-sequences', ['deduplicate', 'detect-gaps', 'increasing'], 'Drop repeated sequence numbers; detect-gaps also reports missing ones, increasing is for row IDs'),
     number('max-producers', 'Number of remembered producers, 1 to 1,000,000', '100000'),
 ];
 

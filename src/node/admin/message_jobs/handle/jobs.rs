@@ -2,16 +2,15 @@
 
 use super::{ControlError, Messages};
 use crate::broker::ids::NodeId;
+use crate::broker::maps::Set;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
-use crate::node::admin::control::ask_manager;
 use crate::node::admin::message_jobs;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobRequest, JobResponse, JobSpec, JobStatus, QueueName,
 };
 use crate::node::admin::message_jobs::queue_access;
-use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 
 impl Messages {
     /// Starts a job on the messages of a queue.
@@ -58,6 +57,9 @@ impl Messages {
             }
         }
         jobs.sort_by(|one, other| (other.started_ms, &other.id).cmp(&(one.started_ms, &one.id)));
+        // During a handover, two nodes have the job.
+        let mut ids = Set::default();
+        jobs.retain(|job| ids.insert(job.id.clone()));
         jobs
     }
 
@@ -66,10 +68,7 @@ impl Messages {
     /// # Errors
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn job(&self, id: &str) -> Result<JobStatus, ControlError> {
-        match self.send_to_node(self.node_of_job(id)?, JobRequest::Jobs).await? {
-            JobResponse::Jobs(jobs) => jobs.into_iter().find(|job| job.id == id).ok_or_else(|| no_job(id)),
-            other => Err(job_error(other)),
-        }
+        Ok(self.find_job(id).await?.1)
     }
 
     /// Cancels a job. Messages it has already processed stay that way.
@@ -77,7 +76,7 @@ impl Messages {
     /// # Errors
     /// Fails if the job does not exist, or its node does not respond.
     pub async fn cancel_job(&self, id: &str) -> Result<JobStatus, ControlError> {
-        match self.send_to_node(self.node_of_job(id)?, JobRequest::Cancel(id.to_owned())).await? {
+        match self.send_to_node(self.find_job(id).await?.0, JobRequest::Cancel(id.to_owned())).await? {
             JobResponse::Job(job) => Ok(*job),
             other => Err(job_error(other)),
         }
@@ -97,11 +96,7 @@ impl Messages {
         if node == self.shared.own_node() {
             return Ok(message_jobs::handle_request(&self.shared, request).await);
         }
-        let request = AdminRequest::MessageJob { to: node, request: Box::new(request) };
-        match ask_manager(&self.shared, &request).await? {
-            AdminResponse::MessageJob(answer) => Ok(answer),
-            _ => Err(ControlError::Stopping),
-        }
+        message_jobs::handover::ask_node(&self.shared, node, request).await
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -114,10 +109,24 @@ impl Messages {
         nodes
     }
 
-    /// Returns the node of a job. Job IDs begin with their node's ID.
-    fn node_of_job(&self, id: &str) -> Result<NodeId, ControlError> {
-        let node = id.split('-').next().and_then(|node| node.parse().ok());
-        node.filter(|node| self.nodes().contains(node)).ok_or_else(|| no_job(id))
+    /// Returns a job and its node. That is usually the node whose ID begins that of the job.
+    async fn find_job(&self, id: &str) -> Result<(NodeId, JobStatus), ControlError> {
+        let first = id.split('-').next().and_then(|node| node.parse::<NodeId>().ok());
+        let (mut nodes, mut error) = (self.nodes(), no_job(id));
+        nodes.sort_by_key(|node| Some(*node) != first);
+        // Twice, because a job may be handed over to a node that has just been asked.
+        for node in nodes.iter().chain(&nodes).copied() {
+            match self.send_to_node(node, JobRequest::Jobs).await {
+                Ok(JobResponse::Jobs(jobs)) => {
+                    if let Some(job) = jobs.into_iter().find(|job| job.id == id) {
+                        return Ok((node, job));
+                    }
+                }
+                Ok(other) => error = job_error(other),
+                Err(other) => error = other,
+            }
+        }
+        Err(error)
     }
 }
 

@@ -1,14 +1,15 @@
 //! Publishes to exchanges with deduplication. The exchange's internal queue checks each message before it is
 //! routed.
 
+use super::order::Detour;
 use super::routing::UncachedRoute;
-use super::{Publisher, RoutedPublish, reply_to, text};
+use super::{Publisher, RoutedPublish, text};
 use crate::broker::batch::Batch;
 use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
+use crate::broker::dead_letter::has_passed_exchange;
 use crate::broker::topology::DedupCheck;
 use crate::node::clients::connection::context::{Context, channel_not_open};
-use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{DedupRequest, QueueRequest};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::properties;
@@ -45,9 +46,10 @@ impl Publisher {
         } else {
             confirm.map(|confirm| PendingConfirms { channel: channel_id, ranges: vec![(confirm, 1)] })
         };
-        let reply_to = reply_to(context, confirm);
         let headers = properties::headers(message.header);
         let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
+        // A dead letter that returns has the ID of its first publish, but it may be the only copy that is left.
+        let id = id.filter(|_| !has_passed_exchange(headers, publish.exchange));
         let without_targets = (*message, &[][..]);
         let forms = [(*message, &*route.targets), (*delayed, &*route.info.delay_queues)];
         // A message that may be returned stays in memory until the response, so its size must count for back-pressure.
@@ -62,14 +64,17 @@ impl Publisher {
             targets: forms.map(|(_, targets)| targets.iter().map(|target| target.id).collect()).collect(),
             is_returned,
         });
-        let bytes = message.length();
-        context.shared.shard(queue).push_counted(
-            ShardInput::Request(queue.id, QueueRequest::Deduplicate { batch, check }, reply_to),
-            bytes,
-        );
-        // The internal queue does not apply back-pressure for its targets, so the publisher must.
-        let receivers = route.targets.iter().chain(&route.info.delay_queues).chain([&queue]);
-        receivers.for_each(|target| self.full_receivers.add_if_full(&context.shared, *target));
+        let targets = route.targets.iter().chain(&route.info.delay_queues).copied().collect();
+        let detour = Detour {
+            internal_queue: queue,
+            targets,
+            request: QueueRequest::Deduplicate { batch, check },
+            confirm,
+        };
+        if !self.outgoing.is_empty() {
+            self.send_batches(context);
+        }
+        self.order.send_detour(context, &mut self.full_receivers, detour);
         Ok(())
     }
 }

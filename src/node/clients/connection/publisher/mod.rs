@@ -6,6 +6,7 @@
 //! - `large`: publishes whose body is not copied
 //! - `named`: delayed messages with an ID, and transactional messages
 //! - `exchange_dedup`: publishes to exchanges with deduplication
+//! - `order`: keeps their order among other publishes
 //! - `transaction`: publishes and settlements that wait for `tx.commit`
 //! - `unverified`: publishes while the node may not know all declarations
 //! - `backpressure`: stops reading while a receiver is over its limit
@@ -18,6 +19,7 @@ mod firehose;
 mod headers;
 mod large;
 mod named;
+mod order;
 mod routing;
 mod transaction;
 mod unverified;
@@ -31,6 +33,7 @@ use self::cache::PublishCache;
 use self::headers::{due_at_ms, rewrite_header, routing_headers};
 use self::large::PreparedPublish;
 use self::named::{MandatoryRequests, REQUEST_CHANNEL, Waiting};
+use self::order::PublishOrder;
 use self::routing::{PublishRoute, RouteParts, Router};
 use self::transaction::OpenTransactions;
 use self::unverified::UnverifiedPublishes;
@@ -71,6 +74,7 @@ pub(super) struct Publisher {
     router: Router,
     outgoing: OutgoingBatches,
     cache: PublishCache,
+    order: PublishOrder,
     mandatory_requests: MandatoryRequests,
     unverified: UnverifiedPublishes,
     transactions: OpenTransactions,
@@ -107,22 +111,32 @@ impl Publisher {
         self.router.steps() >= ROUTING_STEPS_PER_TURN
     }
 
-    /// Whether reading must wait for a full receiver.
+    /// Whether reading must wait for a full receiver, or for messages that the next must not overtake.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
-        !self.full_receivers.is_empty()
+        !self.full_receivers.is_empty() || self.order.is_holding()
     }
 
     pub(super) fn check_backpressure(&mut self, context: &Context) {
+        if self.order.can_release() {
+            self.send_held(context);
+        }
         self.full_receivers.check(&context.shared, context.now_ms);
         if !self.is_waiting() {
             self.sent_large_bytes = 0;
         }
     }
 
-    /// Waits until the first full receiver has capacity. Pending if there is none.
+    /// Waits until the first full receiver has capacity, or held messages can be sent. Pending if there are none.
     pub(super) async fn capacity_available(&self, context: &Context) {
-        self.full_receivers.capacity_available(&context.shared).await;
+        if !self.order.can_release() {
+            self.full_receivers.capacity_available(&context.shared).await;
+        }
+    }
+
+    /// Sends the messages that wait for earlier ones. A connection that ends calls this without waiting.
+    pub(super) fn send_held(&mut self, context: &Context) {
+        self.order.release(context, &mut self.full_receivers);
     }
 
     /// See [`UnverifiedPublishes::verify`].
@@ -172,6 +186,7 @@ impl Publisher {
 
     /// A queue has stored or rejected messages.
     pub(super) fn on_result(&mut self, context: &mut Context, confirm: &PendingConfirms, is_accepted: bool) {
+        self.order.on_result(confirm);
         if confirm.channel == REQUEST_CHANNEL {
             self.mandatory_requests.on_result(context, confirm, is_accepted);
         } else {
@@ -194,7 +209,7 @@ impl Publisher {
             self.sent_large_bytes += bytes;
             // Earlier publishes must keep their place.
             self.send_batches(context);
-            batches.for_each(|batch| send_batch(context, &mut self.full_receivers, batch));
+            batches.for_each(|batch| self.order.send_direct(context, &mut self.full_receivers, batch));
         }
         Ok(())
     }
@@ -293,6 +308,15 @@ impl Publisher {
         {
             return self.publish_deduplicated(context, routed, uncached, check).map(|()| None);
         }
+        if self.order.has_detours() {
+            let RouteParts { targets, delay_queues, .. } =
+                route.parts(&context.channel(publish.channel)?.routes);
+            if targets.iter().chain(delay_queues).any(|target| self.order.has_detour_to(target)) {
+                // Settlements do not wait, so the messages before them must not either.
+                self.send_pending(context);
+                self.order.hold();
+            }
+        }
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         if channel.transaction.is_some() {
             return self.add_to_transaction(context, routed).map(|()| None);
@@ -330,7 +354,7 @@ impl Publisher {
         {
             let request = self.mandatory_requests.begin(*target, delayed, channel_id, number);
             self.send_batches(context);
-            send_batch(context, &mut self.full_receivers, request);
+            self.order.send_direct(context, &mut self.full_receivers, request);
             return Ok(None);
         } else {
             for target in delay_queues {
@@ -395,7 +419,7 @@ impl Publisher {
 
     /// Sends the open batches to their shards.
     fn send_batches(&mut self, context: &Context) {
-        let Self { outgoing, full_receivers, .. } = self;
+        let Self { outgoing, order, full_receivers, .. } = self;
         // The first batches have the same records, one for each queue of a fanout.
         let sharing_queues = outgoing.sharing_queues();
         let mut records = Bytes::new();
@@ -406,7 +430,7 @@ impl Publisher {
                 }
                 closed.batch.records = records.clone();
             }
-            send_batch(context, full_receivers, closed);
+            order.send_direct(context, full_receivers, closed);
         }
     }
 

@@ -16,8 +16,10 @@ use super::operations::first_by_key;
 use super::states::MessageStates;
 use super::tables::{Change, QueueTables};
 use super::{Effect, Notice, Options, SeqRange};
+use crate::broker::arguments::SequenceMode;
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::maps::{Map, Set};
+use crate::broker::dead_letter;
+use crate::broker::maps::Set;
 use crate::broker::report_timer::ReportTimer;
 use crate::protocol::{properties, table};
 
@@ -29,15 +31,12 @@ const UNSEEN_MS_MIN: u64 = 24 * 3_600_000;
 /// Number of such producers that are searched at once.
 const UNSEEN_SEARCHED: usize = 4096;
 const TOO_MANY_PRODUCERS: &str = "the queue has reached x-max-producers";
-const TOO_MANY_GAPS: &str = "too many ranges of its numbers are missing";
 
 /// The leader's state. Times are Unix milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct SequenceChecker {
     /// The run that is being enqueued.
     run: Option<Run>,
-    /// Commits in progress: the first number of their last part, and how many ranges they can open for each producer.
-    commits: Vec<(u64, Map<Vec<u8>, usize>)>,
     /// Producers whose gaps are not all reported.
     with_new_gaps: BTreeSet<Vec<u8>>,
     gaps_checked_ms: u64,
@@ -137,31 +136,27 @@ fn sequences(first: u64, records: &[u8]) -> impl Iterator<Item = (u64, &[u8], u6
         .filter_map(|(seq, message)| sequence_of(&message).ok().map(|(name, number)| (seq, name, number)))
 }
 
-/// Removes the new messages of one producer from the start of `rest`, as long as their numbers increase and open at
-/// most `free_ranges`. Returns their numbers too.
-fn split_new(
-    rest: &mut Batch,
-    name: &[u8],
-    known: Option<&Producer>,
-    mut free_ranges: usize,
-) -> (Batch, Vec<SeqRange>) {
-    let (mut numbers, end) = (Vec::<SeqRange>::new(), known.map_or(0, Producer::end));
+/// Whether a message with this number of a known producer must be dropped.
+fn is_duplicate(options: &Options, known: &Producer, number: u64, message: &Message<'_>) -> bool {
+    let only_rises =
+        options.settings().producers.is_some_and(|settings| settings.mode == SequenceMode::Increasing);
+    let is_repeated = if only_rises { known.has_passed(number) } else { known.has_received(number) };
+    is_repeated && !options.is_own_dead_letter(message)
+}
+
+/// Removes the first message from `rest`, and those of the same producer that follow it with rising numbers from `end`
+/// on. None of these can be a duplicate. Returns their numbers too.
+fn split_new(rest: &mut Batch, name: &[u8], end: u64) -> (Batch, Vec<SeqRange>) {
+    let mut numbers = Vec::<SeqRange>::new();
     let run = rest.split_while(|message| {
         let Some((_, number)) = sequence_of(message).ok().filter(|(other, _)| *other == name) else {
             return false;
         };
-        let opens_range = match numbers.last_mut() {
-            None => known.is_some_and(|known| known.opens_range(number)),
+        match numbers.last_mut() {
             Some((first, count)) if *first < end || number < *first + *count => return false,
-            Some((first, count)) if number == *first + *count => {
-                *count += 1;
-                return true;
-            }
-            Some(_) => true,
-        };
-        let Some(left) = free_ranges.checked_sub(opens_range.into()) else { return false };
-        free_ranges = left;
-        numbers.push((number, 1));
+            Some((first, count)) if number == *first + *count => *count += 1,
+            Some(_) | None => numbers.push((number, 1)),
+        }
         true
     });
     (run, numbers)
@@ -177,8 +172,15 @@ impl Producers {
         is_unchecked: bool,
     ) {
         let at_ms = batch::read(&batch.records).map_or(0, |(message, _)| message.enqueued_ms);
-        for (seq, name, number) in sequences(first, &batch.records) {
-            if is_unchecked && self.get(name).is_some_and(|known| known.has_received(number)) {
+        for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
+            let Ok((name, number)) = sequence_of(&message) else { continue };
+            // A replay does not know the name of the queue yet, so it keeps every dead letter.
+            let is_dead_letter =
+                || dead_letter::former_queues(properties::headers(message.header)).next().is_some();
+            if is_unchecked
+                && !is_dead_letter()
+                && self.get(name).is_some_and(|known| known.has_received(number))
+            {
                 states.drop_ready(seq, seq + 1);
             }
             self.record(name, &[(number, 1)], at_ms);
@@ -254,10 +256,13 @@ impl Sequences<'_> {
                 });
                 return Some(AcceptedRun { batch: run, position, producer: None });
             };
-            if let Some(known) = self.producer(name).filter(|known| known.has_received(number)) {
+            if let Some(known) =
+                self.producer(name).filter(|known| is_duplicate(self.options, known, number, &next))
+            {
                 let run = rest.split_while(|message| {
-                    sequence_of(message)
-                        .is_ok_and(|(other, number)| other == name && known.has_received(number))
+                    sequence_of(message).is_ok_and(|(other, number)| {
+                        other == name && is_duplicate(self.options, known, number, message)
+                    })
                 });
                 self.count_duplicates(name, run.count.into(), now_ms);
                 effects.push(Effect::DuplicatesDropped);
@@ -289,13 +294,7 @@ impl Sequences<'_> {
         if !is_known && !self.make_room_for_producers(1, now_ms) {
             return Err(TOO_MANY_PRODUCERS);
         }
-        let known = self.producer(name);
-        let free_ranges = known.map_or(numbers::RANGES_MAX, |known| known.free_ranges(now_ms));
-        let (run, numbers) =
-            split_new(rest, name, known, free_ranges.saturating_sub(self.reserved_ranges(name)));
-        if run.count == 0 {
-            return Err(TOO_MANY_GAPS);
-        }
+        let (run, numbers) = split_new(rest, name, self.producer(name).map_or(0, Producer::end));
         self.checker().run = Some(Run { producer: name.to_vec(), numbers, count: run.count });
         Ok(run)
     }
@@ -386,67 +385,21 @@ impl Sequences<'_> {
         }
     }
 
-    /// Returns the reason if a transaction must fail because of a limit for producers.
+    /// Returns the reason if a transaction must fail because of the limit for producers.
     pub(super) fn refuse_transaction(&mut self, batch: &Batch) -> Option<&'static str> {
         let (first, _) = self.tables.producers().and_then(|_| batch::read(&batch.records))?;
         // The messages of a transaction arrive with its commit.
         let now_ms = first.enqueued_ms;
         let names = || sequences(0, &batch.records).map(|(_, name, _)| name);
         let new: Set<_> = names().filter(|name| self.producer(name).is_none()).collect();
-        let with_gaps = self.producer_with_too_many_ranges(batch, now_ms);
-        if with_gaps.is_some() || !new.is_empty() {
-            // None of them may be forgotten for a new producer of the same transaction.
-            names().for_each(|name| self.mark_seen(name, now_ms));
+        let name = names().find(|name| new.contains(name))?;
+        // None of them may be forgotten for a new producer of the same transaction.
+        names().for_each(|name| self.mark_seen(name, now_ms));
+        if self.make_room_for_producers(new.len() as u64, now_ms) {
+            return None;
         }
-        let (name, reason) = match with_gaps {
-            Some(name) => (name, TOO_MANY_GAPS),
-            None if self.make_room_for_producers(new.len() as u64, now_ms) => return None,
-            None => (names().find(|name| new.contains(name))?, TOO_MANY_PRODUCERS),
-        };
-        self.checker().count_refusal(name, reason, batch.count.into(), now_ms);
-        Some(reason)
-    }
-
-    /// Adds the numbers to copies of those producers that could reach the limit.
-    fn producer_with_too_many_ranges<'b>(&self, batch: &'b Batch, now_ms: u64) -> Option<&'b [u8]> {
-        let (new, mut copies) = (Producer::default(), Map::default());
-        sequences(0, &batch.records).find_map(|(_, name, number)| {
-            let (copy, reserved) = copies.entry(name).or_insert_with(|| {
-                let (known, reserved) = (self.producer(name).unwrap_or(&new), self.reserved_ranges(name));
-                let is_near = known.free_ranges(now_ms) < batch.count as usize + reserved;
-                (is_near.then(|| known.clone()), reserved)
-            });
-            let copy = copy.as_mut()?;
-            let is_refused = copy.free_ranges(now_ms) <= *reserved && copy.opens_range(number);
-            copy.record(number, number + 1, now_ms);
-            is_refused.then_some(name)
-        })
-    }
-
-    /// Returns how many ranges the commits in progress can open for a producer.
-    fn reserved_ranges(&self, name: &[u8]) -> usize {
-        let commits = self.state.iter().flat_map(|checker| &checker.commits);
-        commits.filter_map(|(_, ranges)| ranges.get(name)).sum()
-    }
-
-    /// Keeps room for the ranges of a commit, until the part that begins with `first` is filled or released. Each run
-    /// of consecutive numbers opens at most one range, whichever numbers arrive before it.
-    pub(super) fn reserve_ranges(&mut self, first: u64, batch: &Batch) {
-        let Some(checker) = self.state else { return };
-        let mut runs = Map::<_, (usize, Option<u64>)>::default();
-        for (_, name, number) in sequences(0, &batch.records) {
-            let (count, next) = runs.entry(name).or_default();
-            *count += usize::from(next.replace(number + 1) != Some(number));
-        }
-        checker
-            .commits
-            .push((first, runs.into_iter().map(|(name, (count, _))| (name.to_vec(), count)).collect()));
-    }
-
-    pub(super) fn release_ranges(&mut self, first: u64) {
-        if let Some(checker) = self.state {
-            checker.commits.retain(|(other, _)| *other != first);
-        }
+        self.checker().count_refusal(name, TOO_MANY_PRODUCERS, batch.count.into(), now_ms);
+        Some(TOO_MANY_PRODUCERS)
     }
 
     /// Records the numbers in a transaction. Returns the message numbers of duplicates.
@@ -461,10 +414,13 @@ impl Sequences<'_> {
         if self.tables.producers().is_none() {
             return duplicates;
         }
-        self.release_ranges(first);
         for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
             match sequence_of(&message) {
-                Ok((name, number)) if self.producer(name).is_some_and(|known| known.has_received(number)) => {
+                Ok((name, number))
+                    if self
+                        .producer(name)
+                        .is_some_and(|known| is_duplicate(self.options, known, number, &message)) =>
+                {
                     self.count_duplicates(name, 1, now_ms);
                     duplicates.push(seq);
                 }

@@ -12,7 +12,8 @@ use crate::broker::queue::operations::first_by_key;
 /// A missing range is forgotten when it is older than this and more than [`RANGES_KEPT`] are missing.
 const RANGE_AGE_MS: u64 = 60_000;
 const RANGES_KEPT: usize = 64;
-pub(super) const RANGES_MAX: usize = 10_000;
+/// Above this number of missing ranges, the lowest is forgotten whatever its age.
+const RANGES_MAX: usize = 10_000;
 /// Two connections share a name if both send new numbers within this time.
 const SHARING_MS: u64 = 10_000;
 
@@ -20,7 +21,7 @@ const SHARING_MS: u64 = 10_000;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::broker::queue) struct Producers(Map<Box<[u8]>, Box<Producer>>);
 
-/// All numbers in `lowest..end` were received, except the missing ones. Times are Unix milliseconds.
+/// All numbers in `lowest..end` were received, except the missing ones and perhaps the forgotten ones. Times are Unix milliseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::broker::queue) struct Producer {
     lowest: u64,
@@ -48,6 +49,9 @@ struct Missing {
     ranges: BTreeMap<u64, (u64, u64)>,
     /// Missing numbers above the first one, including forgotten ones.
     count: u64,
+    /// The end of the last range that was forgotten. Below it, the queue cannot tell a received number from a missing
+    /// one. If it took them all as received, it would drop the low priorities that a shovel delivers last.
+    forgotten_below: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,22 +86,18 @@ impl Producer {
         (number < *to).then_some((*from, *to, *since_ms))
     }
 
+    fn forgotten_below(&self) -> u64 {
+        self.missing.as_ref().map_or(0, |missing| missing.forgotten_below)
+    }
+
+    /// Whether it is certain that the number has arrived before.
     pub(super) fn has_received(&self, number: u64) -> bool {
+        number >= self.forgotten_below() && self.has_passed(number)
+    }
+
+    /// Whether the number has arrived before, or is in a forgotten gap.
+    pub(super) fn has_passed(&self, number: u64) -> bool {
         (self.lowest..self.end).contains(&number) && self.missing_range(number).is_none()
-    }
-
-    /// Whether one more range is missing after this new number.
-    pub(super) fn opens_range(&self, number: u64) -> bool {
-        match self.missing_range(number) {
-            Some((from, to, _)) => from < number && number + 1 < to,
-            None => number > self.end || number + 1 < self.lowest,
-        }
-    }
-
-    /// Returns how many more ranges may be opened, at least.
-    pub(super) fn free_ranges(&self, now_ms: u64) -> usize {
-        let Some(missing) = &self.missing else { return RANGES_MAX };
-        RANGES_MAX.saturating_sub(missing.ranges.len()).max(usize::from(missing.can_forget(now_ms)))
     }
 
     /// Adds the new numbers `from..to`. Below the highest one they are added one by one.
@@ -113,12 +113,17 @@ impl Producer {
         self.received += to.saturating_sub(from.max(self.end));
         self.end = self.end.max(to);
         self.last_new_ms = now_ms;
-        while let Some(missing) = self.missing.as_mut().filter(|missing| missing.can_forget(now_ms)) {
-            missing.ranges.pop_first();
+        while let Some(missing) = self.missing.as_mut().filter(|missing| missing.can_forget(now_ms))
+            && let Some((_, (end, _))) = missing.ranges.pop_first()
+        {
+            missing.forgotten_below = end;
         }
     }
 
     fn record_late(&mut self, number: u64, now_ms: u64) {
+        if number < self.forgotten_below() {
+            return;
+        }
         if number < self.lowest {
             self.open_range(number + 1, self.lowest, now_ms);
             self.lowest = number;
@@ -167,8 +172,9 @@ impl Producer {
 
 impl Missing {
     fn can_forget(&self, now_ms: u64) -> bool {
-        self.ranges.len() > RANGES_KEPT
-            && self.ranges.values().next().is_some_and(|(_, since_ms)| since_ms + RANGE_AGE_MS < now_ms)
+        self.ranges.len() > RANGES_MAX
+            || self.ranges.len() > RANGES_KEPT
+                && self.ranges.values().next().is_some_and(|(_, since_ms)| since_ms + RANGE_AGE_MS < now_ms)
     }
 }
 

@@ -104,19 +104,34 @@ impl MessageStates {
         (self.limited_count() + count, self.limits.ready_bytes + bytes)
     }
 
+    /// Returns the usage for messages that must not push out others. It includes claimed messages, because those
+    /// that their job cannot move become ready again. Returns `None` while the older bodies are being counted.
+    pub(in crate::broker::queue) fn usage_with_claims(&self) -> Option<(u64, u64)> {
+        let (count, mut bytes) = self.usage_with_reservations();
+        if self.limits.counts_bytes() {
+            if self.next_uncounted().is_some() {
+                return None;
+            }
+            let body_length = |seq: &u64| Some(self.messages.segment_of(*seq)?.body_length(*seq));
+            bytes += self.claims.keys().filter_map(body_length).sum::<u64>();
+        }
+        Some((count + self.claims.len() as u64, bytes))
+    }
+
     /// Whether messages must be dropped now. Messages in a retry delay cannot be dropped before it ends.
     pub(in crate::broker::queue) fn has_excess(&self) -> bool {
         self.ready > 0 && self.limits.must_drop(self.limited_count())
     }
 
     /// Removes the longest run from the start of `rest` whose messages either all fit or all exceed a limit.
-    /// `has_share` is a further limit for each message.
+    /// `usage` is the number and body size of the messages before them, and `has_share` is a further limit for each.
     pub(in crate::broker::queue) fn split_fitting(
         &self,
         rest: &mut Batch,
+        usage: (u64, u64),
         mut has_share: impl FnMut(&Message<'_>) -> bool,
     ) -> (Batch, bool) {
-        let ((mut ready, mut bytes), mut first) = (self.usage_with_reservations(), None);
+        let ((mut ready, mut bytes), mut first) = (usage, None);
         let run = rest.split_while(|message| {
             let with_message = (ready.saturating_add(1), bytes.saturating_add(message.body.len() as u64));
             let fits = !self.limits.exceeded_by(with_message.0, with_message.1) && has_share(message);

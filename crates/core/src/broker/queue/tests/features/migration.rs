@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, options};
-use crate::broker::arguments::{Features, ProducerSettings};
+use crate::broker::arguments::{Features, ProducerSettings, SequenceMode};
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::{
@@ -14,7 +14,7 @@ use crate::broker::queue::{
 };
 
 fn with_producers() -> Options {
-    let producers = Some(ProducerSettings { detects_gaps: true, producers_max: 9 });
+    let producers = Some(ProducerSettings { mode: SequenceMode::DetectGaps, producers_max: 9 });
     options(Features { producers, ..Features::default() })
 }
 

@@ -8,6 +8,7 @@ mod producers;
 mod stored_queue;
 mod streams;
 mod tenants;
+mod ways;
 
 use amq_protocol::types::AMQPValue;
 

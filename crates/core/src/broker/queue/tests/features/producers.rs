@@ -7,12 +7,12 @@ use proptest::prelude::*;
 
 use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, by_header, options};
-use crate::broker::arguments::{Features, Overflow, ProducerSettings};
+use crate::broker::arguments::{Features, Overflow, ProducerSettings, SequenceMode};
 use crate::broker::batch::Batch;
 use crate::broker::queue::{Effect, Notice, Operation, OperationResult, Options, ProducerInfo, QueueCommand};
 
 fn queue(producers_max: u64, max_length: Option<u64>) -> StoredQueue {
-    let producers = Some(ProducerSettings { detects_gaps: true, producers_max });
+    let producers = Some(ProducerSettings { mode: SequenceMode::DetectGaps, producers_max });
     let options = options(Features { producers, ..Features::default() });
     StoredQueue::new(Options { max_length, overflow: Overflow::RejectPublish, ..options })
 }
@@ -130,7 +130,7 @@ fn old_ranges_beyond_64_are_forgotten_but_still_counted() {
     }
     stored.publish([11, 13].map(message));
     stored.consume(1, 0, None);
-    assert!(stored.drain().ends_with(&[142, 13]));
+    assert!(stored.drain().ends_with(&[142, 11, 13]));
 }
 
 #[test]
@@ -152,40 +152,25 @@ fn a_transaction_does_not_replace_one_of_its_own_producers() {
 }
 
 #[test]
-fn a_transaction_cannot_exceed_the_limit_of_missing_ranges() {
-    let (mut stored, message) = (queue(1, None), of_one_producer);
-    assert!(!stored.commit((0..=10_001).map(|number| message(number * 4))));
-    assert!(stored.commit((0..10_000).map(|number| message(number * 4))));
-    assert!(!stored.commit([40_000, 2].map(message)));
-    let stats = stored.stats().producers.unwrap();
-    assert_eq!(stats.refused_reason.as_deref(), Some("too many ranges of its numbers are missing"));
-    // Duplicates and the next number open no range, and a closed one makes room for another.
-    assert!(stored.commit([40_000, 40_000, 40_001, 1, 2, 3, 6].map(message)));
-    assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
-}
-
-#[test]
-fn commits_in_progress_count_towards_the_limit_of_missing_ranges() {
-    let (mut stored, message) = (queue(1, None), of_one_producer);
-    stored.publish((0..9998).map(|number| message(number * 2)));
-    let reserve = |stored: &mut StoredQueue, numbers: &[i64]| {
-        let batch = stored.batch(numbers.iter().copied().map(message));
-        stored.queue.reserve(&batch, 0).ok().map(|mut parts| parts.remove(0))
-    };
-    let (first, part) = reserve(&mut stored, &[30_000, 30_001, 30_010]).unwrap();
-    let (released, _) = reserve(&mut stored, &[30_020]).unwrap();
-    assert_eq!(reserve(&mut stored, &[30_030]), None);
-    assert_eq!(stored.publish([19_995, 30_030].map(message)), [1]);
-    stored.apply(QueueCommand::ReleaseReservation(released));
-    stored.apply(QueueCommand::FillReservation(first, part));
-    assert_eq!(stored.publish([30_030, 30_040].map(message)), [1]);
-    assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
+fn a_number_in_a_forgotten_gap_is_a_duplicate_only_if_numbers_increase() {
+    for (mode, stored_again) in [(SequenceMode::Deduplicate, 2), (SequenceMode::Increasing, 0)] {
+        let producers = Some(ProducerSettings { mode, producers_max: 1 });
+        let mut stored = StoredQueue::new(options(Features { producers, ..Features::default() }));
+        assert!(stored.publish((0..10_100).map(|number| of_one_producer(number * 2))).is_empty());
+        assert_eq!(only_producer(&mut stored).missing.len(), 10_000);
+        stored.undergo(Incident::Checkpoint);
+        stored.undergo(Incident::Crash);
+        // The first two are forgotten. Of the recent ones, only the number in a gap is new.
+        assert!(stored.publish([1, 20_000, 20_001].map(of_one_producer)).is_empty());
+        assert!(stored.commit([2, 20_001].map(of_one_producer)));
+        assert_eq!(stored.queue.counts().ready, 10_101 + stored_again, "{mode:?}");
+    }
 }
 
 #[test]
 fn commits_of_two_connections_show_that_a_name_is_shared() {
     for tenants in [None, Some(by_header("x-sequence-number", 0))] {
-        let producers = Some(ProducerSettings { detects_gaps: false, producers_max: 1 });
+        let producers = Some(ProducerSettings { mode: SequenceMode::Deduplicate, producers_max: 1 });
         let mut stored = StoredQueue::new(options(Features { producers, tenants, ..Features::default() }));
         // The second connection only repeats a commit at first.
         for (publisher, number, connections) in [(7, 0, 1), (7, 2, 1), (8, 2, 1), (8, 4, 2)] {

@@ -1,0 +1,70 @@
+//! Passes a running job to the next leader of its queue.
+//!
+//! Only the leader can claim messages, and leaders move whenever a node restarts. So the job moves too: the former
+//! leader sends its status and its position, and forgets it when the new one has taken it over.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::job_request::{JobPosition, JobRequest, JobResponse};
+use super::jobs::MessageJob;
+use super::queue_access::{AccessError, find_leader};
+use crate::broker::ids::{Home, NodeId};
+use crate::broker::topology::QueueEntry;
+use crate::node::admin::control::{ControlError, ask_manager};
+use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
+use crate::node::shared::Shared;
+
+/// The job fails if its queue has no reachable leader for this time.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits for the next leader and passes the job to it. Returns that node, which may be this one again, or `None` if the
+/// job was cancelled.
+pub(super) async fn follow_leader(
+    shared: &Shared,
+    queue: &QueueEntry,
+    job: &MessageJob,
+    position: &JobPosition,
+) -> Result<Option<NodeId>, String> {
+    let until = Instant::now() + LEADER_TIMEOUT;
+    while matches!(queue.home, Home::Group(_)) && Instant::now() < until && !shared.is_stopping() {
+        sleep(RETRY_INTERVAL).await;
+        if job.is_cancelled() {
+            return Ok(None);
+        }
+        if shared.topology().queue_by_id(queue.id).is_none() {
+            return Err(AccessError::Deleted.into());
+        }
+        let Ok(leader) = find_leader(shared, queue).await else { continue };
+        if leader == shared.own_node() {
+            return Ok(Some(leader));
+        }
+        let mut status = super::status(shared, job);
+        status.handovers += 1;
+        let id = status.id.clone();
+        let request = JobRequest::Continue(Box::new(status), position.clone());
+        if let Ok(JobResponse::Job(_)) = ask_node(shared, leader, request).await {
+            shared.admin.message_jobs.remove(job);
+            if job.is_cancelled() {
+                // The cancellation arrived during the handover. If this fails, the operator sees the job running.
+                let _ = ask_node(shared, leader, JobRequest::Cancel(id)).await;
+            }
+            return Ok(Some(leader));
+        }
+    }
+    Err("the queue cannot be reached any more; start the job again".to_owned())
+}
+
+/// Sends a request to another node.
+pub(super) async fn ask_node(
+    shared: &Shared,
+    node: NodeId,
+    request: JobRequest,
+) -> Result<JobResponse, ControlError> {
+    match ask_manager(shared, &AdminRequest::MessageJob { to: node, request: Box::new(request) }).await? {
+        AdminResponse::MessageJob(answer) => Ok(answer),
+        _ => Err(ControlError::Stopping),
+    }
+}
