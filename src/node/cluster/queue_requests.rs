@@ -44,6 +44,9 @@ pub(crate) struct RequestBatch {
     pub(crate) first_number: u64,
     /// All consumers from before this attempt are among the requests below this number.
     pub(crate) recovered_below: u64,
+    /// A client waits for one of the requests, so a leader must not delay their log entry. It cannot see this from the
+    /// requests: a commit may contain only acknowledgements.
+    pub(crate) is_awaited: bool,
     #[serde(skip)]
     pub(crate) requests: Vec<ForwardedRequest>,
 }

@@ -16,7 +16,7 @@ impl GroupTask {
                 Stage::Leader(leader) => {
                     self.forwarded_metadata_index =
                         self.forwarded_metadata_index.max(requests.metadata_index);
-                    leader.sessions.receive(requests);
+                    leader.receive(requests);
                 }
                 Stage::AwaitsMetadata(_) | Stage::Loading | Stage::Replica(_) => {
                     self.responses.push(not_leader(&requests));

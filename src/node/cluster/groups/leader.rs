@@ -15,6 +15,7 @@ use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::queue_requests::QueueHome;
+use crate::node::cluster::queue_requests::RequestBatch;
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
@@ -212,6 +213,14 @@ impl Leader {
             let start = |queue| ShardInput::Command(queue, QueueCommand::DeliveriesRecovered);
             inputs.extend(shard.queue_ids().into_iter().map(start).chain(purges));
         }
+    }
+
+    /// Takes requests of a session for this round.
+    pub(super) fn receive(&mut self, requests: RequestBatch) {
+        if requests.is_awaited {
+            self.shard.log().hurry();
+        }
+        self.sessions.receive(requests);
     }
 
     /// Handles a lost link. `is_dead` means that the node's process has ended.

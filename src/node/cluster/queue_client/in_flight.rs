@@ -41,7 +41,7 @@ impl PendingRequest {
         };
         let urgency = match operation {
             QueueRequest::Settle { .. } | QueueRequest::Credit(..) if matches!(reply, ReplyTo::None) => {
-                Urgency::Stream
+                Urgency::Settlement
             }
             QueueRequest::Deduplicate { .. }
             | QueueRequest::Publish { .. }

@@ -5,11 +5,15 @@
 //! together when the round is complete. A request is sent immediately if no other is in flight, and rounds
 //! have a short maximum duration.
 //!
+//! A request waits only for requests that are at least as urgent. Leaders delay the sync of records that no client
+//! waits for, so a round of acknowledgements lasts several milliseconds. A publisher that waited for such rounds would
+//! get each confirm ten times later as soon as its queue has a consumer.
+//!
 //! Publishers that send a stream without waiting for confirms are delayed a little longer, because rounds as
 //! short as the disk latency would use most of the CPU. This does not apply to publishers that wait for
 //! confirms, nor to bursts that follow a confirm.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use crate::node::cluster::inputs::QueueClientInput;
@@ -26,7 +30,9 @@ const STREAM_BATCHES: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// The sender does not wait for the result.
+    /// Acknowledgements and credit outside of transactions, which have no result.
+    Settlement,
+    /// Messages whose sender does not wait for each result.
     Stream,
     /// A client may wait for the result.
     Awaited,
@@ -42,8 +48,8 @@ pub(crate) struct RequestBatching(Mutex<BatchingState>);
 struct BatchingState {
     number: u64,
     started_at_us: u64,
-    /// Homes with unanswered requests of this round.
-    pending: BTreeSet<QueueHome>,
+    /// Homes with unanswered requests of this round, and the highest urgency among them.
+    pending: BTreeMap<QueueHome, Urgency>,
     /// Queue clients that wait for the next round.
     waiting: Vec<Arc<Mailbox<QueueClientInput>>>,
     /// Stream batches since the start of the round, and the time of the last one.
@@ -53,8 +59,8 @@ struct BatchingState {
     /// so, streams wait longer for the next round.
     is_stream: bool,
     was_stream: bool,
-    /// A request that a client waits for is queued for the next round.
-    is_awaited: bool,
+    /// The highest urgency of the requests that wait for the next round.
+    waiting_urgency: Option<Urgency>,
 }
 
 /// Whether a queue client may send.
@@ -99,7 +105,7 @@ impl RequestBatching {
             match state.blocked_until_ms(urgency, now_us) {
                 Some(_) if urgency == Urgency::Immediate => {}
                 Some(retry_at_ms) => {
-                    state.is_awaited |= urgency == Urgency::Awaited;
+                    state.waiting_urgency = state.waiting_urgency.max(Some(urgency));
                     if previous.is_none() {
                         state.waiting.push(Arc::clone(mailbox));
                     }
@@ -111,16 +117,18 @@ impl RequestBatching {
                 }
             }
         }
-        state.pending.insert(home);
+        let highest = state.pending.entry(home).or_insert(urgency);
+        *highest = urgency.max(*highest);
         SendPermit::Now
     }
 
     /// All requests of a queue client are complete or have failed.
     pub(crate) fn complete(&self, home: QueueHome, now_us: u64) {
         let mut state = lock(&self.0);
-        let is_over = state.pending.remove(&home) && state.pending.is_empty() && !state.waiting.is_empty();
-        let urgency = if state.is_awaited { Urgency::Awaited } else { Urgency::Stream };
-        if is_over && state.blocked_until_ms(urgency, now_us).is_none() {
+        if state.pending.remove(&home).is_some()
+            && let Some(urgency) = state.waiting_urgency
+            && state.blocked_until_ms(urgency, now_us).is_none()
+        {
             state.begin_round(now_us);
         }
     }
@@ -132,8 +140,9 @@ impl BatchingState {
         let end_ms = |is_blocked: bool, ms| {
             is_blocked.then_some(self.started_at_us / 1000 + ms).filter(|end_ms| now_us / 1000 < *end_ms)
         };
-        let collects = self.is_stream && urgency == Urgency::Stream;
-        end_ms(collects, STREAM_ROUND_MS_MIN).or_else(|| end_ms(!self.pending.is_empty(), ROUND_MS_MAX))
+        let collects = self.is_stream && urgency <= Urgency::Stream;
+        let has_predecessors = self.pending.values().any(|pending| *pending >= urgency);
+        end_ms(collects, STREAM_ROUND_MS_MIN).or_else(|| end_ms(has_predecessors, ROUND_MS_MAX))
     }
 
     /// Returns whether messages still arrived late in the round, not only right after the last confirms.
@@ -147,7 +156,7 @@ impl BatchingState {
         (self.is_stream, self.was_stream) = (is_streaming || self.was_stream, is_streaming);
         self.number += 1;
         self.started_at_us = now_us;
-        (self.batches, self.is_awaited) = (0, false);
+        (self.batches, self.waiting_urgency) = (0, None);
         self.pending.clear();
         self.waiting.drain(..).for_each(|waiting| waiting.push(QueueClientInput::MaySend));
     }
@@ -198,6 +207,22 @@ mod tests {
             batching.request_permit(B, &mailbox, Some(previous), Urgency::Stream, (10 + ROUND_MS_MAX) * 1000),
             SendPermit::Now
         );
+    }
+
+    #[test]
+    fn acknowledgements_for_another_group_do_not_prolong_a_round() {
+        let (batching, mailbox) = (RequestBatching::default(), Arc::new(Mailbox::new(1)));
+        let request =
+            |home, previous, urgency| batching.request_permit(home, &mailbox, previous, urgency, 10_000);
+        assert_eq!(request(A, None, Urgency::Awaited), SendPermit::Now);
+        let (acks, publish) = (request(B, None, Urgency::Settlement), request(C, None, Urgency::Awaited));
+        batching.complete(A, 10_000);
+        assert_eq!(request(B, Some(acks), Urgency::Settlement), SendPermit::Now);
+        assert_eq!(request(C, Some(publish), Urgency::Awaited), SendPermit::Now);
+        let next = request(A, None, Urgency::Awaited);
+        assert_ne!(next, SendPermit::Now, "publishes still share rounds");
+        batching.complete(C, 10_000);
+        assert_eq!(request(A, Some(next), Urgency::Awaited), SendPermit::Now);
     }
 
     /// Simulates one publisher for 50 ms and returns the start times of its rounds, in microseconds.

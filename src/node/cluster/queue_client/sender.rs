@@ -110,13 +110,14 @@ impl RequestSender {
         if self.is_leader_busy(leader, now_us) || !self.may_send(in_flight, permit, now_us) {
             return;
         }
+        let is_awaited = in_flight.urgency() >= Some(Urgency::Awaited);
         loop {
             let (first, requests) = in_flight.next_batch();
             if requests.is_empty() && !std::mem::take(&mut self.must_say_hello) {
                 return;
             }
             self.must_say_hello = false;
-            self.send_batch(leader, self.batch(in_flight, first, requests));
+            self.send_batch(leader, RequestBatch { is_awaited, ..self.batch(in_flight, first, requests) });
             if self.is_leader_busy(leader, now_us) {
                 return;
             }
@@ -165,6 +166,7 @@ impl RequestSender {
             metadata_index: if requests.is_empty() { 0 } else { self.cluster.metadata_index() },
             first_number,
             recovered_below: self.recovered_below,
+            is_awaited: false,
             requests,
         }
     }

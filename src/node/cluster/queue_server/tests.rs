@@ -40,6 +40,7 @@ impl TestServer {
             metadata_index,
             first_number,
             recovered_below: 0,
+            is_awaited: false,
             requests: queue_requests,
         };
         self.notify(QueueServerInput::Requests(forward));

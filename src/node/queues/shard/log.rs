@@ -96,7 +96,7 @@ impl ShardLog {
     }
 
     /// Sends the records at the end of this round, because something waits for them.
-    pub(super) fn hurry(&mut self) {
+    pub(crate) fn hurry(&mut self) {
         self.is_urgent = true;
     }
 

@@ -307,7 +307,6 @@ mod tests {
                 batch.delete_chunk(1, 1);
                 batch.put_descriptor(2, 1, b"changed");
             }
-            batch.compress_chunks();
             store.write(batch).unwrap();
             store.flush().unwrap();
         }

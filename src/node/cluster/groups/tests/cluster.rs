@@ -466,11 +466,13 @@ pub(super) struct Session {
     pub(super) attempt: u64,
     pub(super) next: u64,
     pub(super) sent: Vec<(u64, ForwardedRequest)>,
+    /// Whether a client waits for the next requests.
+    pub(super) is_awaited: bool,
 }
 
 impl Session {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, id: u64::from(node) << 48 | 1, attempt: 1, next: 1, sent: Vec::new() }
+        Self { node, id: u64::from(node) << 48 | 1, attempt: 1, next: 1, sent: Vec::new(), is_awaited: false }
     }
 
     /// Sends a request and returns its number.
@@ -505,6 +507,7 @@ impl Session {
             first_number,
             requests,
             recovered_below: 0,
+            is_awaited: self.is_awaited,
         };
         cluster.send_input(leader, GroupInput::Requests(batch));
     }
@@ -579,6 +582,9 @@ pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {
         ..ConsumerSpec::default()
     }))
 }
+
+/// Number of the first message without a priority in a quorum queue. The highest byte selects the lane of priority 4.
+pub(super) const FIRST_SEQ: u64 = (255 - 4) << 56;
 
 pub(super) fn settle(consumer: u64, kind: Settlement, ranges: &[(u64, u64)]) -> QueueRequest {
     QueueRequest::Settle { consumer, kind, ranges: ranges.to_vec() }

@@ -44,7 +44,7 @@ fn recover(cluster: &TestCluster, leader: NodeId, queue: QueueId, session: &mut 
     session.attempt += 1;
     session.sent.clear();
     session.request(cluster, leader, queue, limited(5, 2, true));
-    let ranges = unacked.map(|seq| (seq, 1)).to_vec();
+    let ranges = unacked.map(|position| (cluster::FIRST_SEQ + position, 1)).to_vec();
     session.request(cluster, leader, queue, QueueRequest::RecoverDeliveries { consumer: 5, ranges });
 }
 
@@ -64,8 +64,8 @@ fn a_transferred_leadership_repeats_no_delivery_and_marks_only_delivered_message
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, next), of(&[("c", false)]));
     assert_eq!(take_delivered(&mut cluster, session.node), []);
-    session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(0, 1)]));
-    session.request(&cluster, next, queue, settle(5, Settlement::Requeue, &[(1, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(cluster::FIRST_SEQ, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Requeue, &[(cluster::FIRST_SEQ + 1, 1)]));
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, session.node), of(&[("d", false), ("b", true)]));
 
@@ -75,7 +75,12 @@ fn a_transferred_leadership_repeats_no_delivery_and_marks_only_delivered_message
     recover(&cluster, last, queue, &mut session, [1, 3]);
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, session.node), []);
-    session.request(&cluster, last, queue, settle(5, Settlement::Ack, &[(1, 1), (3, 1)]));
+    session.request(
+        &cluster,
+        last,
+        queue,
+        settle(5, Settlement::Ack, &[(cluster::FIRST_SEQ + 1, 1), (cluster::FIRST_SEQ + 3, 1)]),
+    );
     // Nothing is delivered before the lease of the killed leader has expired.
     cluster.advance(1000);
     assert_eq!(take_delivered(&mut cluster, session.node), of(&[("c", true), ("e", true)]));
@@ -87,7 +92,7 @@ fn deliveries_after_a_failed_transfer_are_marked_by_the_next_leader() {
     let target = *cluster::NODES.iter().find(|node| ![leader, session.node].contains(node)).unwrap();
     cluster.cut_links.insert((leader, target));
     cluster.send_input(leader, GroupInput::Control(GroupControl::TransferLeadership(target)));
-    session.request(&cluster, leader, queue, settle(5, Settlement::Ack, &[(0, 2)]));
+    session.request(&cluster, leader, queue, settle(5, Settlement::Ack, &[(cluster::FIRST_SEQ, 2)]));
     cluster.advance(50);
     assert_eq!(take_delivered(&mut cluster, session.node), [], "the other member may already lead");
     cluster.advance(3000);
@@ -117,4 +122,24 @@ fn a_node_that_reports_no_deliveries_delays_others_only_briefly() {
     assert_eq!(take_delivered(&mut cluster, other), []);
     cluster.advance(300);
     assert_eq!(take_delivered(&mut cluster, other), of(&[("a", true)]));
+}
+
+/// A transaction may contain only acknowledgements. The clock stands still after they are sent.
+#[test]
+fn acknowledgements_are_committed_without_a_timer_if_a_client_waits_for_them() {
+    for is_awaited in [false, true] {
+        let mut cluster = TestCluster::new();
+        let queue = cluster.declare("q");
+        let leader = cluster.leader();
+        let mut session = Session::new(leader);
+        session.request(&cluster, leader, queue, publish(&["a"]));
+        session.request(&cluster, leader, queue, consume(5, false));
+        cluster.advance(500);
+        let seq = delivered(&cluster.answers[&leader])[0].0;
+        session.is_awaited = is_awaited;
+        let number = session.request(&cluster, leader, queue, settle(5, Settlement::Ack, &[(seq, 1)]));
+        (0..20).for_each(|_| cluster.step());
+        session.process_answers(&cluster);
+        assert_eq!(session.sent.iter().all(|(pending, _)| *pending != number), is_awaited);
+    }
 }

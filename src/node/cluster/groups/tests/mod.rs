@@ -190,7 +190,12 @@ fn unacknowledged_messages_of_a_dead_node_are_requeued() {
     });
     let reply = reply.unwrap();
     assert!(reply.contains("redelivered: true") && reply.contains("requeues: 0"), "{reply}");
-    other.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(0, 1)]));
+    other.request(
+        &cluster,
+        leader,
+        queue,
+        settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(cluster::FIRST_SEQ, 1)]),
+    );
     cluster.advance(100);
     assert_eq!(message_count(&mut cluster, queue), 1);
 }
@@ -219,7 +224,12 @@ fn a_restarted_member_catches_up_from_the_log_or_a_snapshot() {
         session.request(&cluster, leader, queue, publish(&[&large]));
         cluster.advance(20);
     }
-    session.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(0, 2)]));
+    session.request(
+        &cluster,
+        leader,
+        queue,
+        settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(cluster::FIRST_SEQ, 2)]),
+    );
     cluster.advance(2000);
     cluster.checkpoint(leader);
     cluster.checkpoint(others[1]);

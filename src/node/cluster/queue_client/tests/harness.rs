@@ -342,6 +342,37 @@ fn commit(test: &TestClient) -> oneshot::Receiver<Result<(), crate::protocol::er
     answer
 }
 
+/// The clock stands still and the leader never answers, so only requests that wait for nothing are sent.
+#[test]
+fn no_awaited_request_waits_for_a_round_of_acknowledgements() {
+    fn ack() -> ShardInput {
+        let settle = QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(5, 1)] };
+        ShardInput::Request(QUEUE, settle, ReplyTo::None)
+    }
+    for kind in ["publish", "commit", "get", "declare", "purge"] {
+        let mut test = TestClient::new(QueueHome::Group(1), "");
+        test.announce_leader(2, 1);
+        test.round(0);
+        test.request(ack());
+        test.round(ROUND_MS_MAX);
+        let acks = test.sent_batches(2).pop().unwrap();
+        assert!(acks.requests.len() == 1 && !acks.is_awaited);
+        let ((reply_to, _response), (reply, _answer)) = (ReplyTo::requester(), oneshot::channel());
+        let responder = Some(Arc::new(CommitResponder::new(CommitReceiver::Client(reply))));
+        match kind {
+            "publish" => test.publish(0..1),
+            "commit" => test.request(ShardInput::Apply(vec![ack()], responder)),
+            "get" => test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: false }, reply_to)),
+            "declare" => test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, reply_to)),
+            _ => test.request(ShardInput::Request(QUEUE, QueueRequest::Purge, reply_to)),
+        }
+        test.round(0);
+        let sent: Vec<_> =
+            test.sent_batches(2).iter().map(|sent| (sent.requests.len(), sent.is_awaited)).collect();
+        assert_eq!(sent, [(1, true)], "{kind}");
+    }
+}
+
 #[test]
 fn a_commit_waits_until_all_parts_are_durable() {
     let mut test = TestClient::new(QueueHome::Group(1), "");

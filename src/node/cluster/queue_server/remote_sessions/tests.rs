@@ -46,6 +46,7 @@ fn request_batch(
         metadata_index,
         first_number,
         recovered_below,
+        is_awaited: false,
         requests: queue_requests,
     }
 }

@@ -261,6 +261,7 @@ fn messages() -> impl Strategy<Value = PeerMessage> {
                 metadata_index,
                 first_number,
                 recovered_below,
+                is_awaited: attempt % 2 == 0,
                 requests,
             })
         },
@@ -411,6 +412,7 @@ fn large_batches_are_not_copied_and_small_ones_are_marked_loose() {
         metadata_index: 1,
         first_number: 1,
         recovered_below: 0,
+        is_awaited: false,
         requests: vec![request],
     };
     encode(Some(&PeerMessage::Requests(request_batch)), &mut frames);
