@@ -171,7 +171,12 @@ impl Shard {
                 }
                 None => QueueResponse::Get(None),
             },
-            QueueRequest::Purge => QueueResponse::Purge(self.purge(id, now_ms)),
+            QueueRequest::Purge => {
+                // `queue.purge-ok` promises that the messages are gone. Before the sync, a power failure would bring
+                // them back.
+                let response = QueueResponse::Purge(self.purge(id, now_ms));
+                return self.log.respond_when_synced(reply_to, response);
+            }
             QueueRequest::Delete(condition) => QueueResponse::Delete(self.delete(id, condition)),
             QueueRequest::Counts => QueueResponse::Counts(self.counts(id, now_ms)),
             QueueRequest::Deduplicate { batch, check } => {
@@ -442,8 +447,6 @@ impl Shard {
         let counts = slot.queue.counts();
         self.cold.count_deleted(bytes_on_disk(slot));
         self.apply(id, QueueCommand::Purge, now_ms);
-        // `queue.purge-ok` promises that the messages are gone.
-        self.log.hurry();
         Some(counts.ready + counts.delayed)
     }
 

@@ -517,3 +517,21 @@ fn on_a_single_node_deduplicated_messages_reach_the_cold_store_after_their_ids_a
         assert!(!test.shard.slots[&id].queue.has_features());
     });
 }
+
+#[test]
+fn a_purge_is_answered_only_after_its_record_is_synced() {
+    let (mut test, _) = TestShard::new();
+    let id = test.add_durable(None);
+    let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
+    test.shard.handle(ShardInput::publish(id, batch, ReplyTo::None), NOW_MS);
+    test.round(NOW_MS);
+    let published = test.shard.log.last_index();
+    let (reply_to, mut response) = ReplyTo::requester();
+    test.shard.handle(ShardInput::Request(id, QueueRequest::Purge, reply_to), NOW_MS);
+    test.round(NOW_MS);
+    let purged = test.shard.log.take_appends().last().unwrap().index;
+    test.shard.handle(ShardInput::LogSynced(published), NOW_MS);
+    assert!(purged > published && response.get().is_none());
+    test.shard.handle(ShardInput::LogSynced(purged), NOW_MS);
+    assert!(response.get().is_some());
+}
