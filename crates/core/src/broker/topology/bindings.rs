@@ -164,9 +164,14 @@ impl Vhost {
     }
 
     /// Replaces the target in all bindings to a queue that has moved.
+    ///
+    /// All old bindings go before the first new one comes. Exchanges that choose one destination find it by name, so
+    /// they would count a new binding for the old target while that still has another one. This route would outlive
+    /// the queue, and its share of the messages would be confirmed and reach no queue.
     pub(super) fn redirect_bindings(&mut self, old: &QueueEntry, queue: &QueueEntry) {
-        for binding in self.bindings_to(Hop::Queue(old.target())) {
-            self.remove_binding(&binding);
+        let bindings = self.bindings_to(Hop::Queue(old.target()));
+        bindings.iter().for_each(|binding| self.remove_binding(binding));
+        for binding in bindings {
             self.add_binding(Binding { destination: Hop::Queue(queue.target()), ..binding }, &queue.name);
         }
     }

@@ -60,6 +60,35 @@ fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_nod
 }
 
 #[test]
+fn no_exchange_keeps_a_route_to_the_predecessor() {
+    let kinds = ["x-consistent-hash", "x-modulus-hash", "x-random", "direct", "fanout", "topic", "headers"];
+    let mut topology = topology_on(1);
+    topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+    topology.apply(with_flag(queue("q"), "durable")).unwrap();
+    for kind in kinds {
+        for command in [exchange(kind, kind), bind(kind, to_queue("q"), "1"), bind(kind, to_queue("q"), "2")]
+        {
+            topology.apply(command).unwrap();
+        }
+    }
+    let check_routes = |topology: &Topology, expected: &[_]| {
+        for exchange in kinds {
+            let mut targets = Vec::new();
+            let query = RouteQuery { vhost: "/", exchange, keys: &["1"], ..RouteQuery::default() };
+            topology.route(&query, &mut targets).unwrap();
+            assert_eq!(targets, expected, "{exchange}");
+        }
+    };
+    topology.apply(mirror_policy("^q")).unwrap();
+    topology.apply(Command::StartMigration { id: QueueId(1) }).unwrap();
+    let successor = topology.queue("/", "q").unwrap().target();
+    assert_ne!(successor.id, QueueId(1));
+    check_routes(&topology, &[successor]);
+    topology.apply(Command::DeleteQueueById { id: successor.id }).unwrap();
+    check_routes(&topology, &[]);
+}
+
+#[test]
 fn only_eligible_queues_are_migrated_and_only_once() {
     let mut topology = topology_on(1);
     let with = |name: &str, key: &str, value: AMQPValue| {
