@@ -47,5 +47,6 @@ async fn main() -> lapin::Result<()> {
         println!("{:.1} s: {}", start.elapsed().as_secs_f64(), String::from_utf8_lossy(&delivery.data));
         delivery.ack(BasicAckOptions::default()).await?;
     }
+    // Keep `channel` until the connection is closed. If it is dropped while deliveries arrive, lapin can deadlock.
     connection.close(200, "done".into()).await
 }

@@ -38,5 +38,6 @@ async fn main() -> lapin::Result<()> {
         println!("received {}", String::from_utf8_lossy(&delivery.data));
         delivery.ack(BasicAckOptions::default()).await?; // done: the broker deletes the message
     }
+    // Keep `channel` until the connection is closed. If it is dropped while deliveries arrive, lapin can deadlock.
     connection.close(200, "done".into()).await
 }

@@ -41,6 +41,7 @@ async fn main() -> Result<()> {
     println!("received: {}", String::from_utf8_lossy(&delivery.data));
     delivery.ack(BasicAckOptions::default()).await?;
     cancel(&channel, "order-8").await?;
+    // Keep `channel` until the connection is closed. If it is dropped while deliveries arrive, lapin can deadlock.
     Ok(connection.close(200, "done".into()).await?)
 }
 

@@ -48,5 +48,6 @@ async fn main() -> Result<()> {
         println!("offset {offset}: {}", String::from_utf8_lossy(&delivery.data));
         delivery.ack(BasicAckOptions::default()).await?;
     }
+    // Keep `channel` until the connection is closed. If it is dropped while deliveries arrive, lapin can deadlock.
     Ok(connection.close(200, "done".into()).await?)
 }

@@ -69,6 +69,7 @@ async fn main() -> Result<()> {
     while let Some(message) = channel.basic_get("shipping".into(), BasicGetOptions { no_ack: true }).await? {
         println!("shipping {}", String::from_utf8_lossy(&message.data));
     }
+    // Keep `channel` until the connection is closed. If it is dropped while deliveries arrive, lapin can deadlock.
     Ok(connection.close(200, "done".into()).await?)
 }
 

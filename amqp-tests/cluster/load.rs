@@ -368,6 +368,11 @@ async fn consume(shared: Arc<Shared>, id: u64) {
         }
         let address = &shared.addresses[attempt % shared.addresses.len()];
         if let Ok(Ok((connection, channel))) = timeout(CLIENT_TIMEOUT, open(address)).await {
+            // lapin 4.12 can deadlock if a channel is dropped while deliveries arrive and its connection closes. Its
+            // own copy of a consumer then has the last reference to the channel. It drops that copy with the list of
+            // consumers locked, and needs the channel's state, which its reader thread holds while it waits for the
+            // list. A channel that is never dropped prevents this, also when the runtime cancels this task.
+            let channel = std::mem::ManuallyDrop::new(channel);
             let _ = consume_through(&shared, &channel).await;
             close_in_background(connection);
         }
