@@ -4,7 +4,7 @@ use super::*;
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{Message, read};
 use crate::broker::queue::Priorities;
-use crate::broker::queue::migration::MIGRATED_PRIORITY_MAX;
+use crate::broker::queue::migration::{MIGRATED_PRIORITY_MAX, MigratedItem};
 
 const NOW_MS: u64 = 1000;
 
@@ -191,7 +191,11 @@ fn a_full_queue_accepts_late_messages_of_the_predecessor() {
     let mut queue = migrating_queue(options());
     apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"x")));
     apply_and_show(&mut queue, complete(options()));
-    assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(batch(b"ab"))), "");
+    for (seq, body) in [(0, b"a"), (1, b"b")] {
+        let (mut header, records) = (Vec::new(), batch(body).records);
+        let late = Batch::of([MigratedItem::Message { seq, requeues: 0 }.to_message(&mut header, &records)]);
+        assert_eq!(apply_and_show(&mut queue, QueueCommand::EnqueueDeadLetters(late)), "");
+    }
     assert_eq!(
         (queue.counts().ready, apply_and_show(&mut queue, QueueCommand::Enqueue(batch(b"y")))),
         (3, "!".to_owned())
