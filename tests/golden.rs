@@ -20,7 +20,7 @@ const CANDIDATES: usize = 3000;
 
 /// Checks that the values of all versions are decoded as before, and those of the supported ones encoded as before.
 ///
-/// With `WARREN_WRITE_FIXTURES`, writes the newest version's file anew from `values`. In the files of earlier versions
+/// With `WARREN_WRITE_FIXTURES`, writes the newest version's file again from `values`. In the files of earlier versions
 /// it updates only the meanings.
 pub(crate) fn check<T: Debug>(
     format: &str,

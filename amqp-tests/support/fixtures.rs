@@ -17,7 +17,7 @@ pub(crate) fn archive(kind: &str, version: u16) -> PathBuf {
 /// The variable that makes the program act as the next release, which supports one more cluster version.
 pub(crate) const NEXT_RELEASE: (&str, &str) = ("WARREN_TEST_NEXT_VERSION", "1");
 
-/// Calls `write` if the archive of the newest version must be written anew with the program under test. This happens
+/// Calls `write` if the archive of the newest version must be written again with the program under test. This happens
 /// once, and other tests wait for it.
 pub(crate) fn write_if_requested(write: impl FnOnce()) {
     static WRITTEN: Once = Once::new();

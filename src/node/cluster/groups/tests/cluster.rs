@@ -553,13 +553,8 @@ pub(super) fn declare(name: &str, arguments: &[(&str, &str)]) -> Command {
 pub(super) fn publish(bodies: &[&str]) -> QueueRequest {
     let mut records = Vec::new();
     for body in bodies {
-        let message = Message {
-            exchange: b"",
-            routing_key: b"q",
-            header: &[0; 14],
-            body: body.as_bytes(),
-            ..Message::default()
-        };
+        let message =
+            Message { routing_key: b"q", header: &[0; 14], body: body.as_bytes(), ..Message::default() };
         message.encode(&mut records);
     }
     QueueRequest::Publish {
@@ -582,9 +577,6 @@ pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {
         ..ConsumerSpec::default()
     }))
 }
-
-/// Number of the first message without a priority in a quorum queue. The highest byte selects the lane of priority 4.
-pub(super) const FIRST_SEQ: u64 = (255 - 4) << 56;
 
 pub(super) fn settle(consumer: u64, kind: Settlement, ranges: &[(u64, u64)]) -> QueueRequest {
     QueueRequest::Settle { consumer, kind, ranges: ranges.to_vec() }

@@ -1,5 +1,6 @@
 //! Deliveries of a leader that another one replaces.
 
+use super::FIRST_SEQ;
 use super::cluster::{self, Session, TestCluster, consume, delivered, publish, settle};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::{NodeId, QueueId};
@@ -44,7 +45,7 @@ fn recover(cluster: &TestCluster, leader: NodeId, queue: QueueId, session: &mut 
     session.attempt += 1;
     session.sent.clear();
     session.request(cluster, leader, queue, limited(5, 2, true));
-    let ranges = unacked.map(|position| (cluster::FIRST_SEQ + position, 1)).to_vec();
+    let ranges = unacked.map(|position| (FIRST_SEQ + position, 1)).to_vec();
     session.request(cluster, leader, queue, QueueRequest::RecoverDeliveries { consumer: 5, ranges });
 }
 
@@ -64,8 +65,8 @@ fn a_transferred_leadership_repeats_no_delivery_and_marks_only_delivered_message
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, next), of(&[("c", false)]));
     assert_eq!(take_delivered(&mut cluster, session.node), []);
-    session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(cluster::FIRST_SEQ, 1)]));
-    session.request(&cluster, next, queue, settle(5, Settlement::Requeue, &[(cluster::FIRST_SEQ + 1, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Ack, &[(FIRST_SEQ, 1)]));
+    session.request(&cluster, next, queue, settle(5, Settlement::Requeue, &[(FIRST_SEQ + 1, 1)]));
     cluster.advance(100);
     assert_eq!(take_delivered(&mut cluster, session.node), of(&[("d", false), ("b", true)]));
 
@@ -79,7 +80,7 @@ fn a_transferred_leadership_repeats_no_delivery_and_marks_only_delivered_message
         &cluster,
         last,
         queue,
-        settle(5, Settlement::Ack, &[(cluster::FIRST_SEQ + 1, 1), (cluster::FIRST_SEQ + 3, 1)]),
+        settle(5, Settlement::Ack, &[(FIRST_SEQ + 1, 1), (FIRST_SEQ + 3, 1)]),
     );
     // Nothing is delivered before the lease of the killed leader has expired.
     cluster.advance(1000);
@@ -92,7 +93,7 @@ fn deliveries_after_a_failed_transfer_are_marked_by_the_next_leader() {
     let target = *cluster::NODES.iter().find(|node| ![leader, session.node].contains(node)).unwrap();
     cluster.cut_links.insert((leader, target));
     cluster.send_input(leader, GroupInput::Control(GroupControl::TransferLeadership(target)));
-    session.request(&cluster, leader, queue, settle(5, Settlement::Ack, &[(cluster::FIRST_SEQ, 2)]));
+    session.request(&cluster, leader, queue, settle(5, Settlement::Ack, &[(FIRST_SEQ, 2)]));
     cluster.advance(50);
     assert_eq!(take_delivered(&mut cluster, session.node), [], "the other member may already lead");
     cluster.advance(3000);

@@ -20,6 +20,9 @@ use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse
 use crate::replication::MembersChange;
 use crate::storage::ColdBatch;
 
+/// Number of the first message without a priority in a quorum queue. The highest byte selects the lane of priority 4.
+const FIRST_SEQ: u64 = (255 - 4) << 56;
+
 /// Returns the number of messages in a queue, after all members have caught up.
 fn message_count(cluster: &mut TestCluster, queue: QueueId) -> u64 {
     cluster.advance(300);
@@ -190,12 +193,7 @@ fn unacknowledged_messages_of_a_dead_node_are_requeued() {
     });
     let reply = reply.unwrap();
     assert!(reply.contains("redelivered: true") && reply.contains("requeues: 0"), "{reply}");
-    other.request(
-        &cluster,
-        leader,
-        queue,
-        settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(cluster::FIRST_SEQ, 1)]),
-    );
+    other.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(FIRST_SEQ, 1)]));
     cluster.advance(100);
     assert_eq!(message_count(&mut cluster, queue), 1);
 }
@@ -224,12 +222,7 @@ fn a_restarted_member_catches_up_from_the_log_or_a_snapshot() {
         session.request(&cluster, leader, queue, publish(&[&large]));
         cluster.advance(20);
     }
-    session.request(
-        &cluster,
-        leader,
-        queue,
-        settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(cluster::FIRST_SEQ, 2)]),
-    );
+    session.request(&cluster, leader, queue, settle(BASIC_GET_CONSUMER, Settlement::Ack, &[(FIRST_SEQ, 2)]));
     cluster.advance(2000);
     cluster.checkpoint(leader);
     cluster.checkpoint(others[1]);
