@@ -451,14 +451,14 @@ fn dead_letter_to_each_other(broker: &Broker, mut definition: serde_json::Value)
     assert_eq!(HttpApi::of(broker).put("/policies/%2F/links", &policy).0, 201);
 }
 
-/// Waits for this number of dead letters, and returns how many were dropped.
-fn dropped_after(broker: &Broker, count: u64, reason: &str) -> u64 {
+/// Waits for this number of dead letters, and returns how many were undeliverable.
+fn undeliverable_after(broker: &Broker, count: u64, reason: &str) -> u64 {
     let metric = format!("rabbitmq_global_messages_dead_lettered_{reason}_total");
     let count_now = || broker.metric(&metric);
     eventually(&format!("{count} dead letters"), || (count_now() >= count).then_some(()));
     std::thread::sleep(Duration::from_millis(50));
     assert_eq!(count_now(), count, "no more copies than allowed");
-    broker.metric("warren_dead_letters_dropped_total")
+    broker.metric("warren_undeliverable_total")
 }
 
 // behaviour 300
@@ -471,7 +471,7 @@ fn queues_that_dead_letter_to_each_other_make_a_limited_number_of_copies() {
     dead_letter_to_each_other(&broker, json!({"message-ttl": 1}));
     ch.put("q0", "m");
     // The message becomes 6 copies. The next step would create 6 * 5.
-    assert_eq!(dropped_after(&broker, 1 + 6, "expired"), 6);
+    assert_eq!(undeliverable_after(&broker, 1 + 6, "expired"), 6);
     broker.log_with(&["source_queue", "limits.dead_letter_copies_max"]);
 }
 
@@ -483,7 +483,7 @@ fn full_queues_that_dead_letter_to_each_other_make_a_limited_number_of_copies() 
     bind_queues(ch);
     dead_letter_to_each_other(&broker, json!({"max-length": 0, "overflow": "reject-publish-dlx"}));
     ch.put("q0", "m");
-    assert_eq!(dropped_after(&broker, 1 + 6, "maxlen"), 6);
+    assert_eq!(undeliverable_after(&broker, 1 + 6, "maxlen"), 6);
 }
 
 #[test]
@@ -502,7 +502,7 @@ fn copies_of_dead_letters_are_counted_across_restarts() {
     broker.kill();
     broker.restart();
     dead_letter_to_each_other(&broker, json!({"message-ttl": 1}));
-    assert_eq!(dropped_after(&broker, 7, "expired"), 7);
+    assert_eq!(undeliverable_after(&broker, 7, "expired"), 7);
 }
 
 #[test]
@@ -520,7 +520,7 @@ fn one_dead_letter_may_reach_more_queues_than_copies_are_allowed() {
     }
     ch.put("delay", "m");
     ch.await_ready("last", 4);
-    assert_eq!(broker.metric("warren_dead_letters_dropped_total"), 0);
+    assert_eq!(broker.metric("warren_undeliverable_total"), 0);
 }
 
 #[test]
@@ -641,7 +641,7 @@ fn expect_deletion_without_loss(broker: &Broker) {
     let api = HttpApi::of(broker);
     eventually("the queue to be deleted", || (api.get("/queues/%2F/source").0 == 404).then_some(()));
     assert_eq!(broker.connect().channel(1).counts("target").0, BACKLOG);
-    assert_eq!(broker.metric("warren_dead_letters_dropped_total"), 0);
+    assert_eq!(broker.metric("warren_undeliverable_total"), 0);
 }
 
 // behaviour 355

@@ -535,6 +535,7 @@ fn delayed_messages_that_a_full_queue_refuses_are_counted() {
     ch.queue_declare("full").arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
     ch.queue_bind("full", &exchange, "").ok();
     (0..4).for_each(|_| ch.publish(&exchange, "", "m").header("x-delay", 10).send());
-    eventually("three drops", || (broker.metric("warren_dead_letters_dropped_total") == 3).then_some(()));
+    broker.await_metric("warren_undeliverable_total", 3);
+    assert_eq!(broker.metric("warren_undeliverable_dropped_total"), 0);
     ch.await_ready("full", 1);
 }

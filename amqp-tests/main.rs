@@ -88,6 +88,7 @@ mod message_jobs_kills;
 mod quorum_storage;
 mod startup;
 mod transaction_kills;
+mod undeliverable;
 mod upgrades;
 
 // Load, faulty clients and scarce resources

@@ -165,6 +165,27 @@ fn replicated_queues_that_dead_letter_to_each_other_make_a_limited_number_of_cop
     // 7 messages become 7 * 6 copies, and the limit does not allow 7 * 6 * 5.
     eventually("the copies to expire", || (sum(&nodes, EXPIRED) >= 49.0).then_some(()));
     std::thread::sleep(Duration::from_millis(200));
-    let (expired, dropped) = (sum(&nodes, EXPIRED), sum(&nodes, "warren_dead_letters_dropped_total"));
-    assert!(expired < 60.0 && dropped >= 42.0, "{expired} messages expired, {dropped} were dropped");
+    let (expired, kept) = (sum(&nodes, EXPIRED), sum(&nodes, "warren_undeliverable_total"));
+    assert!(expired < 60.0 && kept >= 42.0, "{expired} messages expired, {kept} were undeliverable");
+}
+
+#[test]
+fn dead_letters_that_a_full_queue_refuses_on_another_node_are_undeliverable() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    nodes.await_healthy();
+    Runtime::new().expect("a runtime").block_on(async {
+        let (_connection, channel) = connect(&nodes.addresses()[0]).await;
+        let limit = [("x-max-length", AMQPValue::LongInt(3)), ("x-overflow", text("reject-publish"))];
+        let target = [&limit[..], &[("x-queue-type", text("quorum"))]].concat();
+        declare(&channel, "target", &target).await.expect("it is declared");
+        declare(&channel, "source", &source()).await.expect("it is declared");
+        publish(&channel, 0..10).await;
+    });
+    let api = HttpApi::at(&nodes.management()[1]);
+    let expected = json!({"dead_lettered": 3, "target_full": 7});
+    eventually("the source to count them", || {
+        (api.request("GET", "/queues/%2F/source", &json!(null)).1["flow"]["left"] == expected).then_some(())
+    });
+    assert_eq!(sum(&nodes, "warren_undeliverable_dropped_total"), 0.0);
 }

@@ -58,12 +58,19 @@ groups:
           summary: Messages on node {{ $labels.instance }} wait for more than ten minutes
           description: Run `warren list queues --sort -messages`. Add consumers.
 
-      - alert: WarrenDeadLettersDropped
-        expr: increase(warren_dead_letters_dropped_total[15m]) > 0
+      - alert: WarrenUndeliverableMessages
+        expr: increase(warren_undeliverable_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.instance }} has dropped dead letters
-          description: The log names the queues. They may be full, or dead-letter to each other.
+          summary: Node {{ $labels.instance }} could not place confirmed messages
+          description: Run `warren undeliverable list`. The log names each source, the reason and the remedy.
+
+      - alert: WarrenUndeliverableMessagesDropped
+        expr: increase(warren_undeliverable_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} has dropped undeliverable messages
+          description: They were transient, keeping is turned off, or the limits in [undeliverable] are reached.
 
   - name: warren-messages
     rules:

@@ -45,6 +45,7 @@ pub struct Config {
     pub limits: Limits,
     pub memory: Memory,
     pub disk: Disk,
+    pub undeliverable: Undeliverable,
     pub storage: Storage,
     pub security: Security,
     pub logging: Logging,
@@ -151,7 +152,7 @@ impl Limits {
             routing_steps_max: section.number("routing_steps_max", 0..=1_000_000_000)?,
             policy_match_ms: section.number("policy_match_ms", 1..=60_000)?,
             // A record can hold higher numbers, so that exceeding the limit is noticed.
-            dead_letter_copies_max: section.number("dead_letter_copies_max", 1..=16_000_000)?,
+            dead_letter_copies_max: section.number("dead_letter_copies_max", 1..=65_000)?,
         })
     }
 }
@@ -187,6 +188,25 @@ impl Memory {
 pub struct Disk {
     /// Free space in the file system of the data directory below which publishers are blocked.
     pub free_bytes_min: u64,
+}
+
+/// Confirmed messages that the broker cannot place.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Undeliverable {
+    pub is_kept: bool,
+    pub age_max_s: u64,
+    /// Limit for each vhost; 0 means that it depends on the size of the disk.
+    pub bytes_max: u64,
+}
+
+impl Undeliverable {
+    fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
+        Ok(Self {
+            is_kept: section.flag("keep"),
+            age_max_s: section.number("age_max_s", 1..=315_360_000)?,
+            bytes_max: section.number("bytes_max", 0..=1 << 50)?,
+        })
+    }
 }
 
 /// The node's log on disk.
@@ -372,6 +392,7 @@ impl Config {
             limits: Limits::read(&root.table("limits"))?,
             memory: Memory::read(&root.table("memory"))?,
             disk: Disk { free_bytes_min: root.table("disk").number("free_bytes_min", 0..=1 << 50)? },
+            undeliverable: Undeliverable::read(&root.table("undeliverable"))?,
             storage: Storage::read(&root.table("storage"), cluster.is_some())?,
             security: Security::read(&root.table("security"))?,
             logging: Logging::read(&root.table("logging"))?,

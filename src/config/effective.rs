@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use toml::{Table, Value};
 
 /// Settings that a reload applies without a restart. Most of them affect new connections only.
-const RELOADABLE: [&str; 15] = [
+const RELOADABLE: [&str; 16] = [
     "limits.channel_max",
     "limits.consumer_timeout_ms",
     "limits.frame_max_bytes",
@@ -22,6 +22,7 @@ const RELOADABLE: [&str; 15] = [
     "memory.vhost_bytes",
     "security.loopback_users",
     "security.oauth2",
+    "undeliverable.keep",
 ];
 
 /// All keys with their values.

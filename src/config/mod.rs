@@ -17,6 +17,7 @@ mod values;
 
 pub use checked::{
     CertificateUser, Config, Disk, Limits, Listener, LogFormat, Logging, Memory, Node, Security, Storage,
+    Undeliverable,
 };
 pub use cluster::{ClusterConfig, Minority, PeerSecurity, Secret, TlsFiles};
 pub use effective::{ConfigChange, EffectiveConfig};

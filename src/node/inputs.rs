@@ -19,7 +19,7 @@ use crate::broker::topology::{self, Outcome, QueueEntry};
 use crate::node::admin::statistics::{QueueStats, TotalsByType};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::node::queues::requests::{DeleteCondition, PublishSource, QueueRequest, ReplyTo};
-use crate::node::queues::transfer::{Origin, TransferOutcome};
+use crate::node::queues::transfer::{Origin, Refusal, TransferOutcome};
 use crate::protocol::error::AmqpError;
 
 /// Used by other tasks to send to a client task.
@@ -84,6 +84,8 @@ pub(crate) enum ShardInput {
     Request(QueueId, QueueRequest, ReplyTo),
     /// All targets of a transfer have responded.
     Transferred(Origin, TransferOutcome),
+    /// A target has refused a dead letter of a queue in this shard.
+    Refused(Box<Refusal>),
     /// A command of the node itself for a local queue.
     Command(QueueId, queue::QueueCommand),
     /// Reserves sequence numbers for the messages of a transaction. The reply goes to the transactions task.

@@ -41,7 +41,7 @@ pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
 
 /// Maximum duration of a commit while the node stops.
 const SHUTDOWN_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for which `queue.delete` and the end of a connection wait for dead letters.
+/// Maximum time for which `queue.delete` and the end of a connection wait for dead letters that make no progress.
 const DEAD_LETTERS_TIMEOUT: Duration = Duration::from_secs(5);
 const DEAD_LETTERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -315,19 +315,38 @@ impl Shared {
         answer.await.unwrap_or_else(|_| Err(shutdown_error()))
     }
 
-    /// Waits until queues that will be deleted have no dead letters, at most for [`DEAD_LETTERS_TIMEOUT`].
+    /// Waits until queues that will be deleted have no dead letters. Those that cannot leave become undeliverable.
     pub(crate) async fn wait_for_dead_letters(&self, queues: &[Arc<QueueEntry>]) {
-        let all_arrived = async {
-            for queue in queues.iter().filter(|queue| queue.settings.dead_letter_exchange.is_some()) {
-                while !self.is_stopping()
-                    && self.counts(queue).await.ok().flatten().is_some_and(|counts| counts.dead_lettering > 0)
-                {
-                    tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
-                }
-            }
+        let may_have_some = |queue: &&Arc<QueueEntry>| {
+            queue.settings.dead_letter_exchange.is_some() || queue.settings.delivery_limit.is_some()
         };
-        // The shard reports those that remain when it deletes the queue.
-        let _ = tokio::time::timeout(DEAD_LETTERS_TIMEOUT, all_arrived).await;
+        let queues: Vec<_> = queues.iter().filter(may_have_some).collect();
+        if !self.dead_letters_leave(&queues).await {
+            queues.iter().for_each(|queue| self.send(queue.target(), QueueRequest::GiveUpDeadLetters));
+            // The shard reports those that remain when it deletes the queue.
+            self.dead_letters_leave(&queues).await;
+        }
+    }
+
+    /// Returns false if the dead letters of a queue have not become fewer for [`DEAD_LETTERS_TIMEOUT`].
+    async fn dead_letters_leave(&self, queues: &[&Arc<QueueEntry>]) -> bool {
+        for queue in queues {
+            let mut fewest = u64::MAX;
+            while fewest > 0 && !self.is_stopping() {
+                let fewer = async {
+                    loop {
+                        let counts = self.counts(queue).await.ok().flatten().unwrap_or_default();
+                        if counts.dead_lettering < fewest {
+                            return counts.dead_lettering;
+                        }
+                        tokio::time::sleep(DEAD_LETTERS_POLL_INTERVAL).await;
+                    }
+                };
+                let Ok(count) = tokio::time::timeout(DEAD_LETTERS_TIMEOUT, fewer).await else { return false };
+                fewest = count;
+            }
+        }
+        true
     }
 
     /// Commits a transaction. It is durable and visible when this returns.

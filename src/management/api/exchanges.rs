@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 use super::common::{EMPTY_LIST, Object, Table, exchange_name};
 use super::numbers::{Histories, Rate, rounded};
 use super::rights::Rights;
+use crate::broker::exit::MessageFlow;
 use crate::broker::queue::{Operation, OperationResult};
 use crate::broker::topology::{Command, ExchangeEntry};
+use crate::management::api::numbers::flow_json;
 use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, Parameters, reply,
 };
@@ -168,11 +170,14 @@ async fn add_waiting_messages(control: &Control, vhost: &str, name: &str, shown:
             _ => None,
         }
     };
+    let mut flow = None::<MessageFlow>;
     if let Some(delayed) = fetch(MessageSource::Delayed).await {
+        flow.get_or_insert_default().add(&delayed.flow);
         shown["messages_delayed"] = json!(delayed.pending);
         shown["next_deliver_at_ms"] = json!(delayed.next_due_at_ms);
     }
     if let Some(halves) = fetch(MessageSource::Transactions).await {
+        flow.get_or_insert_default().add(&halves.flow);
         let check_queue = control.topology().exchange(vhost, name).and_then(|exchange| {
             exchange.half_queue.as_ref()?.settings.features().transactions.as_ref()?.check_queue.clone()
         });
@@ -185,6 +190,9 @@ async fn add_waiting_messages(control: &Control, vhost: &str, name: &str, shown:
             "check_queue": check_queue,
             "check_queue_exists": exists,
         });
+    }
+    if let Some(flow) = flow {
+        shown["flow"] = flow_json(&flow);
     }
 }
 

@@ -5,6 +5,7 @@ use serde::{Serialize, Serializer};
 
 use super::common::Object;
 use crate::broker::counts::MessageCounts;
+use crate::broker::exit::{Exit, MessageFlow};
 use crate::management::http::Parameters;
 use crate::node::Control;
 use crate::node::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
@@ -244,6 +245,15 @@ fn date(days: u64) -> (u64, u64, u64) {
     let day = of_year - (153 * month + 2) / 5 + 1;
     let (month, carry) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
     (year + era * 400 + carry, month, day)
+}
+
+/// Returns how many messages have entered a queue or exchange, and how many have left for each reason.
+pub(super) fn flow_json(flow: &MessageFlow) -> serde_json::Value {
+    let left: serde_json::Map<_, _> =
+        flow.exits().map(|(exit, count)| (exit.name().to_owned(), count.into())).collect();
+    let undeliverable = flow.exits().filter(|(exit, _)| matches!(exit, Exit::Undeliverable(_)));
+    let undeliverable: u64 = undeliverable.map(|(_, count)| count).sum();
+    serde_json::json!({"entered": flow.entered(), "left": left, "undeliverable": undeliverable})
 }
 
 #[cfg(test)]

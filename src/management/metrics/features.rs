@@ -1,9 +1,11 @@
 //! Metrics of Warren's own features. Only objects that use a feature have samples, so they are also in `/metrics`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::text::{Kind, Text, to_f64};
 use super::{ObjectQuery, fetch_queues};
+use crate::broker::exit::MessageFlow;
 use crate::broker::queue::{FeatureStats, Operation, OperationResult, TenantInfo};
 use crate::broker::topology::{QueueEntry, Topology};
 use crate::node::{Control, MessageSource, QueueName};
@@ -94,6 +96,15 @@ pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuer
     );
     exchanges(MessageSource::Transactions)
         .for_each(|(labels, stats)| text.sample(&labels, to_f64(stats.failed_resolutions)));
+    // An exchange may have both delayed messages and half messages.
+    let mut flows = BTreeMap::<_, MessageFlow>::new();
+    for ([(_, vhost), (_, exchange)], stats) in
+        exchanges(MessageSource::Delayed).chain(exchanges(MessageSource::Transactions))
+    {
+        flows.entry((vhost, exchange)).or_default().add(&stats.flow);
+    }
+    let flows: Vec<_> = flows.into_iter().map(|((vhost, exchange), flow)| (vhost, exchange, flow)).collect();
+    super::queues::write_flows(text, "exchange", &flows);
 }
 
 /// Writes metrics with the names of tenants as labels.

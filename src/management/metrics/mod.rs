@@ -150,6 +150,9 @@ async fn write_objects(control: &Control, prefix: &str, query: &ObjectQuery, wri
         if query.wants("queue_metrics") {
             features::write(&mut text, control, query).await;
             queues::write_ages(&mut text, &queues, control.now_ms());
+            let flows: Vec<_> =
+                queues.iter().map(|(entry, stats)| (&*entry.vhost, &*entry.name, stats.flow)).collect();
+            queues::write_flows(&mut text, "queue", &flows);
             queues::write_unacked_ages(&mut text, control, &queues, &connections);
             writer.write(&mut text).await?;
         }

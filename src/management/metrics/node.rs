@@ -82,9 +82,12 @@ const WARREN_FAMILIES: &[NodeFamily] = &[
     ("cold_store_bytes", Kind::Gauge, "Size of the cold store in bytes", |node| node.storage.cold_bytes),
     ("alarms_majority_missing", Kind::Gauge, "1 while publishers of this node are affected by a missing cluster majority",
         |node| node.resources.majority_alarm.into()),
-    ("dead_letters_dropped_total", Kind::Counter,
-        "Dead letters and delayed messages dropped by a full queue, by the limits for copies and routing, or with their queue",
+    ("undeliverable_total", Kind::Counter, "Confirmed messages that the broker could not place",
+        |node| node.deaths.undeliverable),
+    ("undeliverable_dropped_total", Kind::Counter, "Undeliverable messages that were not kept, or were removed by the limits",
         |node| node.deaths.dropped),
+    ("messages_entered_total", Kind::Counter, "Messages that have entered the queues of this node",
+        |node| node.queues().flow.entered()),
 ];
 
 type ByType = (&'static str, &'static str, fn(&QueueTotals) -> u64);
@@ -200,6 +203,15 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
     let storage = &node.storage;
     for (name, kind, help, value) in WARREN_FAMILIES {
         text.one(WARREN_PREFIX, name, *kind, help, to_f64(value(node)));
+    }
+    text.family(
+        WARREN_PREFIX,
+        "messages_left_total",
+        Kind::Counter,
+        "Messages that have left the queues of this node",
+    );
+    for (exit, count) in node.queues().flow.exits() {
+        text.sample(&[("reason", exit.name())], to_f64(count));
     }
     text.family(WARREN_PREFIX, "log_sync_duration_seconds", Kind::Histogram, "Duration of log syncs");
     let bounds = SYNC_BUCKETS_US.iter().zip(&storage.log_syncs_within);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::text::{Kind, Text, to_f64};
+use crate::broker::exit::MessageFlow;
 use crate::broker::topology::QueueEntry;
 use crate::node::statistics::{NodeStats, QueueStats, QueueTotals};
 use crate::node::{ConnectionInfo, Control};
@@ -139,6 +140,23 @@ pub(super) fn write_ages(text: &mut Text, queues: &[(Arc<QueueEntry>, QueueStats
     text.family("warren_", "queue_time_lag_seconds", Kind::Gauge, help);
     for (entry, stats) in queues.iter().filter(|(_, stats)| stats.consumers.count > 0) {
         text.sample(&[("vhost", &entry.vhost), ("queue", &entry.name)], age_s(stats));
+    }
+}
+
+/// Writes how many messages have entered each object, and why they have left. `object` is `queue` or `exchange`, and
+/// each flow comes with its vhost and name.
+pub(super) fn write_flows(text: &mut Text, object: &str, flows: &[(&str, &str, MessageFlow)]) {
+    let name = format!("{object}_messages_entered_total");
+    text.family("warren_", &name, Kind::Counter, "Messages that have entered since the leader took over");
+    for (vhost, name, flow) in flows {
+        text.sample(&[("vhost", vhost), (object, name)], to_f64(flow.entered()));
+    }
+    let name = format!("{object}_messages_left_total");
+    text.family("warren_", &name, Kind::Counter, "Messages that have left since the leader took over");
+    for (vhost, name, flow) in flows {
+        for (exit, count) in flow.exits() {
+            text.sample(&[("vhost", vhost), (object, name), ("reason", exit.name())], to_f64(count));
+        }
     }
 }
 

@@ -260,7 +260,7 @@ impl Migration {
             }
         }
         let (queue, consumer) = (self.predecessor.target(), self.consumer);
-        let kind = if self.store(transfers).await? { Settlement::Ack } else { Settlement::Requeue };
+        let kind = if self.store(transfers).await? { Settlement::Migrate } else { Settlement::Requeue };
         self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
         self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
         Some(())

@@ -60,7 +60,10 @@ impl DeleteCheck {
     pub(super) fn for_shard(shared: &Shared, id: QueueId, idle_since_ms: Option<u64>) -> Option<Self> {
         let queue = shared.topology().queue_by_id(id).cloned()?;
         // The queue may be in use again since the shard sent the request.
-        let unused = DeleteCondition { if_unused: true, idle_since_ms, ..DeleteCondition::default() };
+        // An orphan may also have received messages that were routed to its former exchange.
+        let if_empty = queue.vhost_queue.is_some();
+        let unused =
+            DeleteCondition { if_unused: true, if_empty, idle_since_ms, ..DeleteCondition::default() };
         Some(Self::start(shared, queue, unused, DeleteRequester::Shard(idle_since_ms)))
     }
 

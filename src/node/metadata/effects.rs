@@ -108,8 +108,8 @@ impl Effects {
     fn change_queues(&mut self, outcome: &Outcome) {
         outcome.new_queues.iter().for_each(|queue| self.create_queue(queue));
         for queue in &outcome.changed_queues {
-            // Successors have already received their messages.
-            if outcome.has_moved_queues && queue.migration.is_none() {
+            // Successors have already received their messages, and orphans stay where their exchange had them.
+            if outcome.has_moved_queues && queue.migration.is_none() && queue.vhost_queue.is_none() {
                 self.move_queue(queue);
             } else {
                 self.reconfigure(queue);

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::broker::batch::Batch;
+use crate::broker::batch::{self, Batch};
 use crate::broker::channel::outgoing::PendingConfirms;
 use crate::broker::channel::unacked::Settlement;
+use crate::broker::exit::Exit;
 use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::named::Failure;
 use crate::broker::queue::{
@@ -73,6 +74,8 @@ pub(crate) enum QueueRequest {
         /// An earlier leader may have executed the request, so the copies are marked as redelivered.
         is_repeated: bool,
     },
+    /// The queue is about to be deleted: dead letters whose targets are not available become undeliverable.
+    GiveUpDeadLetters,
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -141,7 +144,7 @@ pub(crate) enum OperatorRequest {
     ReadChunk(u64),
     /// Claims ready messages for a job, which must settle or release them.
     Claim(Vec<u64>),
-    SettleClaimed(Vec<u64>),
+    SettleClaimed(Vec<u64>, Exit),
     ReleaseClaims(Vec<u64>),
     /// Gets its response when all earlier changes are durable.
     Sync,
@@ -322,6 +325,23 @@ impl ReplyTo {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Returns the dead letters at these positions of a batch to their sources, because `target` has not stored them.
+    pub(crate) fn refuse_dead_letters(&mut self, target: QueueId, batch: &Batch, positions: &[(u32, u32)]) {
+        let Self::Tickets(tickets) = self else { return };
+        if positions.is_empty() {
+            return;
+        }
+        let records: Vec<_> = batch::split_records(batch.records.clone()).collect();
+        for at in positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count)) {
+            let Some((ticket, record)) = tickets.get_mut(at as usize).zip(records.get(at as usize)) else {
+                break;
+            };
+            if let Some(ticket) = ticket.take() {
+                ticket.refuse(target, record.clone());
+            }
         }
     }
 

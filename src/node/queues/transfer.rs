@@ -3,8 +3,9 @@
 //!
 //! 1. The source finds the target queues.
 //! 2. [`TransferBatches`] collects the messages for each target.
-//! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source. Consecutive
-//!    committed messages share one.
+//! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
+//!    A target that refuses a dead letter returns it to the source's shard, which sends it to the queue for
+//!    undeliverable messages. That queue takes the target's place on the ticket.
 //! 4. Only then the source settles the message. A crash leaves it in the source, in the targets or in both.
 //!
 //! A new leader of the source repeats unfinished transfers and marks them as duplicates. The originals may still
@@ -12,17 +13,19 @@
 //! target marks them too if it knows a later one.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::broker::batch::{self, Batch, Message};
+use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::Exit;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
-use crate::broker::queue::{DeathReason, SeqRange};
+use crate::broker::topology::QueueEntry;
+use crate::broker::undeliverable::Reason;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
@@ -35,8 +38,10 @@ pub(crate) const BATCH_BYTES: usize = 256 * 1024;
 /// Identifies a transfer at its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The queue keeps the messages with these numbers until the transfer is complete.
-    Queue(QueueId, SeqRange, DeathReason),
+    /// The queue keeps the message with this number until the transfer is complete, and then counts this exit.
+    Queue(QueueId, u64, Exit),
+    /// The dead letter of a publish that a full queue has refused. Its publisher has got a nack and waits no longer.
+    RefusedPublish,
     Deduplication(u64),
     HistoryReplay(u64),
     /// A number of a task that is not a shard.
@@ -47,10 +52,8 @@ pub(crate) enum Origin {
 pub(crate) enum TransferOutcome {
     /// All targets have stored the message.
     Stored,
-    /// A target was full, or some could not be reached.
+    /// A target was full, was deleted, or could not be reached.
     Refused,
-    /// No target could be reached.
-    TargetGone,
 }
 
 /// Tracks the transfer of a message. After the last target, its source gets [`ShardInput::Transferred`].
@@ -58,29 +61,51 @@ pub(crate) enum TransferOutcome {
 pub(crate) struct Ticket {
     source: Arc<Mailbox<ShardInput>>,
     origin: Origin,
-    /// Messages of the queue that follow those of `origin`, see [`TransferBatches::join_run`].
-    joined: AtomicU32,
+    /// The queue whose shard takes back the message if a target refuses it, even after the queue's deletion.
+    sender: Option<Arc<QueueEntry>>,
     pending_targets: AtomicU32,
-    is_any_done: AtomicBool,
     is_refused: AtomicBool,
+    is_passed_on: AtomicBool,
+    undeliverable: OnceLock<Reason>,
+}
+
+/// A dead letter that a target has not stored. That target is still pending on the ticket.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) sender: Arc<QueueEntry>,
+    pub(crate) ticket: Arc<Ticket>,
+    pub(crate) target: QueueId,
+    pub(crate) record: Bytes,
 }
 
 impl Ticket {
     /// Creates a ticket for one target.
     pub(crate) fn new(source: &Arc<Mailbox<ShardInput>>, origin: Origin) -> Arc<Self> {
+        Self::with_sender(source, origin, None)
+    }
+
+    /// Creates a ticket for one target. With a `sender`, a refusal arrives as [`ShardInput::Refused`].
+    pub(crate) fn with_sender(
+        source: &Arc<Mailbox<ShardInput>>,
+        origin: Origin,
+        sender: Option<Arc<QueueEntry>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             source: Arc::clone(source),
             origin,
-            joined: 0.into(),
+            sender,
             pending_targets: 1.into(),
-            is_any_done: false.into(),
             is_refused: false.into(),
+            is_passed_on: false.into(),
+            undeliverable: OnceLock::new(),
         })
     }
 
-    fn origin(&self) -> Origin {
-        let Origin::Queue(id, (first, count), reason) = self.origin else { return self.origin };
-        Origin::Queue(id, (first, count + u64::from(self.joined.load(Ordering::Acquire))), reason)
+    pub(crate) fn origin(&self) -> Origin {
+        match (self.origin, self.undeliverable.get()) {
+            (Origin::Queue(id, seq, _), Some(reason)) => Origin::Queue(id, seq, Exit::Undeliverable(*reason)),
+            (origin, _) => origin,
+        }
     }
 
     /// Replaces one pending target by this number of targets, at least one.
@@ -89,7 +114,7 @@ impl Ticket {
         self.pending_targets.fetch_add(more, Ordering::AcqRel);
     }
 
-    /// A target is full. It stays pending, because it may dead-letter the message.
+    /// Makes the outcome [`TransferOutcome::Refused`].
     pub(crate) fn mark_refused(&self) {
         self.is_refused.store(true, Ordering::Release);
     }
@@ -98,25 +123,42 @@ impl Ticket {
         self.is_refused.load(Ordering::Acquire)
     }
 
+    /// A full target dead-letters the message instead of storing it, and stays pending until then.
+    pub(crate) fn mark_passed_on(&self) {
+        self.is_passed_on.store(true, Ordering::Release);
+    }
+
+    /// Whether the target's own log lacks the message.
+    pub(crate) fn has_missed_target(&self) -> bool {
+        self.is_refused() || self.is_passed_on.load(Ordering::Acquire)
+    }
+
+    /// Lets the source count the message as undeliverable. With several targets, the first reason applies.
+    pub(crate) fn mark_undeliverable(&self, reason: Reason) {
+        self.undeliverable.get_or_init(|| reason);
+    }
+
+    /// One target has not stored a dead letter with this record, and will not pass it on.
+    pub(crate) fn refuse(self: Arc<Self>, target: QueueId, record: Bytes) {
+        // The queue for undeliverable messages refuses them only after its vhost was deleted.
+        let is_last_target =
+            batch::read(&record).is_some_and(|(message, _)| message.role == Role::Undeliverable);
+        match self.sender.clone().filter(|_| !is_last_target) {
+            Some(sender) => {
+                let source = Arc::clone(&self.source);
+                source.push(ShardInput::Refused(Box::new(Refusal { sender, ticket: self, target, record })));
+            }
+            None => {
+                self.mark_refused();
+                self.target_done();
+            }
+        }
+    }
+
     /// One target has stored the message, or has refused it for good.
     pub(crate) fn target_done(&self) {
-        self.is_any_done.store(true, Ordering::Release);
-        self.count_response();
-    }
-
-    /// One target cannot be reached.
-    pub(crate) fn target_gone(&self) {
-        self.mark_refused();
-        self.count_response();
-    }
-
-    fn count_response(&self) {
         if self.pending_targets.fetch_sub(1, Ordering::AcqRel) == 1 {
-            let outcome = match (self.is_any_done.load(Ordering::Acquire), self.is_refused()) {
-                (false, _) => TransferOutcome::TargetGone,
-                (true, true) => TransferOutcome::Refused,
-                (true, false) => TransferOutcome::Stored,
-            };
+            let outcome = if self.is_refused() { TransferOutcome::Refused } else { TransferOutcome::Stored };
             self.source.push(ShardInput::Transferred(self.origin(), outcome));
         }
     }
@@ -186,34 +228,6 @@ impl TransferBatches {
             batch.persistent += u32::from(message.persistent);
             batch.tickets.push(ticket.cloned());
         }
-    }
-
-    /// Returns the ticket of the queue's previous message for this one too, as [`Ticket::new`] would. Both must have the
-    /// same outcome: they must be in the same batches, and their targets must not be able to refuse them.
-    pub(crate) fn join_run(
-        &self,
-        id: QueueId,
-        seq: u64,
-        length: usize,
-        targets: &[TargetQueue],
-    ) -> Option<Arc<Ticket>> {
-        let last_ticket = |target: &TargetQueue| {
-            let batch = &self.batches[*self.open.get(&target.id)?];
-            batch.tickets.last()?.as_ref().filter(|_| batch.takes_more(PublishSource::DeadLetters))
-        };
-        let (target, others) = targets.split_first()?;
-        let ticket = last_ticket(target).filter(|_| others.is_empty() || length < SHARED_BYTES_MIN)?;
-        let Origin::Queue(source, (first, count), _) = ticket.origin() else { return None };
-        let has_no_other_targets =
-            u64::from(ticket.pending_targets.load(Ordering::Acquire)) == count * targets.len() as u64;
-        let is_next = (source, first + count) == (id, seq)
-            && has_no_other_targets
-            && others.iter().all(|other| last_ticket(other).is_some_and(|last| Arc::ptr_eq(last, ticket)));
-        is_next.then(|| {
-            ticket.joined.fetch_add(1, Ordering::AcqRel);
-            ticket.pending_targets.fetch_add(1, Ordering::AcqRel);
-            Arc::clone(ticket)
-        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {

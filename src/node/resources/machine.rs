@@ -49,6 +49,11 @@ pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(free.f_bavail.saturating_mul(free.f_frsize))
 }
 
+/// Returns the size of the file system with this directory, if it is known.
+pub(crate) fn disk_bytes(dir: &Path) -> Option<u64> {
+    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize))
+}
+
 /// Returns the number of open file descriptors and their limit; 0 if unknown or unlimited.
 pub(crate) fn open_files() -> (u64, u64) {
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);

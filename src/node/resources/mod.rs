@@ -23,6 +23,9 @@ const MEMORY_LIMIT_PERCENT: u64 = 60;
 /// Lowest default for `memory.vhost_bytes`. An operator may set a low memory limit to block publishers.
 const VHOST_BYTES_MIN: usize = 64 << 20;
 
+/// Highest default for `undeliverable.bytes_max`.
+const UNDELIVERABLE_BYTES: u64 = 1 << 30;
+
 /// The limits that concern all tasks of a node.
 #[derive(Debug)]
 pub(crate) struct Resources {
@@ -33,6 +36,8 @@ pub(crate) struct Resources {
     pub(crate) full_queues: FullQueues,
     /// Memory of the machine or container, if it is known.
     machine_bytes: Option<u64>,
+    /// Size of the file system with the data directory, if it is known.
+    disk_bytes: Option<u64>,
 }
 
 impl Resources {
@@ -43,6 +48,7 @@ impl Resources {
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
             machine_bytes: machine::memory_bytes(),
+            disk_bytes: machine::disk_bytes(&config.node.data_dir),
         }
     }
 
@@ -50,6 +56,14 @@ impl Resources {
     fn memory_limit_bytes(&self, config: &Config) -> u64 {
         match config.memory.limit_bytes {
             0 => self.machine_bytes.map_or(u64::MAX, |bytes| bytes / 100 * MEMORY_LIMIT_PERCENT),
+            bytes => bytes,
+        }
+    }
+
+    /// Returns the size of the undeliverable messages that each vhost keeps.
+    pub(crate) fn undeliverable_bytes_max(&self, config: &Config) -> u64 {
+        match config.undeliverable.bytes_max {
+            0 => self.disk_bytes.map_or(u64::MAX, |bytes| bytes / 10).min(UNDELIVERABLE_BYTES),
             bytes => bytes,
         }
     }

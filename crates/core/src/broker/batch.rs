@@ -12,7 +12,8 @@
 //! 18  u8   priority
 //! 19  u8   length of the exchange name
 //! 20  u8   length of the routing key
-//! 21  u24  for dead letters: number of copies of the message; for half messages: number of checks
+//! 21  u16  for dead letters: number of copies of the message; for half messages: number of checks
+//! 23  u8   number of automatic deaths
 //! 24  u64  due time, Unix milliseconds: only with flag 2
 //! ..  exchange name, routing key, content header payload (verbatim), body
 //! ```
@@ -25,7 +26,7 @@ pub(super) const FIXED_LENGTH: usize = 24;
 /// Maximum length of the part before the exchange name.
 pub const PREFIX_BYTES_MAX: usize = FIXED_LENGTH + 8;
 /// Position of the number of copies.
-const COPIES: std::ops::Range<usize> = 21..24;
+const COPIES: std::ops::Range<usize> = 21..23;
 const PERSISTENT: u16 = 1;
 const HAS_DUE_TIME: u16 = 2;
 const HAS_PRIORITY: u16 = 4;
@@ -62,6 +63,8 @@ pub enum Role {
     Committed = 9,
     /// Contains a message, an ID or a producer on the way from a migrated queue to its successor.
     Migrated = 10,
+    /// Contains a message that the broker could not place, see [`super::undeliverable`].
+    Undeliverable = 11,
 }
 
 impl Role {
@@ -78,6 +81,7 @@ impl Role {
             8 => Self::Reason,
             9 => Self::Committed,
             10 => Self::Migrated,
+            11 => Self::Undeliverable,
             _ => Self::Message,
         }
     }
@@ -112,6 +116,10 @@ pub struct Message<'a> {
     pub persistent: bool,
     /// A queue has sent this dead letter or delayed message again after a failure. Consumers get it as redelivered.
     pub may_be_duplicate: bool,
+    /// How many of the first events in `x-death` the broker has written since a client published or rejected the
+    /// message, or an operator moved it. Only these are evidence of a cycle: clients send the header along when they
+    /// publish a dead letter again.
+    pub automatic_deaths: u8,
     pub role: Role,
 }
 
@@ -155,7 +163,7 @@ impl Message<'_> {
             short(self.routing_key).1,
             0,
             0,
-            0,
+            self.automatic_deaths,
         ]);
         if let Some(due_at_ms) = self.due_at_ms {
             out.extend_from_slice(&due_at_ms.to_le_bytes());
@@ -205,16 +213,15 @@ fn set_flag(records: &mut [u8], flag: u16) {
 #[must_use]
 pub fn copies(bytes: &[u8]) -> u32 {
     match bytes.get(COPIES) {
-        Some([low, middle, high]) => u32::from_le_bytes([*low, *middle, *high, 0]),
+        Some([low, high]) => u16::from_le_bytes([*low, *high]).into(),
         Some(_) | None => 0,
     }
 }
 
-/// Sets the number of copies for [`copies`]. The record can hold 24 bits.
+/// Sets the number of copies for [`copies`]. The record can hold 16 bits.
 pub fn set_copies(record: &mut [u8], copies: u32) {
-    let [low, middle, high, _] = copies.min((1 << 24) - 1).to_le_bytes();
     if let Some(field) = record.get_mut(COPIES) {
-        field.copy_from_slice(&[low, middle, high]);
+        field.copy_from_slice(&u16::try_from(copies).unwrap_or(u16::MAX).to_le_bytes());
     }
 }
 
@@ -296,6 +303,7 @@ pub fn read(bytes: &[u8]) -> Option<(Message<'_>, usize)> {
         priority: priority(head, flags),
         persistent: flags & PERSISTENT != 0,
         may_be_duplicate: flags & MAY_BE_DUPLICATE != 0,
+        automatic_deaths: head[23],
         role: Role::from_number(head[17]),
     };
     Some((message, length))
@@ -309,6 +317,11 @@ pub fn messages(mut records: &[u8]) -> impl Iterator<Item = Message<'_>> + Clone
         records = records.get(length..)?;
         Some(message)
     })
+}
+
+/// Divides consecutive records into single ones, without a copy.
+pub fn split_records(mut records: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || summarize(&records).map(|summary| records.split_to(summary.length)))
 }
 
 /// Fields that a queue needs without decoding the whole record.
@@ -504,6 +517,7 @@ mod tests {
                 priority,
                 persistent,
                 may_be_duplicate,
+                automatic_deaths: priority.unwrap_or(3),
             };
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
@@ -587,7 +601,7 @@ mod tests {
         let mut record = Vec::new();
         Message { body: b"one", ..Message::default() }.encode(&mut record);
         assert_eq!(copies(&record), 0);
-        for (number, stored) in [(70_000, 70_000), (u32::MAX, (1 << 24) - 1)] {
+        for (number, stored) in [(65_000, 65_000), (u32::MAX, (1 << 16) - 1)] {
             set_copies(&mut record, number);
             assert_eq!(copies(&record), stored);
         }

@@ -106,7 +106,9 @@ counts! {
         delivery_limit,
         /// Dead letters that all their target queues have stored.
         confirmed,
-        /// Dead letters dropped because of the limit for copies or routing steps.
+        /// Messages that the broker could not place.
+        undeliverable,
+        /// Undeliverable messages that were not kept, or not any longer.
         dropped,
     }
 }

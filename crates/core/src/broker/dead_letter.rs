@@ -10,8 +10,6 @@ use crate::protocol::table::{self, Field};
 use crate::protocol::wire::put_long_str;
 
 const X_DEATH: &[u8] = b"x-death";
-/// Marks the events in `x-death` that happened before an operator moved the message.
-const MOVED: &[u8] = b"moved";
 const FIRST_DEATH_HEADERS: [&str; 3] =
     ["x-first-death-queue", "x-first-death-reason", "x-first-death-exchange"];
 const LAST_DEATH_HEADERS: [&str; 3] = ["x-last-death-queue", "x-last-death-reason", "x-last-death-exchange"];
@@ -57,38 +55,39 @@ pub fn dead_letter_header(message: &Message<'_>, death: &Death<'_>) -> Option<Ve
     properties::rewrite(message.header, &edit).ok()
 }
 
-/// Returns the content header for a dead letter that an operator moves or copies, or `None` if it needs no change.
-/// The message may pass its former queues again; without the marks in this header, it would be dropped as in a cycle.
+/// Returns [`Message::automatic_deaths`] of the dead letter.
 #[must_use]
-pub fn moved_header(header: &[u8]) -> Option<Vec<u8>> {
-    let old = properties::headers(header);
-    automatic_events(old).next()?;
-    let marked = events(old).map(|event| {
-        let mut marked = Vec::new();
-        table::put_without(&mut marked, event, MOVED);
-        table::put_field(&mut marked, MOVED, &AMQPValue::Boolean(true));
-        marked
-    });
-    let mut headers = Vec::new();
-    table::put_without(&mut headers, old, X_DEATH);
-    table::put_raw(&mut headers, &Field { name: X_DEATH, kind: b'A', value: &encode_events(marked) });
-    properties::rewrite(header, &Edit { headers: Some(&headers), ..Edit::default() }).ok()
+pub fn automatic_deaths_after(message: &Message<'_>, death: &Death<'_>) -> u8 {
+    if death.reason == DeathReason::Rejected {
+        return 0;
+    }
+    // A repeated death only moves its event to the start.
+    let is_repeated = automatic_events(message).any(|event| death.is_in(event));
+    message.automatic_deaths.saturating_add(u8::from(!is_repeated))
 }
 
-/// Returns the queues that have dead-lettered the message since a consumer last rejected it or an operator moved it,
-/// sorted. It must not return to them automatically (RabbitMQ: Dead Letter Exchanges, Automatic Dead-lettering Cycles).
+/// Returns the queues that a dead letter must not return to, sorted (RabbitMQ: Dead Letter Exchanges, Automatic
+/// Dead-lettering Cycles).
 #[must_use]
-pub fn queues_since_rejection(headers: &[u8]) -> Vec<&[u8]> {
+pub fn visited_queues<'a>(dead_letter: &Message<'a>) -> Vec<&'a [u8]> {
     let mut queues: Vec<_> =
-        automatic_events(headers).filter_map(|event| table::find(event, b"queue")?.as_bytes()).collect();
+        automatic_events(dead_letter).filter_map(|event| table::find(event, b"queue")?.as_bytes()).collect();
     queues.sort_unstable();
     queues
 }
 
-/// Iterates over the events since the last rejection or move.
-fn automatic_events(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let is_automatic = |event: &&[u8]| !text_is(event, b"reason", DeathReason::Rejected.as_str());
-    events(headers).take_while(is_automatic).filter(|event| table::find(event, MOVED).is_none())
+fn automatic_events<'a>(message: &Message<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    // A cycle through more queues than the record can count must end too.
+    let count =
+        if message.automatic_deaths == u8::MAX { usize::MAX } else { message.automatic_deaths.into() };
+    events(if count == 0 { &[] } else { properties::headers(message.header) }).take(count)
+}
+
+impl Death<'_> {
+    /// Whether an event in `x-death` has the queue and the reason of this death.
+    fn is_in(&self, event: &[u8]) -> bool {
+        text_is(event, b"queue", self.queue) && text_is(event, b"reason", self.reason.as_str())
+    }
 }
 
 /// Returns the new value of `x-death`, latest event first, with its length. An event with the same queue and
@@ -99,18 +98,14 @@ fn updated_events(
     properties: &Properties<'_>,
     death: &Death<'_>,
 ) -> Vec<u8> {
-    let is_same = |event: &[u8]| {
-        text_is(event, b"queue", death.queue) && text_is(event, b"reason", death.reason.as_str())
-    };
-    let existing = events(headers).position(is_same);
+    let existing = events(headers).position(|event| death.is_in(event));
     let latest = match existing.and_then(|at| events(headers).nth(at)) {
         Some(event) => {
             // Clients that publish a dead letter again encode the count in an integer type of their own choice.
             let count = table::find(event, b"count").and_then(|count| count.as_i64()).unwrap_or(0);
             let mut counted = Vec::with_capacity(event.len());
             table::put_field(&mut counted, b"count", &AMQPValue::LongLongInt(count.saturating_add(1)));
-            let others =
-                table::fields(event).flatten().filter(|field| field.name != b"count" && field.name != MOVED);
+            let others = table::fields(event).flatten().filter(|field| field.name != b"count");
             others.for_each(|field| table::put_raw(&mut counted, &field));
             counted
         }

@@ -158,6 +158,7 @@ mod tests {
                     priority: Some(fields[at].3),
                     persistent: fields[at].4,
     may_be_duplicate: false,
+    automatic_deaths: 0,
                 };
                 let (mut first, mut second) = (Vec::new(), Vec::new());
                 message(0, times.0).encode(&mut first);

@@ -8,6 +8,7 @@
 //! - [`shovel`]: definitions of shovels, and their messages in transfer
 //! - [`queue`]: messages and consumers of one queue
 //! - [`dead_letter`], [`delay`], [`delivery_count`]: headers of dead-lettered, delayed and requeued messages
+//! - [`exit`]: why messages leave their queues; [`undeliverable`]: those that the broker could not place
 //! - [`deduplication`]: detection of repeated messages
 //! - [`named`]: headers of delayed messages with an ID and of transactional messages
 //! - [`trace`]: entries that describe the life of a message
@@ -27,6 +28,7 @@ pub mod delay;
 pub mod delivery_count;
 pub mod delivery_templates;
 pub mod exchange;
+pub mod exit;
 pub mod ids;
 pub mod maps;
 pub mod named;
@@ -38,4 +40,5 @@ pub mod seq_set;
 pub mod shovel;
 pub mod topology;
 pub mod trace;
+pub mod undeliverable;
 pub mod versions;

@@ -8,6 +8,7 @@ use serde::{Serialize, Serializer};
 use crate::broker::arguments::QueueType;
 use crate::management::api::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, NULL, Object, Table};
 use crate::management::api::consumers::ConsumerRow;
+use crate::management::api::numbers::flow_json;
 use crate::management::api::numbers::{Histories, MessageStats, Rate, time_text};
 use crate::node::statistics::QueueStats;
 use crate::node::{QueueDetail, QueueInfo};
@@ -86,6 +87,7 @@ impl Row {
         let (ready, messages) = (stats.ready, stats.messages());
         let unacked_bytes = stats.bytes.saturating_sub(stats.ready_bytes);
         let in_memory = stats.in_memory.min(messages);
+        object.field("flow", flow_json(&stats.flow))?;
         object.field("message_bytes", stats.bytes)?;
         object.field("message_bytes_paged_out", stats.bytes.saturating_sub(stats.in_memory_bytes))?;
         object.field("message_bytes_persistent", stats.persistent_bytes)?;

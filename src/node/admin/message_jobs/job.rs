@@ -14,6 +14,7 @@ use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
 use super::queue_access::{AccessError, QueueAccess};
 use super::transfers::prepare_transfer;
 use super::{Yielding, read_message};
+use crate::broker::exit::Exit;
 use crate::broker::queue::{BrowseRequest, MessageState, Operation, OperationResult, is_before_ends};
 use crate::broker::{batch, delay};
 use crate::node::admin::message_jobs::job_request::{
@@ -392,12 +393,12 @@ struct ClaimedMessages {
 impl ClaimedMessages {
     fn settle(mut self) {
         let seqs = std::mem::take(&mut self.seqs);
-        self.queue.send(OperatorRequest::SettleClaimed(seqs), ReplyTo::None);
+        self.queue.send(OperatorRequest::SettleClaimed(seqs, Exit::Purged), ReplyTo::None);
     }
 
     fn settle_some(&mut self, seqs: &[u64]) {
         self.seqs.retain(|seq| !seqs.contains(seq));
-        self.queue.send(OperatorRequest::SettleClaimed(seqs.to_vec()), ReplyTo::None);
+        self.queue.send(OperatorRequest::SettleClaimed(seqs.to_vec(), Exit::Moved), ReplyTo::None);
     }
 }
 

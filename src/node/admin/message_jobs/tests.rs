@@ -183,7 +183,9 @@ impl TestQueues {
                 }
                 QueueResponse::Claim(Some(self.queues.get_mut(&id).unwrap().claim(&seqs)))
             }
-            OperatorRequest::SettleClaimed(seqs) => return self.apply(id, QueueCommand::SettleClaimed(seqs)),
+            OperatorRequest::SettleClaimed(seqs, exit) => {
+                return self.apply(id, QueueCommand::SettleClaimed(seqs, exit));
+            }
             OperatorRequest::ReleaseClaims(seqs) => return self.apply(id, QueueCommand::ReleaseClaims(seqs)),
             OperatorRequest::Sync if self.is_log_lost => return,
             OperatorRequest::Sync => QueueResponse::Done,

@@ -3,7 +3,6 @@
 use amq_protocol::types::AMQPValue;
 
 use crate::broker::batch::Message;
-use crate::broker::dead_letter::moved_header;
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{RouteError, RouteQuery};
 use crate::node::admin::message_jobs::job_request::{JobSpec, TransferDestination};
@@ -70,9 +69,9 @@ pub(super) fn prepare_transfer(
     // A client can forge `x-death` with names of any length.
     check_name_lengths(&exchange, &key)?;
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
-    let header = moved_header(original.header);
     let message = Message {
-        header: header.as_deref().unwrap_or(original.header),
+        // The message may pass its former queues again.
+        automatic_deaths: 0,
         exchange: exchange.as_bytes(),
         routing_key: key.as_bytes(),
         enqueued_ms: now_ms,

@@ -236,8 +236,9 @@ pub(crate) async fn own_queue_totals(shared: &Shared, mut visit: impl FnMut(&[Qu
         visit(&used);
     };
     query_owners(shared, &owners, false, QueueStatsReplyTo::Totals, add).await;
-    for (total, deleted) in totals.iter_mut().zip(shared.statistics.deleted_queue_counts()) {
-        total.counts.add(&deleted);
+    for (total, (counts, flow)) in totals.iter_mut().zip(shared.statistics.deleted_queue_counts()) {
+        total.counts.add(&counts);
+        total.flow.add(&flow);
     }
     totals
 }

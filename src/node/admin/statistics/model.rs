@@ -6,6 +6,7 @@ use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
+use crate::broker::exit::MessageFlow;
 use crate::broker::ids::{ConnectionId, NodeId};
 use crate::broker::queue::{ConsumerId, FeatureStats};
 
@@ -249,6 +250,9 @@ pub struct QueueStats {
     /// Message counts since the leader took over.
     #[serde(skip_serializing_if = "MessageCounts::is_zero")]
     pub counts: MessageCounts,
+    /// Messages that have entered and left since the leader took over.
+    #[serde(skip_serializing_if = "is_default")]
+    pub flow: MessageFlow,
     /// Current message rates per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rates: Option<Box<[f32; MessageCounts::COUNT]>>,
@@ -305,6 +309,7 @@ pub struct QueueTotals {
     /// Arrival time of the oldest ready message in Unix milliseconds.
     pub oldest_ms: Option<u64>,
     pub counts: MessageCounts,
+    pub flow: MessageFlow,
 }
 
 impl QueueTotals {
@@ -328,6 +333,7 @@ impl QueueTotals {
         self.consumers += u64::from(queue.consumers.count);
         self.oldest_ms = self.oldest_ms.into_iter().chain(queue.oldest_ms).min();
         self.counts.add(&queue.counts);
+        self.flow.add(&queue.flow);
     }
 
     pub fn merge(&mut self, other: &Self) {
@@ -343,6 +349,7 @@ impl QueueTotals {
         self.ready_bytes += other.ready_bytes;
         self.consumers += other.consumers;
         self.oldest_ms = self.oldest_ms.into_iter().chain(other.oldest_ms).min();
+        self.flow.add(&other.flow);
         self.counts.add(&other.counts);
     }
 }

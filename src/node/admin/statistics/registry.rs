@@ -16,6 +16,7 @@ use super::model::{
 };
 use crate::broker::arguments::QueueType;
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
+use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::ids::ConnectionId;
 use crate::broker::queue::{ConsumerId, DeathReason};
 use crate::broker::topology::QueueEntry;
@@ -293,7 +294,7 @@ pub(crate) struct Statistics {
     churn: Mutex<Churn>,
     deaths: AtomicCounts<{ DeadLetterCounts::COUNT }>,
     /// Counts of queues that were deleted or moved to another node, by type.
-    deleted_queues: Mutex<[MessageCounts; QueueType::ALL.len()]>,
+    deleted_queues: Mutex<[(MessageCounts, MessageFlow); QueueType::ALL.len()]>,
     /// The latest measurements. The alarms are not set.
     resources: Mutex<ResourceStats>,
     cold_bytes: AtomicU64,
@@ -398,9 +399,16 @@ impl Statistics {
         self.deaths.add(DeadLetterCounts { confirmed: count, ..DeadLetterCounts::default() }.to_array());
     }
 
-    /// Counts dead letters that were dropped because of a limit, or deleted with their queue.
-    pub(crate) fn count_dropped_dead_letters(&self, count: u64) {
-        self.deaths.add(DeadLetterCounts { dropped: count, ..DeadLetterCounts::default() }.to_array());
+    /// Counts messages that have become undeliverable, and such messages that are gone for good.
+    pub(crate) fn count_undeliverable(&self, undeliverable: u64, dropped: u64) {
+        self.deaths
+            .add(DeadLetterCounts { undeliverable, dropped, ..DeadLetterCounts::default() }.to_array());
+    }
+
+    /// Counts publishes that reached a queue just after its deletion.
+    pub(crate) fn count_deleted_with_queue(&self, count: u64) {
+        let (_, flow) = &mut lock(&self.deleted_queues)[type_index(QueueType::Classic)];
+        flow.pass_through(Exit::QueueDeleted, count);
     }
 
     pub(crate) fn deaths(&self) -> DeadLetterCounts {
@@ -408,14 +416,21 @@ impl Statistics {
     }
 
     /// Keeps the counts of a queue that was deleted or moved to another node.
-    pub(crate) fn add_deleted_queue(&self, queue_type: QueueType, counts: &MessageCounts) {
-        if !counts.is_zero() {
-            lock(&self.deleted_queues)[type_index(queue_type)].add(counts);
+    pub(crate) fn add_deleted_queue(
+        &self,
+        queue_type: QueueType,
+        counts: &MessageCounts,
+        flow: &MessageFlow,
+    ) {
+        if !counts.is_zero() || flow.entered() > 0 {
+            let (all_counts, all_flow) = &mut lock(&self.deleted_queues)[type_index(queue_type)];
+            all_counts.add(counts);
+            all_flow.add(flow);
         }
     }
 
     /// Returns the counts of queues that were deleted or moved to another node, by type.
-    pub(crate) fn deleted_queue_counts(&self) -> [MessageCounts; QueueType::ALL.len()] {
+    pub(crate) fn deleted_queue_counts(&self) -> [(MessageCounts, MessageFlow); QueueType::ALL.len()] {
         *lock(&self.deleted_queues)
     }
 

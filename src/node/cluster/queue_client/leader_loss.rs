@@ -230,8 +230,8 @@ impl QueueClient {
                     self.in_flight.push(PendingRequest::new(queue, request, ReplyTo::None));
                 }
             }
-            (_, ReplyTo::Tickets(tickets)) => {
-                tickets.iter().flatten().for_each(|ticket| ticket.target_gone());
+            (QueueRequest::Publish { batch, .. }, mut tickets @ ReplyTo::Tickets(_)) => {
+                tickets.refuse_dead_letters(queue, &batch, &[(0, batch.count)]);
             }
             (_, ReplyTo::Publisher(client, confirm)) => {
                 client.mailbox.push(ClientInput::Confirmed(confirm, false));

@@ -77,7 +77,10 @@ impl QueueClient {
     }
 
     fn complete(&mut self, number: u64) {
-        let Some(pending) = self.in_flight.take(number) else { return };
+        let Some(mut pending) = self.in_flight.take(number) else { return };
+        if let Some(batch) = pending.request.batch().filter(|_| pending.request.has_dead_letters()) {
+            pending.reply.refuse_dead_letters(pending.queue, batch, &pending.rejected);
+        }
         self.remove_cancelled_consumer(&pending);
         match pending.reply {
             ReplyTo::Commit(part) if pending.rejected.is_empty() => part.done(),

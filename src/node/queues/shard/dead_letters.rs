@@ -2,14 +2,14 @@
 //!
 //! A queue marks the messages that it may have sent before, and consumers get them as redelivered.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
-use super::transfer_routing::Transfer;
+use super::undeliverable::UndeliverableMessages;
 use super::{Shard, Slot, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
@@ -17,6 +17,7 @@ use crate::broker::channel::routes::RouteCache;
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::queue::{DeathReason, QueueCommand};
 use crate::broker::topology::QueueEntry;
+use crate::broker::undeliverable::Reason;
 use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
 use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
 use crate::node::shared::Shared;
@@ -32,16 +33,13 @@ const STEPS_PER_UNIT: usize = 64;
 /// Work for each transfer in addition to its copies.
 const TRANSFER_WORK: usize = 4;
 
-/// Reasons for dropping a dead letter.
-const TOO_MANY_COPIES: &str = "queues that dead-letter to each other have made too many copies of the message \
-                               (limits.dead_letter_copies_max)";
-const TOO_MANY_REFUSED: &str = "full queues refuse messages faster than these can be copied to several queues \
-                                (limits.mailbox_bytes)";
-
 /// Messages being transferred to other queues.
 #[derive(Default)]
 pub(super) struct Transfers {
     pub(super) pending: PendingTransfers,
+    pub(super) undeliverable: UndeliverableMessages,
+    /// Queues that are about to be deleted. Their dead letters do not wait for targets.
+    closing: BTreeSet<QueueId>,
     /// Work for transfers in this round.
     round_work: usize,
     pub(super) batches: TransferBatches,
@@ -77,7 +75,7 @@ impl Transfers {
 
     /// Whether a target of the queue's next dead letter is not available.
     pub(super) fn is_blocked(&self, id: QueueId) -> bool {
-        self.blocked.contains_key(&id)
+        self.blocked.contains_key(&id) || self.undeliverable.is_stalled(id)
     }
 
     /// Adds a message that its targets treat as a dead letter.
@@ -110,7 +108,8 @@ impl Shard {
         }
     }
 
-    /// Handles messages that a full queue has refused, and dead-letters them if its overflow mode asks for it.
+    /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
+    /// Otherwise their publishers get a nack, and dead letters return to their sources.
     pub(super) fn refuse(
         &mut self,
         id: QueueId,
@@ -120,68 +119,35 @@ impl Shard {
         now_ms: u64,
     ) {
         let tickets = match reply_to {
-            // They stay in their source until their next targets have stored them.
             ReplyTo::Tickets(tickets) if source == PublishSource::DeadLetters => tickets,
             reply_to => {
                 self.log.reject(reply_to);
                 Vec::new()
             }
         };
-        if source == PublishSource::DeadLetters {
-            self.report_refused_transfers(id, &runs, now_ms);
-        }
-        tickets.iter().flatten().for_each(|ticket| ticket.mark_refused());
+        let passes_on = |slot: &&Slot| {
+            slot.entry.settings.overflow == Overflow::RejectPublishDlx
+                && slot.entry.settings.dead_letter_exchange.is_some()
+                && source != PublishSource::Transfer
+        };
+        let records = runs.into_iter().flat_map(batch::split_records);
+        let Some(queue) =
+            self.slots.get(&id).map(Box::as_ref).filter(passes_on).map(|slot| Arc::clone(&slot.entry))
+        else {
+            let returned =
+                tickets.into_iter().zip(records).filter_map(|(ticket, record)| Some((ticket?, record)));
+            return returned.for_each(|(ticket, record)| ticket.refuse(id, record));
+        };
         let mut tickets = tickets.into_iter();
-        if let Some(queue) = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry))
-            && queue.settings.overflow == Overflow::RejectPublishDlx
-            && source != PublishSource::Transfer
-        {
-            for mut records in runs {
-                while let Some(summary) = batch::summarize(&records) {
-                    let message = PendingTransfer {
-                        source: Arc::clone(&queue),
-                        reason: DeathReason::MaxLength,
-                        record: records.split_to(summary.length),
-                        ticket: tickets.next().flatten(),
-                        seq: None,
-                    };
-                    self.dead_letter_refused(message, now_ms);
-                }
+        for record in records {
+            // A dead letter stays in its source until the next targets have stored it.
+            let ticket = tickets.next().flatten().inspect(|ticket| ticket.mark_passed_on());
+            let (source, reason) = (Arc::clone(&queue), DeathReason::MaxLength);
+            self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
+            // No queue has these messages, so their memory is limited. Above the limit they are transferred now.
+            while self.has_too_many_refused() {
+                self.transfer_next(now_ms);
             }
-        }
-        tickets.flatten().for_each(|ticket| ticket.target_done());
-    }
-
-    /// Counts refused dead letters and delayed messages that are lost. No publisher can get a nack for them.
-    fn report_refused_transfers(&mut self, id: QueueId, runs: &[Bytes], now_ms: u64) {
-        let Some(Slot { entry, warnings, .. }) = self.slots.get_mut(&id).map(Box::as_mut) else { return };
-        if entry.settings.overflow != Overflow::RejectPublish {
-            return;
-        }
-        let count: usize = runs.iter().map(|records| batch::messages(records).count()).sum();
-        self.shared.statistics.count_dropped_dead_letters(count as u64);
-        if warnings.is_due(now_ms) {
-            tracing::warn!(
-                vhost = &*entry.vhost,
-                queue = &*entry.name,
-                "dead letters or delayed messages are lost: the queue is full; raise its limit, or use \
-                 reject-publish-dlx"
-            );
-        }
-    }
-
-    /// Adds a message that a full queue has refused to the pending transfers. No queue has it, so memory for these
-    /// messages is limited. Above the limit, copies are dropped. Other messages are transferred now, but only to
-    /// one queue each.
-    fn dead_letter_refused(&mut self, message: PendingTransfer, now_ms: u64) {
-        let refused_bytes = self.transfers.pending.refused_bytes() + message.size();
-        if refused_bytes > self.shared.config.limits.mailbox_bytes && batch::copies(&message.record) > 1 {
-            message.ticket.iter().for_each(|ticket| ticket.target_done());
-            return report_dropped(&self.shared, &message.source, TOO_MANY_REFUSED);
-        }
-        self.transfers.pending.push(message);
-        while self.has_too_many_refused() {
-            self.transfer_next(now_ms);
         }
     }
 
@@ -205,8 +171,7 @@ impl Shard {
     /// Whether the queue continues when a target has capacity again.
     fn is_waiting_for_target(&self, id: QueueId) -> bool {
         let is_paused = |sent: &SentWhileFull| sent.bytes > BATCH_BYTES;
-        self.transfers.blocked.contains_key(&id)
-            || self.transfers.sent_while_full.get(&id).is_some_and(is_paused)
+        self.transfers.is_blocked(id) || self.transfers.sent_while_full.get(&id).is_some_and(is_paused)
     }
 
     /// When blocked transfers are retried.
@@ -214,12 +179,35 @@ impl Shard {
         let is_waiting = !self.transfers.blocked.is_empty()
             || !self.transfers.sent_while_full.is_empty()
             || !self.transfers.paused_checks.is_empty();
-        is_waiting.then_some(now_ms + RETRY_DELAY_MS)
+        let is_waiting = is_waiting || self.transfers.undeliverable.is_waiting();
+        is_waiting
+            .then_some(now_ms + RETRY_DELAY_MS)
+            .or_else(|| self.transfers.undeliverable.next_report_ms())
+    }
+
+    /// Sends and logs the undeliverable messages of this round, and resumes the queues that have waited for that.
+    pub(super) fn send_undeliverable(&mut self, now_ms: u64) {
+        let Transfers { undeliverable, batches, .. } = &mut self.transfers;
+        for id in undeliverable.send(&self.shared, batches, now_ms) {
+            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+        }
+    }
+
+    /// Lets the present dead letters of a queue become undeliverable if their targets are not available.
+    pub(super) fn give_up_dead_letters(&mut self, id: QueueId, now_ms: u64) {
+        if self.transfers.blocked.remove(&id).is_some() {
+            self.transfers.closing.insert(id);
+            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+        }
     }
 
     /// Resumes the dead letters of queues whose targets have capacity again.
     pub(super) fn retry_blocked_transfers(&mut self, now_ms: u64) {
         self.resume_checks();
+        // The deletion may have been refused.
+        self.transfers
+            .closing
+            .retain(|id| self.slots.get(id).is_some_and(|slot| slot.queue.dead_letter_count() > 0));
         let mut sources = Vec::new();
         let mut waits_on = |id: &QueueId, has_capacity: bool| {
             sources.extend(has_capacity.then_some(*id));
@@ -254,13 +242,14 @@ impl Shard {
         }
     }
 
-    /// Removes the state of a deleted queue, and reports its dead letters as dropped. Those in flight may still arrive.
+    /// Removes the state of a deleted queue, and reports its dead letters as dropped. Those in flight still arrive, or
+    /// become undeliverable.
     pub(super) fn forget_transfers(&mut self, slot: &Slot) {
         let (source, count) = (&slot.entry, slot.queue.dead_letter_count());
         self.transfers.blocked.remove(&source.id);
         self.transfers.sent_while_full.remove(&source.id);
         if count > 0 && source.settings.dead_letter_exchange.is_some() {
-            self.shared.statistics.count_dropped_dead_letters(count);
+            self.shared.statistics.count_undeliverable(0, count);
             tracing::warn!(
                 vhost = &*source.vhost,
                 source_queue = &*source.name,
@@ -281,46 +270,64 @@ impl Shard {
         }
         let mut targets = std::mem::take(&mut self.transfers.targets);
         targets.clear();
-        let transfer =
-            self.transfers.prepare_transfer(&self.shared, source, *reason, record, now_ms, &mut targets);
-        let delay_queues = transfer.as_ref().map_or(&[][..], |transfer| transfer.delay_queues());
-        let count = targets.len() + delay_queues.len();
+        let Some(transfer) =
+            self.transfers.prepare_transfer(&self.shared, source, *reason, record, now_ms, &mut targets)
+        else {
+            // A policy has removed the dead-letter exchange since the message died.
+            match (seq, ticket) {
+                (Some(seq), _) => {
+                    drop(self.apply(source.id, QueueCommand::DeadLettered(vec![*seq], reason.exit()), now_ms))
+                }
+                (None, Some(ticket)) => Arc::clone(ticket).refuse(source.id, record.clone()),
+                (None, None) => {}
+            }
+            return;
+        };
+        let count = targets.len() + transfer.delay_queues().len();
         self.transfers.round_work += TRANSFER_WORK + count * (1 + record.len() / BYTES_PER_UNIT);
         let blocked_by = || {
-            if transfer.is_some() && !self.shared.is_up_to_date(now_ms) {
+            if !self.shared.is_up_to_date(now_ms) {
                 // A binding may be missing. The message stays in its queue until this node knows all declarations.
                 return Some(source.target());
             }
-            targets
-                .iter()
-                .chain(delay_queues)
-                .copied()
-                .find(|target| !may_transfer(&self.shared, source, *target))
+            let mut all = targets.iter().chain(transfer.delay_queues()).copied();
+            all.find(|target| !may_transfer(&self.shared, source, *target))
         };
-        if let Some(target) = seq.is_some().then(blocked_by).flatten() {
-            self.transfers.blocked.insert(source.id, target);
-            self.transfers.targets = targets;
-            return self.return_to_queue(pending);
-        }
-        let copies = self.copies_after(&pending, count, is_overloaded);
-        let own_ticket = seq.map(|seq| {
-            let may_join = copies.is_ok() && transfer.as_ref().is_some_and(Transfer::is_final);
-            let run =
-                may_join.then(|| self.transfers.batches.join_run(source.id, seq, record.len(), &targets));
-            run.flatten()
-                .unwrap_or_else(|| Ticket::new(&self.mailbox, Origin::Queue(source.id, (seq, 1), *reason)))
-        });
-        let ticket = own_ticket.as_ref().or(ticket.as_ref());
-        match (transfer, copies) {
-            (Some(transfer), Ok(copies)) if count > 0 => {
-                ticket.iter().for_each(|ticket| ticket.split_target(count));
-                transfer.add_to(&mut self.transfers, &targets, copies, ticket, now_ms);
+        let copies = match seq.is_some().then(blocked_by).flatten() {
+            Some(_) if self.transfers.closing.contains(&source.id) => Err(Reason::SourceDeleted),
+            Some(target) => {
+                self.transfers.blocked.insert(source.id, target);
+                self.transfers.targets = targets;
+                return self.return_to_queue(pending);
             }
-            (_, copies) => {
-                ticket.iter().for_each(|ticket| ticket.target_done());
-                // If the message matches no queue, it is dropped silently, as in RabbitMQ.
-                if let Err(reason) = copies {
-                    report_dropped(&self.shared, source, reason);
+            None => self.copies_after(&pending, count, is_overloaded),
+        };
+        let ticket = ticket.clone().unwrap_or_else(|| {
+            let origin =
+                seq.map_or(Origin::RefusedPublish, |seq| Origin::Queue(source.id, seq, transfer.exit()));
+            Ticket::with_sender(&self.mailbox, origin, Some(Arc::clone(source)))
+        });
+        match transfer.failure().map_or(copies, Err) {
+            Ok(copies) => {
+                ticket.split_target(count);
+                transfer.add_to(&mut self.transfers, &targets, copies, Some(&ticket), now_ms);
+            }
+            Err(failure) => {
+                if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
+                    slot.queue.count_undeliverable(failure);
+                }
+                let (description, message) = transfer.describe(&self.shared, source, failure, now_ms);
+                self.transfers.undeliverable.add(
+                    &self.shared,
+                    source,
+                    &description,
+                    &message,
+                    ticket,
+                    now_ms,
+                );
+                if failure == Reason::NoRoute {
+                    // The targets are histories of exchanges, which also record messages that match no queue.
+                    transfer.add_to(&mut self.transfers, &targets, 0, None, now_ms);
                 }
             }
         }
@@ -341,7 +348,7 @@ impl Shard {
     }
 
     /// Returns the number of copies of a message after its transfer to this number of queues, or the reason why it
-    /// must be dropped.
+    /// is undeliverable.
     ///
     /// RabbitMQ only prevents that a copy returns to a queue. If many queues dead-letter to each other, the number
     /// of copies then grows like a factorial. The first distribution to several queues is always allowed, and so are
@@ -351,7 +358,7 @@ impl Shard {
         message: &PendingTransfer,
         targets: usize,
         is_overloaded: bool,
-    ) -> Result<u32, &'static str> {
+    ) -> Result<u32, Reason> {
         let before = match message.reason {
             DeathReason::Rejected => 1,
             _ if message.source.settings.features().transactions.is_some() => 0,
@@ -360,10 +367,10 @@ impl Shard {
         };
         let after = before.saturating_mul(u32::try_from(targets).unwrap_or(u32::MAX));
         if targets > 1 && before > 1 && after > self.shared.config.limits.dead_letter_copies_max {
-            return Err(TOO_MANY_COPIES);
+            return Err(Reason::TooManyCopies);
         }
         if targets > 1 && is_overloaded && message.seq.is_none() {
-            return Err(TOO_MANY_REFUSED);
+            return Err(Reason::TooManyCopies);
         }
         Ok(after)
     }
@@ -427,10 +434,4 @@ impl Shard {
 fn may_transfer(shared: &Shared, source: &QueueEntry, target: TargetQueue) -> bool {
     shared.accepts_dead_letters(target)
         || source.settings.features().transactions.is_some() && !shared.has_dead_letter_backlog(target)
-}
-
-/// Counts a dropped dead letter and logs the reason.
-pub(super) fn report_dropped(shared: &Shared, source: &QueueEntry, reason: &str) {
-    shared.statistics.count_dropped_dead_letters(1);
-    tracing::warn!(vhost = &*source.vhost, source_queue = &*source.name, "dead letter dropped: {reason}");
 }

@@ -1,18 +1,18 @@
 //! Requests to a shard.
 
 use std::hint::black_box;
-use std::ops::Range;
 use std::sync::Arc;
 use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
-use super::{Applied, Shard, Slot, exchange_dedup, statistics};
+use super::{Applied, Shard, Slot, exchange_dedup, statistics, undeliverable};
 use crate::broker::arguments::QueueType;
 use crate::broker::arguments::describe_object;
 use crate::broker::batch::{self, Batch};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::deduplication::Id;
+use crate::broker::exit::Exit;
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::{
     ConsumerSpec, MigrationState, Operation, OperationResult, Options, Priorities, Queue, QueueCommand,
@@ -43,10 +43,10 @@ pub(super) enum Reconfiguration {
     Notify(oneshot::Sender<()>),
 }
 
-/// Returns the queue and the numbers of messages if the input reports that they have left.
-fn finished_transfer(input: &ShardInput) -> Option<(QueueId, Range<u64>)> {
-    let ShardInput::Transferred(Origin::Queue(id, (first, count), _), outcome) = input else { return None };
-    (*outcome != TransferOutcome::TargetGone).then_some((*id, *first..first + count))
+/// Returns the queue, the exit and the number of a message if the input reports that it has left.
+fn finished_transfer(input: &ShardInput) -> Option<((QueueId, Exit), u64)> {
+    let ShardInput::Transferred(Origin::Queue(id, seq, exit), _) = input else { return None };
+    Some(((*id, *exit), *seq))
 }
 
 impl Shard {
@@ -64,18 +64,17 @@ impl Shard {
             }
             let Some(input) = inputs.next() else { return };
             messages_left = messages_left.saturating_sub(INPUT_COST_MESSAGES + input.message_count());
-            let Some((id, first)) = finished_transfer(&input) else {
+            let Some(((id, exit), first)) = finished_transfer(&input) else {
                 self.handle(input, now_ms);
                 continue;
             };
             let others = inputs.as_slice().iter().take(messages_left / INPUT_COST_MESSAGES);
-            let others = others.map_while(finished_transfer).take_while(|(other, _)| *other == id);
-            let mut seqs: Vec<_> = first.collect();
-            let mut count = 0;
-            seqs.extend(others.inspect(|_| count += 1).flat_map(|(_, run)| run));
+            let others = others.map_while(finished_transfer).take_while(|(other, _)| *other == (id, exit));
+            let seqs: Vec<_> = std::iter::once(first).chain(others.map(|(_, seq)| seq)).collect();
+            let count = seqs.len() - 1;
             inputs.by_ref().take(count).for_each(drop);
             messages_left -= count * INPUT_COST_MESSAGES;
-            self.settle_transferred(id, seqs, now_ms);
+            self.settle_transferred(id, seqs, exit, now_ms);
         }
     }
 
@@ -100,6 +99,9 @@ impl Shard {
         match input {
             ShardInput::Request(id, request, reply_to) => self.execute(id, request, reply_to, now_ms),
             ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
+            ShardInput::Refused(refusal) => {
+                self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms)
+            }
             ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
             ShardInput::Reserve(reserve) => self.reserve(&reserve, now_ms),
             ShardInput::Apply(inputs, responder) => {
@@ -200,6 +202,7 @@ impl Shard {
             QueueRequest::Operator(request) => {
                 return self.execute_for_operator(id, *request, reply_to, now_ms);
             }
+            QueueRequest::GiveUpDeadLetters => return self.give_up_dead_letters(id, now_ms),
             QueueRequest::Noop => return,
         };
         reply_to.respond(response);
@@ -226,8 +229,8 @@ impl Shard {
                 self.update_slot(id);
                 QueueResponse::Claim(claimed)
             }
-            OperatorRequest::SettleClaimed(seqs) => {
-                self.apply(id, QueueCommand::SettleClaimed(seqs), now_ms);
+            OperatorRequest::SettleClaimed(seqs, exit) => {
+                self.apply(id, QueueCommand::SettleClaimed(seqs, exit), now_ms);
                 QueueResponse::Done
             }
             OperatorRequest::ReleaseClaims(seqs) => {
@@ -259,6 +262,9 @@ impl Shard {
         }
         let source = source.without_leader();
         let count = batch.count;
+        if source == PublishSource::DeadLetters && !self.has_queue(id) {
+            return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
+        }
         self.memory.batch_received(batch.records.len());
         let command = match source {
             PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
@@ -273,8 +279,11 @@ impl Shard {
             Some(applied) => applied,
             // The queue was deleted. Moved messages must stay in their source.
             None if source == PublishSource::Transfer => return self.log.reject(reply_to),
-            // Others are gone, like the messages that the queue had; confirm anyway.
-            None => Applied::default(),
+            // Publishes count as deleted with the queue, as if they had arrived a moment earlier.
+            None => {
+                self.shared.statistics.count_deleted_with_queue(count.into());
+                Applied::default()
+            }
         };
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
@@ -363,7 +372,7 @@ impl Shard {
     fn is_final(&self, id: QueueId, settlement: Settlement) -> bool {
         self.slots.get(&id).filter(|slot| slot.entry.durable && !slot.entry.settings.is_stream()).is_some_and(
             |slot| match settlement {
-                Settlement::Ack => true,
+                Settlement::Ack | Settlement::Migrate => true,
                 Settlement::Requeue | Settlement::Fail | Settlement::Recall | Settlement::Withdraw => false,
                 Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
             },
@@ -373,14 +382,7 @@ impl Shard {
     /// All targets of a transfer have responded.
     fn transferred(&mut self, origin: Origin, outcome: TransferOutcome, now_ms: u64) {
         match origin {
-            Origin::Queue(id, (first, count), reason) if outcome == TransferOutcome::TargetGone => {
-                for seq in first..first + count {
-                    self.apply(id, QueueCommand::ResendDeadLetter(seq, reason), now_ms);
-                }
-            }
-            Origin::Queue(id, (first, count), _) => {
-                self.settle_transferred(id, (first..first + count).collect(), now_ms);
-            }
+            Origin::Queue(id, seq, exit) => self.settle_transferred(id, vec![seq], exit, now_ms),
             Origin::Deduplication(number) => {
                 let Some((record_id, publishers)) = self.exchange_dedup.finish(number) else { return };
                 if outcome != TransferOutcome::Stored {
@@ -391,13 +393,15 @@ impl Shard {
                 publishers.for_each(|publisher| self.log.confirm_at(index, publisher));
             }
             Origin::HistoryReplay(number) => self.history_replays.respond(number),
-            Origin::Task(_) => {}
+            Origin::Task(_) | Origin::RefusedPublish => {}
         }
     }
 
-    fn settle_transferred(&mut self, id: QueueId, seqs: Vec<u64>, now_ms: u64) {
-        self.shared.statistics.count_confirmed_dead_letters(seqs.len() as u64);
-        self.apply(id, QueueCommand::DeadLettered(seqs), now_ms);
+    fn settle_transferred(&mut self, id: QueueId, seqs: Vec<u64>, exit: Exit, now_ms: u64) {
+        if matches!(exit, Exit::DeadLettered | Exit::Due | Exit::Committed) {
+            self.shared.statistics.count_confirmed_dead_letters(seqs.len() as u64);
+        }
+        self.apply(id, QueueCommand::DeadLettered(seqs, exit), now_ms);
     }
 
     fn operate(
@@ -465,7 +469,7 @@ impl Shard {
         let id = entry.id;
         // The queue may have been deleted.
         let Some(slot) = self.slots.get_mut(&id) else { return };
-        let options = queue_options(&entry);
+        let options = undeliverable::with_limits(queue_options(&entry), &entry, &self.shared);
         slot.entry = entry;
         self.apply(id, QueueCommand::SetOptions(Box::new(options)), now_ms);
     }
@@ -476,7 +480,7 @@ impl Shard {
             return Ok(ready);
         }
         if let Some(slot) = self.slots.remove(&id) {
-            slot.retain_counts(&self.shared);
+            slot.retain_counts(&self.shared, true);
             self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
             self.clean_up_deleted(id, *slot);
         }

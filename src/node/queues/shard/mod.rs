@@ -5,6 +5,7 @@
 //! - `dead_letters`: dead letters and other transfers between queues
 //! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
+//! - `undeliverable`: messages whose transfer has failed
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
@@ -31,6 +32,7 @@ mod statistics;
 #[cfg(test)]
 mod tests;
 mod transfer_routing;
+mod undeliverable;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -46,7 +48,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
 use crate::broker::report_timer::ReportTimer;
-use crate::broker::topology::QueueEntry;
+use crate::broker::topology::{QueueEntry, VhostQueue};
 use crate::node::inputs::{ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::ReplyTo;
@@ -78,7 +80,7 @@ struct Slot {
     pending_gets: VecDeque<ReplyTo>,
     /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
     is_stored: bool,
-    /// For the warnings about lost checks, traces or dead letters.
+    /// For the warnings about lost checks or traces.
     warnings: ReportTimer,
 }
 
@@ -160,6 +162,10 @@ impl Shard {
 
     fn insert(&mut self, entry: Arc<QueueEntry>, queue: Queue) {
         let id = entry.id;
+        if entry.vhost_queue == Some(VhostQueue::Undeliverable) {
+            // Its limits are in the configuration of this node, not in its declaration.
+            self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
+        }
         let slot = Slot {
             entry,
             queue: TrackedQueue::new(queue),
@@ -260,7 +266,12 @@ impl Shard {
     fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
         let slot = self.slots.get_mut(&id)?;
         let mut effects = std::mem::take(&mut self.effects);
+        let evicted_before = undeliverable::evicted(slot);
         slot.queue.apply(command, now_ms, &mut effects);
+        let evicted = undeliverable::evicted(slot) - evicted_before;
+        if evicted > 0 {
+            self.transfers.undeliverable.report_evicted(&self.shared, &slot.entry, evicted);
+        }
         if slot.queue.has_features() && slot.entry.settings.features().is_traced && !effects.is_empty() {
             slot.trace(&self.shared, &mut self.transfers, &effects, now_ms);
         }
@@ -299,6 +310,7 @@ impl Shard {
     /// Second part of a round: writes the log, and sends replies and confirms.
     pub(crate) fn finish_round(&mut self, now_ms: u64) {
         self.transfer_pending(now_ms);
+        self.send_undeliverable(now_ms);
         self.send_transfers(now_ms);
         self.commit_confirms.release(&self.slots, &mut self.log);
         self.log.flush_if_due(now_ms);
@@ -333,7 +345,7 @@ impl Shard {
 
     /// Adds the counters of all queues to the node's totals, before the shard is dropped.
     pub(crate) fn retain_all_counts(&self) {
-        self.slots.values().for_each(|slot| slot.retain_counts(&self.shared));
+        self.slots.values().for_each(|slot| slot.retain_counts(&self.shared, false));
     }
 
     /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.

@@ -2,6 +2,7 @@
 
 use super::Slot;
 use super::inputs::send_reply;
+use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::node::admin::statistics::{QueueConsumers, QueueStats, TotalsByType, type_index};
@@ -57,14 +58,22 @@ impl Slot {
             head_timestamp_s: sizes.head_timestamp_s,
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
+            flow: *queue.flow(),
             rates: None,
             features: queue.feature_stats(now_ms, &|at_ms| clock.to_unix_ms(at_ms)),
         }
     }
 
-    /// Adds the counters of a removed queue to the node's totals.
-    pub(super) fn retain_counts(&self, shared: &Shared) {
-        let queue_type = self.entry.settings.queue_type;
-        shared.statistics.add_deleted_queue(queue_type, &self.queue.message_counts());
+    /// Adds the counters of a queue that was deleted or has moved to another node to this node's totals.
+    pub(super) fn retain_counts(&self, shared: &Shared, is_deleted: bool) {
+        let mut flow = *self.queue.flow();
+        if is_deleted {
+            flow.leave(Exit::QueueDeleted, flow.remaining());
+        }
+        shared.statistics.add_deleted_queue(
+            self.entry.settings.queue_type,
+            &self.queue.message_counts(),
+            &flow,
+        );
     }
 }

@@ -209,14 +209,14 @@ fn dead_letters_prevent_a_deletion_if_empty_and_otherwise_count_as_dropped() {
 }
 
 #[test]
-fn a_deleted_queue_refuses_moved_messages_and_confirms_others() {
+fn a_deleted_queue_refuses_all_messages_that_their_source_can_take_back() {
     let (mut test, id) = TestShard::new();
     let delete = QueueRequest::Delete(DeleteCondition::default());
     test.shard.handle(ShardInput::Request(id, delete, ReplyTo::None), NOW_MS);
     for (source, expected) in [
         (PublishSource::Transfer, TransferOutcome::Refused),
         (PublishSource::Publisher, TransferOutcome::Stored),
-        (PublishSource::DeadLetters, TransferOutcome::Stored),
+        (PublishSource::DeadLetters, TransferOutcome::Refused),
     ] {
         let reports = Arc::new(Mailbox::new(usize::MAX));
         let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&reports, Origin::Task(0)))]);
@@ -347,6 +347,10 @@ fn request(role: Role, id: &str, body: &[u8], now_ms: u64) -> Batch {
 #[test]
 fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
     let (mut test, _) = TestShard::new();
+    // The messages match no queue. They leave at once, because they are not kept.
+    let mut config = test.shard.shared.config.clone();
+    config.undeliverable.is_kept = false;
+    test.shard.shared.reconfigure(config);
     let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
     for name in ["a", "b", "c"] {
         test.shard.apply(id, QueueCommand::Enqueue(request(Role::Half, name, b"", NOW_MS)), NOW_MS);
@@ -364,46 +368,6 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
         confirms.take(&mut confirmed);
         assert_eq!(confirmed.len(), count);
     }
-}
-
-#[test]
-fn consecutive_commits_in_one_batch_share_a_ticket_and_are_sent_again_together() {
-    let (mut test, target) = TestShard::new();
-    let id = test.add_half_queue();
-    let bind = topology::Command::Bind {
-        vhost: "/".to_owned(),
-        source: "amq.fanout".to_owned(),
-        destination: topology::Destination::Queue("q".to_owned()),
-        routing_key: String::new(),
-        arguments: Default::default(),
-        owner: 1,
-    };
-    test.shard.shared.topology_mut().apply(bind).unwrap();
-    test.shard.set_lease(LEADERSHIP, u64::MAX);
-    // The message `b` fills the first batch.
-    for (role, names) in
-        [(Role::Half, ["a", "b", "c", "d", "e", "f"]), (Role::Commit, ["a", "b", "c", "d", "f", "e"])]
-    {
-        for name in names {
-            let body = vec![7; if (role, name) == (Role::Half, "b") { MIB / 4 } else { 1 }];
-            test.shard.apply(id, QueueCommand::Enqueue(request(role, name, &body, NOW_MS)), NOW_MS);
-        }
-    }
-    test.round(NOW_MS);
-    test.shard.log.synced(test.shard.log.last_index());
-    test.round(NOW_MS);
-    let mut inputs = Vec::new();
-    test.shard.mailbox.take(&mut inputs);
-    let mut runs = Vec::new();
-    for input in inputs {
-        let ShardInput::Request(_, _, ReplyTo::Tickets(tickets)) = input else { panic!("{input:?}") };
-        let tickets: Vec<_> = tickets.into_iter().flatten().collect();
-        runs.extend(tickets.chunk_by(Arc::ptr_eq).map(<[_]>::len));
-        tickets.iter().for_each(|ticket| ticket.target_gone());
-    }
-    assert_eq!(runs, [2, 2, 1, 1]);
-    (0..6).for_each(|_| test.round(NOW_MS));
-    assert_eq!((test.counts(target), test.counts(id)), ((6, 0), (0, 0)));
 }
 
 #[test]

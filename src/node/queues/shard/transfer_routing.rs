@@ -2,12 +2,17 @@
 
 use std::sync::Arc;
 
-use super::dead_letters::{Transfers, report_dropped};
+use super::dead_letters::Transfers;
+use super::undeliverable;
 use crate::broker::batch::{self, Message, Role};
-use crate::broker::dead_letter::{Death, dead_letter_header, queues_since_rejection};
+use crate::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
+use crate::broker::exit::Exit;
 use crate::broker::ids::TargetQueue;
 use crate::broker::queue::{DeathReason, commit_key};
-use crate::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
+use crate::broker::topology::{
+    QueueEntry, RouteError, RouteInfo, RouteQuery, VhostQueue, remove_repeated_keys,
+};
+use crate::broker::undeliverable::{Reason, Undeliverable};
 use crate::broker::{delay, named};
 use crate::node::queues::transfer::Ticket;
 use crate::node::shared::Shared;
@@ -20,6 +25,8 @@ pub(super) struct Transfer<'a> {
     /// Delay queues, if the message asks for a delay.
     delay_queues: Vec<TargetQueue>,
     cause: Cause<'a>,
+    /// Set if no queue can take the message.
+    failure: Option<Reason>,
 }
 
 #[derive(Clone, Copy)]
@@ -27,20 +34,87 @@ enum Cause<'a> {
     DeadLetter {
         exchange: &'a [u8],
         routing_key: &'a [u8],
+        automatic_deaths: u8,
     },
+    /// In a queue without a dead-letter exchange.
+    DeliveryLimit,
     DelayOver,
     /// With the key by which targets recognise the message.
     Commit(u64),
 }
 
-impl Transfer<'_> {
+impl<'a> Transfer<'a> {
+    fn failed(original: Message<'a>, cause: Cause<'a>, reason: Reason) -> Self {
+        Self {
+            original,
+            header: original.header.to_vec(),
+            delay_queues: Vec::new(),
+            cause,
+            failure: Some(reason),
+        }
+    }
+
     pub(super) fn delay_queues(&self) -> &[TargetQueue] {
         &self.delay_queues
     }
 
-    /// Whether it is a committed message for ordinary queues, which cannot refuse it.
-    pub(super) fn is_final(&self) -> bool {
-        matches!(self.cause, Cause::Commit(_)) && self.delay_queues.is_empty()
+    pub(super) fn failure(&self) -> Option<Reason> {
+        self.failure
+    }
+
+    /// Returns what the source counts when the targets have stored the message.
+    pub(super) fn exit(&self) -> Exit {
+        match self.cause {
+            Cause::DeadLetter { .. } => Exit::DeadLettered,
+            Cause::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
+            Cause::DelayOver => Exit::Due,
+            Cause::Commit(_) => Exit::Committed,
+        }
+    }
+
+    /// Returns the message as its targets get it.
+    fn message(&self, now_ms: u64) -> Message<'_> {
+        let header = &self.header[..];
+        match self.cause {
+            Cause::DeadLetter { exchange, routing_key, automatic_deaths } => Message {
+                exchange,
+                routing_key,
+                header,
+                automatic_deaths,
+                enqueued_ms: now_ms,
+                due_at_ms: None,
+                ..self.original
+            },
+            Cause::DeliveryLimit => self.original,
+            Cause::DelayOver | Cause::Commit(_) => delay::release_message(&self.original, header, now_ms),
+        }
+    }
+
+    /// Returns what the queue for undeliverable messages stores.
+    pub(super) fn describe(
+        &self,
+        shared: &Shared,
+        source: &QueueEntry,
+        reason: Reason,
+        now_ms: u64,
+    ) -> (Undeliverable, Message<'_>) {
+        let message = self.message(now_ms);
+        let is_orphan = source.vhost_queue == Some(VhostQueue::Orphan);
+        // `BCC` of a message that has waited in an exchange is only in its old header.
+        let routed = if source.delay_queue_of.is_some() { self.original } else { message };
+        let description = Undeliverable {
+            original_routing_key: String::from_utf8_lossy(self.original.routing_key).into_owned(),
+            queue: matches!(self.cause, Cause::DeliveryLimit).then(|| source.name.to_string()),
+            due_at_ms: self
+                .original
+                .due_at_ms
+                .filter(|_| is_orphan && matches!(self.cause, Cause::DelayOver)),
+            is_uncommitted: is_orphan && matches!(self.cause, Cause::Commit(_)),
+            ..undeliverable::describe(shared, source, reason, &routed, now_ms)
+        };
+        // The message may have reached a delayed exchange through other exchanges.
+        let exchange = source.delay_queue_of.as_deref().map_or(description.exchange, str::to_owned);
+        (Undeliverable { exchange, ..description }, message)
     }
 
     /// Adds the message for its targets and for its delay queues.
@@ -52,18 +126,7 @@ impl Transfer<'_> {
         ticket: Option<&Arc<Ticket>>,
         now_ms: u64,
     ) {
-        let header = &self.header[..];
-        let message = match self.cause {
-            Cause::DeadLetter { exchange, routing_key } => Message {
-                exchange,
-                routing_key,
-                header,
-                enqueued_ms: now_ms,
-                due_at_ms: None,
-                ..self.original
-            },
-            Cause::DelayOver | Cause::Commit(_) => delay::release_message(&self.original, header, now_ms),
-        };
+        let (header, message) = (&self.header[..], self.message(now_ms));
         transfers.add(targets, &self.marked(message), copies, ticket);
         if !self.delay_queues.is_empty() {
             let with_bcc = matches!(self.cause, Cause::Commit(_))
@@ -80,13 +143,13 @@ impl Transfer<'_> {
     fn marked<'m>(&self, message: Message<'m>) -> Message<'m> {
         match self.cause {
             Cause::Commit(key) => Message { role: Role::Committed, enqueued_ms: key, ..message },
-            Cause::DeadLetter { .. } | Cause::DelayOver => message,
+            Cause::DeadLetter { .. } | Cause::DeliveryLimit | Cause::DelayOver => message,
         }
     }
 }
 
 impl Transfers {
-    /// Prepares a message that leaves its queue, and finds its targets.
+    /// Prepares a message that leaves its queue, and finds its targets. Returns `None` if its queue drops it.
     pub(super) fn prepare_transfer<'a>(
         &mut self,
         shared: &Shared,
@@ -102,19 +165,26 @@ impl Transfers {
         let (original, _) = batch::read(record)?;
         let is_delay_over = !original.role.is_transactional();
         let (header, cause) = if is_delay_over {
-            (delay::released_header(original.header)?, Cause::DelayOver)
+            (delay::released_header(original.header), Cause::DelayOver)
         } else {
             (
-                named::committed_header(original.header, false, std::mem::take(&mut self.header_buffer))?,
+                named::committed_header(original.header, false, std::mem::take(&mut self.header_buffer)),
                 Cause::Commit(commit_key(source.id, &original)),
             )
         };
+        let Some(header) = header else {
+            return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
+        };
+        if source.vhost_queue == Some(VhostQueue::Orphan) {
+            return Some(Transfer { header, ..Transfer::failed(original, cause, Reason::SourceDeleted) });
+        }
         // Keys in `BCC` are used for routing, but are not in the new header.
-        let RouteInfo { delay_queues, own_delay_queue, .. } =
-            self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
+        let routed = self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
+        let failure = failure_of(&routed, targets);
+        let RouteInfo { delay_queues, own_delay_queue, .. } = routed.unwrap_or_default();
         let is_undelayed = !is_delay_over && own_delay_queue.is_some() && delay_queues.is_empty();
         let header = is_undelayed.then(|| named::undelayed_header(&header)).flatten().unwrap_or(header);
-        Some(Transfer { original, header, delay_queues, cause })
+        Some(Transfer { original, header, delay_queues, cause, failure })
     }
 
     fn dead_letter_transfer<'a>(
@@ -126,29 +196,32 @@ impl Transfers {
         now_ms: u64,
         targets: &mut Vec<TargetQueue>,
     ) -> Option<Transfer<'a>> {
-        let exchange = entry.settings.dead_letter_exchange.as_deref()?;
-        let routing_key = entry.settings.dead_letter_routing_key.as_deref();
         let (original, _) = batch::read(record)?;
+        let Some(exchange) = entry.settings.dead_letter_exchange.as_deref() else {
+            let failed = || Transfer::failed(original, Cause::DeliveryLimit, Reason::DeliveryLimit);
+            return (reason == DeathReason::DeliveryLimit).then(failed);
+        };
+        let routing_key = entry.settings.dead_letter_routing_key.as_deref();
         let death = Death { queue: &entry.name, reason, at_ms: shared.clock.to_unix_ms(now_ms), routing_key };
-        let header = dead_letter_header(&original, &death)?;
-        let key = routing_key.map_or(original.routing_key, str::as_bytes);
-        let RouteInfo { delay_queues, .. } = self.route_transfer(
-            shared,
-            entry,
-            exchange,
-            &Message { routing_key: key, header: &header, ..original },
-            false,
-            targets,
-        );
-        if reason != DeathReason::Rejected {
-            let headers = Properties::parse(&header).ok()?.headers.unwrap_or_default();
-            let visited = queues_since_rejection(headers);
-            let is_visited = |queue: &QueueEntry| visited.binary_search(&queue.name.as_bytes()).is_ok();
+        let routing_key = routing_key.map_or(original.routing_key, str::as_bytes);
+        let automatic_deaths = automatic_deaths_after(&original, &death);
+        let cause = Cause::DeadLetter { exchange: exchange.as_bytes(), routing_key, automatic_deaths };
+        let header = dead_letter_header(&original, &death).filter(|header| Properties::parse(header).is_ok());
+        let Some(header) = header else {
+            return Some(Transfer::failed(original, cause, Reason::InvalidHeaders));
+        };
+        let dead_letter = Message { routing_key, header: &header, automatic_deaths, ..original };
+        let routed = self.route_transfer(shared, entry, exchange, &dead_letter, false, targets);
+        let mut failure = failure_of(&routed, targets);
+        let visited = visited_queues(&dead_letter);
+        if !visited.is_empty() {
+            let is_visited = |queue: &Arc<QueueEntry>| visited.binary_search(&queue.name.as_bytes()).is_ok();
             let topology = shared.topology();
-            targets.retain(|target| topology.queue_by_id(target.id).is_some_and(|queue| !is_visited(queue)));
+            targets.retain(|target| !topology.queue_by_id(target.id).is_some_and(is_visited));
+            failure = failure.or_else(|| failure_of(&routed, targets).map(|_| Reason::Cycle));
         }
-        let cause = Cause::DeadLetter { exchange: exchange.as_bytes(), routing_key: key };
-        Some(Transfer { original, header, delay_queues, cause })
+        let delay_queues = routed.unwrap_or_default().delay_queues;
+        Some(Transfer { original, header, delay_queues, cause, failure })
     }
 
     fn route_transfer(
@@ -159,13 +232,13 @@ impl Transfers {
         message: &Message<'_>,
         is_delay_over: bool,
         targets: &mut Vec<TargetQueue>,
-    ) -> RouteInfo {
+    ) -> Result<RouteInfo, RouteError> {
         let is_cached = message.role.is_transactional() && !has_more_keys(message);
         let (version, source) = (shared.topology_version(), entry.id.0.to_le_bytes());
         if is_cached && let Some(index) = self.commit_routes.find(version, &source, message.routing_key) {
             targets.extend(self.commit_routes.get(index).into_iter().flat_map(|route| route.iter()));
             // The routes of delayed exchanges are never cached.
-            return RouteInfo::default();
+            return Ok(RouteInfo::default());
         }
         let routed = route(shared, &entry.vhost, exchange, message, is_delay_over, targets);
         if is_cached && routed.as_ref().is_ok_and(|routed| routed.is_cacheable) {
@@ -173,11 +246,18 @@ impl Transfers {
         }
         let steps = routed.as_ref().map_or(shared.config.limits.routing_steps_max, |routed| routed.steps);
         self.count_routing_steps(steps);
-        if routed == Err(RouteError::TooManySteps) {
-            report_dropped(shared, entry, &shared.too_many_steps(&entry.vhost, exchange));
-        }
-        // If the exchange is missing, there are no targets.
-        routed.unwrap_or_default()
+        routed
+    }
+}
+
+/// Returns why a routed message is undeliverable. The history of an exchange is no place for it, because it keeps
+/// only the latest messages.
+fn failure_of(routed: &Result<RouteInfo, RouteError>, targets: &[TargetQueue]) -> Option<Reason> {
+    match routed {
+        Ok(routed) if targets.len() > routed.history_targets || !routed.delay_queues.is_empty() => None,
+        Ok(_) => Some(Reason::NoRoute),
+        Err(RouteError::TooManySteps) => Some(Reason::TooManySteps),
+        Err(RouteError::NoExchange | RouteError::InternalExchange) => Some(Reason::NoExchange),
     }
 }
 
@@ -198,11 +278,17 @@ pub(super) fn route(
     targets: &mut Vec<TargetQueue>,
 ) -> Result<RouteInfo, RouteError> {
     let properties = Properties::parse(message.header).unwrap_or_default();
+    let keys = routing_keys(message, &properties);
+    let query = shared.route_query(vhost, exchange, &keys);
+    shared.topology().route(&RouteQuery { properties: Some(&properties), is_delay_over, ..query }, targets)
+}
+
+/// Returns the routing key, followed by the other keys in `CC` and `BCC`.
+pub(super) fn routing_keys<'a>(message: &Message<'a>, properties: &Properties<'a>) -> Vec<&'a str> {
     let mut keys = vec![std::str::from_utf8(message.routing_key).unwrap_or_default()];
     let lists = KEY_LISTS.map(|name| table::find(properties.headers?, name));
     let more_keys = lists.into_iter().flatten().flat_map(table::Field::strings);
     keys.extend(more_keys.filter_map(|key| std::str::from_utf8(key).ok()));
     remove_repeated_keys(&mut keys);
-    let query = shared.route_query(vhost, exchange, &keys);
-    shared.topology().route(&RouteQuery { properties: Some(&properties), is_delay_over, ..query }, targets)
+    keys
 }

@@ -28,6 +28,8 @@ pub struct QueueSettings {
     pub dead_letter_exchange: Option<String>,
     /// `x-dead-letter-routing-key`; `None` keeps the routing key of the message.
     pub dead_letter_routing_key: Option<String>,
+    /// `x-dead-letter-strategy` is `at-least-once`: undeliverable dead letters are kept and retried without a limit.
+    pub is_at_least_once: bool,
     /// `x-max-length`: maximum number of ready messages.
     pub max_length: Option<u64>,
     /// `x-max-length-bytes`: maximum total body size of ready messages.
@@ -182,6 +184,7 @@ impl QueueSettings {
             expires_ms: merged.minimum("x-expires"),
             dead_letter_exchange: merged.text("x-dead-letter-exchange"),
             dead_letter_routing_key: merged.text("x-dead-letter-routing-key"),
+            is_at_least_once: merged.text("x-dead-letter-strategy").as_deref() == Some("at-least-once"),
             max_length: merged.minimum("x-max-length"),
             max_length_bytes: merged
                 .minimum("x-max-length-bytes")
@@ -438,6 +441,7 @@ mod tests {
             expires_ms: Some(7),
             dead_letter_exchange: Some(String::new()),
             dead_letter_routing_key: Some("k".to_owned()),
+            is_at_least_once: false,
             max_length: Some(255),
             max_length_bytes: Some(1 << 40),
             overflow: Overflow::RejectPublishDlx,

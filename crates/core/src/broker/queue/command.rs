@@ -14,6 +14,7 @@ use super::{
 };
 use crate::broker::batch::Batch;
 use crate::broker::deduplication::Id;
+use crate::broker::exit::Exit;
 use crate::broker::trace::Event;
 
 /// Maximum number of messages that one command expires, counts or drops in addition to its own. This takes a
@@ -49,8 +50,6 @@ pub enum QueueCommand {
     Suspend(ConsumerId),
     /// Remove a consumer. Its channel still owns the unacknowledged deliveries.
     Cancel(ConsumerId),
-    /// Route a dead letter again because the node with its target queues is gone.
-    ResendDeadLetter(u64, DeathReason),
     /// Continue after [`Queue::pause_dead_letters`] or [`Queue::postpone_dead_letters`].
     ResumeDeadLetters,
     /// Make messages unacknowledged again that the previous leader delivered and the client still has. Ignored
@@ -81,10 +80,10 @@ pub enum QueueCommand {
     Tick,
     /// The log has synced the records before the oldest [`Effect::AwaitSync`].
     Synced,
-    /// All target queues have stored these dead letters.
-    DeadLettered(Vec<u64>),
+    /// All target queues have stored these dead letters, or they were undeliverable.
+    DeadLettered(Vec<u64>, Exit),
     /// Settle messages from [`Queue::claim`].
-    SettleClaimed(Vec<u64>),
+    SettleClaimed(Vec<u64>, Exit),
     /// Make messages from [`Queue::claim`] ready again.
     ReleaseClaims(Vec<u64>),
     /// The chunk for [`Effect::LoadChunk`].
@@ -147,6 +146,7 @@ impl Queue {
         if !is_tick {
             self.counters.record(self.has_ready_consumer(), now_ms);
         }
+        debug_assert_eq!(self.flow().remaining(), self.states.messages.alive, "every exit must be counted");
         debug_assert_eq!(
             self.states.messages.alive,
             self.states.ready() + self.states.unacked() + self.states.withheld().len() as u64,
@@ -211,12 +211,9 @@ impl Queue {
                 self.change_options(*options, now_ms);
                 self.check_stored_publishes(effects);
             }
-            QueueCommand::ResendDeadLetter(seq, reason) => {
-                self.dead_letters.resend(&self.states, seq, reason, effects);
-            }
             QueueCommand::ResumeDeadLetters => self.dead_letters.resume(),
-            QueueCommand::DeadLettered(seqs) => self.states.dead_lettered(seqs),
-            QueueCommand::SettleClaimed(seqs) => self.states.settle_claimed(&seqs),
+            QueueCommand::DeadLettered(seqs, exit) => self.states.dead_lettered(seqs, exit),
+            QueueCommand::SettleClaimed(seqs, exit) => self.states.settle_claimed(&seqs, exit),
             QueueCommand::ReleaseClaims(seqs) => self.states.release_claims(&seqs, effects),
             QueueCommand::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
             QueueCommand::ChunkLost(first) => self.states.messages.chunk_lost(first),

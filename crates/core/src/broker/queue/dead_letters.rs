@@ -219,7 +219,7 @@ impl DeadLetters {
             states.withhold_ready(seq);
             self.send(states, seq, reason, effects);
         } else {
-            states.discard_ready(seq);
+            states.discard_ready(seq, reason.exit());
         }
     }
 
@@ -243,19 +243,6 @@ impl DeadLetters {
     pub(super) fn send_later(&mut self, states: &mut MessageStates, seq: u64) {
         states.withhold_ready(seq);
         self.pending.push(seq, DeathReason::Expired);
-    }
-
-    /// Sends a dead letter again because its targets were deleted.
-    pub(super) fn resend(
-        &mut self,
-        states: &MessageStates,
-        seq: u64,
-        reason: DeathReason,
-        effects: &mut Vec<Effect>,
-    ) {
-        if states.withheld().contains(&seq) {
-            self.send(states, seq, reason, effects);
-        }
     }
 
     /// Whether pending dead letters can be sent now, without waiting for a chunk that is already loading.

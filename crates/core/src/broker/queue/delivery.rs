@@ -7,6 +7,7 @@ use super::effect::{Delivery, DeliveryEntry, Effect, GetReply};
 use super::lanes::SegmentPosition;
 use super::states::{DeliveredSpan, MessageStates};
 use crate::broker::batch;
+use crate::broker::exit::Exit;
 
 /// Delivers the messages of one command.
 pub(super) struct Dispatcher<'q> {
@@ -95,7 +96,7 @@ impl Dispatcher<'_> {
             sort_by_queue_order(effects, before);
         }
         if all_no_ack {
-            self.states.settle_deliveries(start, cursor);
+            self.states.settle_deliveries(start, cursor, Exit::NoAck);
         }
         self.states.settle_each(no_ack);
     }

@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::ConsumerId;
 use super::due_loading::DueRequest;
+use crate::broker::exit::Exit;
 use crate::broker::trace;
+use crate::broker::undeliverable::Reason;
 
 /// Consecutive message numbers: the first and the count.
 pub type SeqRange = (u64, u64);
@@ -31,6 +33,18 @@ pub enum DeathReason {
 }
 
 impl DeathReason {
+    /// Returns the exit of a message that dies in a queue without a dead-letter exchange. Users have asked for the
+    /// first three. The delivery limit of a quorum queue applies without their knowledge.
+    #[must_use]
+    pub fn exit(self) -> Exit {
+        match self {
+            Self::Expired => Exit::Expired,
+            Self::Rejected => Exit::Rejected,
+            Self::MaxLength => Exit::DropHead,
+            Self::DeliveryLimit => Exit::Undeliverable(Reason::DeliveryLimit),
+        }
+    }
+
     /// Returns the value in `x-death`.
     #[must_use]
     pub fn as_str(self) -> &'static str {

@@ -12,6 +12,7 @@ use super::tables::Change;
 use super::{Effect, Operation, OperationResult, Queue, QueueCommand, Settlement};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::Exit;
 use crate::broker::trace::Event;
 
 /// State that a leader derives from its messages and tables. Followers have none.
@@ -87,10 +88,12 @@ impl Queue {
             return rest.unwrap_or(QueueCommand::Tick);
         }
         let (event, ranges) = match command {
-            QueueCommand::Settle(Settlement::Ack, _, ref ranges) => (Event::Acknowledged, ranges),
+            QueueCommand::Settle(Settlement::Ack | Settlement::Migrate, _, ref ranges) => {
+                (Event::Acknowledged, ranges)
+            }
             QueueCommand::Settle(Settlement::Reject, _, ref ranges) => (Event::Rejected, ranges),
             QueueCommand::Settle(_, _, ref ranges) => (Event::Requeued, ranges),
-            QueueCommand::DeadLettered(ref seqs) => {
+            QueueCommand::DeadLettered(ref seqs, Exit::DeadLettered) => {
                 for seq in seqs.iter().filter(|seq| self.states.withheld().contains(seq)) {
                     self.states.messages.trace(&self.options, Event::DeadLettered, *seq, effects);
                 }

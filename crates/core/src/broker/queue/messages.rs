@@ -7,6 +7,7 @@ use super::named::NameIndex;
 use super::segment::{ADOPT_BYTES, ADOPT_TIMED_BYTES, SEGMENT_BYTES_MAX, Segment, SegmentData, StoreState};
 use super::{Effect, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
+use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::trace::Event;
 
 /// Batches of at least this size are not copied if they will be delivered at once. For smaller ones a copy is
@@ -22,6 +23,7 @@ pub(super) struct Messages {
     pub(super) lanes: Lanes,
     /// Number of unsettled messages.
     pub(super) alive: u64,
+    flow: MessageFlow,
     hot_bytes: usize,
     /// Chunks and parts of chunks in the cold store whose messages are all settled.
     pub(super) obsolete_chunks: Vec<u64>,
@@ -160,6 +162,7 @@ impl Messages {
 
     #[inline]
     fn count_alive(&mut self, lane: usize, count: u32) {
+        self.flow.enter(count.into());
         self.alive += u64::from(count);
         self.lanes.get_mut(lane).alive += u64::from(count);
     }
@@ -257,7 +260,32 @@ impl Messages {
     }
 
     /// Settles `from..to`, which must be in one lane. Returns how many of the messages were unsettled.
-    pub(super) fn settle(&mut self, from: u64, to: u64) -> u64 {
+    ///
+    /// This is the one exit of a queue: no other code removes a message, so each one is counted with its reason.
+    #[inline]
+    pub(super) fn settle(&mut self, from: u64, to: u64, exit: Exit) -> u64 {
+        let count = self.replay_settle(from, to);
+        self.flow.leave(exit, count);
+        count
+    }
+
+    pub(super) fn flow(&self) -> &MessageFlow {
+        &self.flow
+    }
+
+    /// Counts messages that leave without having been stored.
+    pub(super) fn pass_through(&mut self, exit: Exit, count: u64) {
+        self.flow.pass_through(exit, count);
+    }
+
+    /// Starts the counters after a replay, with the messages that it has restored.
+    pub(super) fn restart_flow(&mut self) {
+        self.flow = MessageFlow::default();
+        self.flow.enter(self.alive);
+    }
+
+    /// Repeats a [`Self::settle`] from the log. The leader that wrote the record has counted it.
+    pub(super) fn replay_settle(&mut self, from: u64, to: u64) -> u64 {
         let lane = self.lanes.lane_of(from);
         let state = self.lanes.get_mut(lane);
         let start = state.position_from(from);
@@ -290,9 +318,9 @@ impl Messages {
 
     /// Settles consecutive numbers together, so that a segment does not compact the rest of them first. Lanes have no
     /// adjacent numbers. Returns how many of the messages were unsettled.
-    pub(super) fn settle_runs(&mut self, seqs: &[u64]) -> u64 {
+    pub(super) fn settle_runs(&mut self, seqs: &[u64], exit: Exit) -> u64 {
         let runs = seqs.chunk_by(|seq, next| seq + 1 == *next);
-        runs.map(|run| self.settle(run[0], run[0] + run.len() as u64)).sum()
+        runs.map(|run| self.settle(run[0], run[0] + run.len() as u64, exit)).sum()
     }
 
     pub(super) fn requeues(&self, seq: u64) -> u32 {

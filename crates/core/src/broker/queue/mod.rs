@@ -107,6 +107,7 @@ pub use sizes::Sizes;
 pub use stream::{OffsetInfo, StreamStats};
 
 use super::counts::MessageCounts;
+use super::exit::{Exit, MessageFlow};
 use cold_storage::ColdStorage;
 use consumers::QueueConsumers;
 use counters::Counters;
@@ -286,6 +287,17 @@ impl Queue {
     #[must_use]
     pub fn message_counts(&self) -> MessageCounts {
         self.counters.messages
+    }
+
+    /// Returns how many messages have entered the queue since it was created or recovered, and why they have left.
+    #[must_use]
+    pub fn flow(&self) -> &MessageFlow {
+        self.states.messages.flow()
+    }
+
+    /// Counts a message that the queue has refused, and that was undeliverable as its dead letter.
+    pub fn count_undeliverable(&mut self, reason: super::undeliverable::Reason) {
+        self.states.messages.pass_through(Exit::Undeliverable(reason), 1);
     }
 
     /// Returns the fraction of time in which messages could be delivered immediately (RabbitMQ: Consumer

@@ -16,6 +16,7 @@ use super::tables::Change;
 use super::ways::{Way, WhenFull};
 use super::{Effect, MigrationState, Priorities, Queue};
 use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::Exit;
 use crate::broker::maps::Set;
 
 impl Queue {
@@ -105,8 +106,9 @@ impl Queue {
             let (run, is_new) = self.ids.split_new(&self.states, &self.options, &mut rest, now_ms);
             if is_new {
                 self.enqueue_within_limits(way, &run, position, now_ms, effects);
-            } else if self.options.durable {
-                effects.push(Effect::DuplicatesDropped);
+            } else {
+                self.states.messages.pass_through(Exit::Duplicate, run.count.into());
+                effects.extend(self.options.durable.then_some(Effect::DuplicatesDropped));
             }
         }
     }
@@ -185,7 +187,7 @@ impl Queue {
                 rest.split_while(|next| next.enqueued_ms == enqueued_ms && next.due_at_ms == seqs.next());
             for seq in self.check_stored(first, &run, enqueued_ms, effects) {
                 if self.states.is_ready(seq) {
-                    self.states.discard_ready(seq);
+                    self.states.discard_ready(seq, Exit::Duplicate);
                 }
             }
         }
@@ -248,7 +250,8 @@ impl Queue {
         // A key must be in the same log record as its message, and each lane has its own records.
         let run_max = if self.has_lanes() || self.options.is_delay_queue { 1 } else { rest.count };
         loop {
-            drop(rest.split_while(|message| self.tables.has_committed(message.enqueued_ms)));
+            let repeated = rest.split_while(|message| self.tables.has_committed(message.enqueued_ms));
+            self.states.messages.pass_through(Exit::Duplicate, repeated.count.into());
             let mut count = 0;
             let run = rest.split_while(|message| {
                 let key = message.enqueued_ms;

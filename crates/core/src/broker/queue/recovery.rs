@@ -134,7 +134,7 @@ impl Queue {
 
     pub fn replay_settle(&mut self, ranges: &[SeqRange]) {
         for (first, length) in ranges {
-            self.states.drop_ready(*first, first.saturating_add(*length));
+            self.states.replay_settle(*first, first.saturating_add(*length));
         }
     }
 

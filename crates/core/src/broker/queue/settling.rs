@@ -8,6 +8,7 @@ use super::segment::Segment;
 use super::states::MessageStates;
 use super::{ConsumerId, DeathReason, Effect, Options, RequeueRun, SeqRange};
 use crate::broker::arguments::RequeueCause;
+use crate::broker::exit::Exit;
 use crate::broker::trace::Event;
 
 /// How a delivery is settled.
@@ -25,6 +26,8 @@ pub enum Settlement {
     /// Taken back by the broker, as after a consumer timeout. This does not count towards the delivery limit: a
     /// worker that holds messages for later, or has merely prefetched them, has not failed to process them.
     Withdraw,
+    /// Stored by the replicated successor of the queue. Never sent to another node.
+    Migrate,
 }
 
 /// Settles the deliveries of one command.
@@ -48,7 +51,9 @@ impl Settler<'_> {
     ) -> u64 {
         let count = match settlement {
             Settlement::Reject if self.options.dead_letters => self.dead_letter(ranges, effects),
-            Settlement::Ack | Settlement::Reject => self.ack(ranges),
+            Settlement::Reject => self.remove(ranges, Exit::Rejected),
+            Settlement::Ack => self.remove(ranges, Exit::Acknowledged),
+            Settlement::Migrate => self.remove(ranges, Exit::Migrated),
             Settlement::Requeue | Settlement::Fail | Settlement::Withdraw => {
                 self.requeue(ranges, settlement, now_ms, effects)
             }
@@ -67,16 +72,16 @@ impl Settler<'_> {
     }
 
     /// Returns how many of the messages were unacknowledged, like the other settlements.
-    fn ack(&mut self, ranges: &[SeqRange]) -> u64 {
+    fn remove(&mut self, ranges: &[SeqRange], exit: Exit) -> u64 {
         let mut count = 0;
         for (first, length) in ranges.iter().copied() {
             let end = first.saturating_add(length);
             if self.states.is_all_unacked(first, end) {
-                count += self.states.settle_deliveries(first, end);
+                count += self.states.settle_deliveries(first, end, exit);
             } else {
-                self.settle_ready(first, end);
+                self.settle_ready(first, end, exit);
                 count += self.for_each_unacked(&[(first, length)], |settler, seq| {
-                    settler.states.settle_deliveries(seq, seq + 1);
+                    settler.states.settle_deliveries(seq, seq + 1, exit);
                 });
             }
         }
@@ -152,14 +157,11 @@ impl Settler<'_> {
         true
     }
 
-    /// Dead-letters or drops an unacknowledged message.
+    /// Dead-letters an unacknowledged message. Without a dead-letter exchange it leaves in the same way, as an
+    /// undeliverable message.
     fn remove_delivery(&mut self, seq: u64, reason: DeathReason, effects: &mut Vec<Effect>) {
-        if self.options.dead_letters {
-            self.states.withhold_delivery(seq);
-            self.dead_letters.send(self.states, seq, reason, effects);
-        } else {
-            self.states.settle_deliveries(seq, seq + 1);
-        }
+        self.states.withhold_delivery(seq);
+        self.dead_letters.send(self.states, seq, reason, effects);
     }
 
     fn dead_letter(&mut self, ranges: &[SeqRange], effects: &mut Vec<Effect>) -> u64 {
@@ -182,10 +184,10 @@ impl Settler<'_> {
     }
 
     /// Settles ready and withheld messages in `from..to` that a previous leader had delivered.
-    fn settle_ready(&mut self, from: u64, to: u64) {
+    fn settle_ready(&mut self, from: u64, to: u64, exit: Exit) {
         if self.options.replicated {
-            self.states.ready_in(from, to).into_iter().for_each(|seq| self.states.discard_ready(seq));
-            self.states.settle_withheld(from, to);
+            self.states.ready_in(from, to).into_iter().for_each(|seq| self.states.discard_ready(seq, exit));
+            self.states.settle_withheld(from, to, exit);
         }
     }
 

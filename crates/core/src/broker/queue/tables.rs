@@ -193,7 +193,7 @@ impl QueueTables {
         let tables = self.0.get_or_insert_default();
         if let Change::Remove(seq) = change {
             // A chunk may still have the message even if the row is newer than this change.
-            states.drop_ready(seq, seq.saturating_add(1));
+            states.replay_settle(seq, seq.saturating_add(1));
         }
         if stamp <= tables.stamp {
             return;

@@ -100,7 +100,7 @@ impl Vhost {
             queue.check_exclusive_access(request.owner)?;
         }
         let unused = self.delete_binding(&binding, queues, &mut outcome);
-        self.remove_exchanges(unused.into_iter().collect(), queues, &mut outcome);
+        self.remove_exchanges(None, unused.into_iter().collect(), queues, &mut outcome);
         outcome.queue = queue;
         Ok(outcome)
     }

@@ -137,6 +137,8 @@ pub enum Command {
     /// Creates a shovel, or replaces and restarts it; `None` deletes it. With `expected`, fails unless that is the
     /// stored shovel.
     PutShovel { vhost: String, name: String, spec: Option<ShovelSpec>, expected: Option<ShovelSpec> },
+    /// Creates one of a vhost's two queues for undeliverable messages. No effect if it exists.
+    CreateUndeliverableQueue { vhost: String, is_at_least_once: bool },
 }
 
 /// The destination of a binding.

@@ -236,27 +236,28 @@ impl Vhost {
             let object = describe_object("exchange", name, &self.name);
             return Err(precondition_failed(format!("{object} in use")));
         }
-        self.remove_exchanges(vec![slot], queues, &mut outcome);
+        self.remove_exchanges(Some(slot), Vec::new(), queues, &mut outcome);
         Ok(outcome)
     }
 
-    /// Removes exchanges, their bindings and internal queues, and the auto-delete exchanges that lose their
-    /// last binding.
+    /// Removes the exchange that a user has `requested`, the auto-delete exchanges in `pending`, and those that lose
+    /// their last binding with them.
     pub(super) fn remove_exchanges(
         &mut self,
+        requested: Option<ExchangeSlot>,
         mut pending: Vec<ExchangeSlot>,
         queues: &mut Queues,
         outcome: &mut Outcome,
     ) {
+        pending.extend(requested);
         while let Some(slot) = pending.pop() {
             self.delete_bindings_from(slot, queues, outcome);
             pending.extend(self.delete_bindings_to(Hop::Exchange(slot), queues, outcome));
             let exchange = self.exchanges.remove(slot);
             self.object_bytes -= exchange_bytes(&exchange);
             outcome.deleted_exchanges.push((Arc::clone(&self.name), Arc::clone(&exchange.name)));
-            outcome.deleted_queues.extend(exchange.own_queues().cloned());
-            exchange.own_queues().for_each(|queue| queues.remove(queue));
             outcome.changes.extend(exchange.rows(&self.name, queues).rev().map(Change::delete));
+            self.own_queues.release_queues_of(&exchange, requested != Some(slot), queues, outcome);
         }
     }
 }

@@ -82,10 +82,14 @@ impl Topology {
 
     /// Removes queues and adds that to `outcome`.
     fn remove_queues(&mut self, ids: impl IntoIterator<Item = QueueId>, mut outcome: Outcome) -> Outcome {
-        // An internal queue is deleted only with its exchange, a predecessor only with its successor.
+        // The internal queue of an exchange is deleted only with the exchange, a predecessor only with its successor.
         let is_own = |queue: &&Arc<QueueEntry>| queue.delay_queue_of.is_none() && queue.successor.is_none();
         for id in ids {
-            if let Some(queue) = self.queues.get(id).filter(is_own).cloned()
+            if let Some(queue) = self.queues.get(id).filter(|queue| queue.vhost_queue.is_some())
+                && let Some(vhost) = self.vhosts.get_mut(&queue.vhost)
+            {
+                vhost.own_queues.remove(id, &mut self.queues, &mut outcome);
+            } else if let Some(queue) = self.queues.get(id).filter(is_own).cloned()
                 && let Some(vhost) = self.vhosts.get_mut(&queue.vhost)
                 && vhost.queues.contains_key(&queue.name)
             {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use amq_protocol::types::FieldTable;
 
 use super::{
-    Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostSettings,
-    shovels, without_line_breaks,
+    Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostQueue,
+    VhostSettings, shovels, vhost_queues, without_line_breaks,
 };
 use crate::broker::ids::{ConnectionId, QueueId};
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, RankedPolicies};
@@ -31,6 +31,23 @@ impl Topology {
     #[must_use]
     pub fn queue_by_id(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
         self.queues.get(id)
+    }
+
+    /// Returns the vhost's queue for undeliverable messages of this kind, if one has been needed so far.
+    #[must_use]
+    pub fn vhost_queue(&self, vhost: &str, purpose: VhostQueue) -> Option<&Arc<QueueEntry>> {
+        self.vhosts.get(vhost)?.own_queues.find(purpose)
+    }
+
+    /// Returns false if a policy says that the undeliverable messages of a queue, or of the exchange that it belongs
+    /// to, must not be kept.
+    #[must_use]
+    pub fn keeps_undeliverable(&self, source: &QueueEntry) -> bool {
+        let policy = match &source.delay_queue_of {
+            Some(name) => self.exchange(&source.vhost, name).and_then(|it| it.effective_policy.as_deref()),
+            None => self.queue_by_id(source.id).map_or(source, Arc::as_ref).effective_policy.as_deref(),
+        };
+        vhost_queues::keeps_undeliverable(policy)
     }
 
     /// Returns the ID of the next queue to be declared.

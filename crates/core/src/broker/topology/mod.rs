@@ -4,6 +4,7 @@
 //! - `command`: commands that change the topology, and their results
 //! - `internal_queues`: queues in which exchanges store messages or message IDs
 //! - `half_queues`: queues in which exchanges store transactional messages
+//! - `vhost_queues`: queues in which vhosts keep undeliverable messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `shovels`: one kind of object each
 //! - `permissions`: permissions of users in vhosts
@@ -34,6 +35,7 @@ mod row;
 mod shovels;
 mod users;
 mod vhost;
+mod vhost_queues;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,6 +62,7 @@ pub use route::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 pub use row::{Change, Row, RowKey};
 pub use users::{User, UserLimits};
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};
+pub use vhost_queues::VhostQueue;
 
 use bindings::BindingRequest;
 use exchanges::ExchangeDeclaration;
@@ -222,6 +225,13 @@ impl Topology {
                 let request = BindingRequest { source, destination, routing_key, arguments, owner };
                 let request = request.with_clean_names()?;
                 self.change_objects(&vhost, |vhost, queues| vhost.unbind(request, queues))
+            }
+            Command::CreateUndeliverableQueue { vhost, is_at_least_once } => {
+                let purpose =
+                    if is_at_least_once { VhostQueue::AtLeastOnce } else { VhostQueue::Undeliverable };
+                self.change_objects(&vhost, |vhost, queues| {
+                    Ok(vhost.own_queues.create(purpose, node, queues))
+                })
             }
             Command::DeleteExclusiveQueues { owner } => Ok(self.delete_exclusive_queues(owner)),
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),

@@ -18,7 +18,7 @@ use crate::protocol::reply_code::ReplyCode;
 use super::errors::{self, without_line_breaks};
 use super::memory::queue_bytes;
 use super::vhost::Vhost;
-use super::{Change, ExchangeEntry, MigrationState, Outcome, Row};
+use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, VhostQueue};
 
 /// Number of queue IDs reserved by one row, so that declaring a transient queue seldom has to persist
 /// anything.
@@ -54,6 +54,8 @@ pub struct QueueEntry {
     /// For an internal queue: the exchange whose delayed or half messages it stores. Clients cannot find such a queue
     /// by name.
     pub delay_queue_of: Option<Arc<str>>,
+    /// For an internal queue that belongs to its vhost: its purpose.
+    pub vhost_queue: Option<VhostQueue>,
     /// The policies that apply to the queue.
     pub effective_policy: Option<Arc<EffectivePolicy>>,
     /// Whether an operator has paused deliveries. The queue still accepts messages.
@@ -277,7 +279,7 @@ impl Vhost {
             queues.remove(&deleted);
             outcome.deleted_queues.push(deleted);
         }
-        self.remove_exchanges(unused, queues, outcome);
+        self.remove_exchanges(None, unused, queues, outcome);
     }
 }
 
@@ -386,6 +388,7 @@ impl Queues {
             settings: QueueSettings::default(),
             effective_policy: None,
             delay_queue_of: None,
+            vhost_queue: None,
             paused: false,
             migration: None,
             successor: None,

@@ -114,6 +114,13 @@ impl Topology {
                 let restored = self.restore_half_queue(&vhost, &exchange, id, home);
                 restored.ok_or("the exchange is missing or the ID is in use")?;
             }
+            Row::VhostQueue { vhost, name, purpose, id, home, durable } => {
+                let vhost = self.vhosts.get_mut(&*vhost).filter(|_| self.queues.get(id).is_none());
+                let vhost = vhost.ok_or("the vhost is missing or the ID is in use")?;
+                let home = self.queues.restore_home(id, home, durable);
+                vhost.own_queues.add(purpose, id, home, &name, durable, &mut self.queues);
+                self.queues.resume_ids_at(id.0 + 1);
+            }
             Row::Parameter { name, value } => drop(self.parameters.insert(name, value)),
             Row::Shovel { vhost, name, spec } => {
                 self.apply(Command::PutShovel { vhost, name, spec: Some(spec), expected: None })?;
@@ -238,6 +245,7 @@ fn describe(row: &Row) -> String {
         Row::Queue { name, .. } => format!("queue '{name}'"),
         Row::InternalQueue { exchange, .. } => format!("the internal queue of exchange '{exchange}'"),
         Row::HalfQueue { exchange, .. } => format!("the half messages of exchange '{exchange}'"),
+        Row::VhostQueue { vhost, .. } => format!("the undeliverable messages of vhost '{vhost}'"),
         Row::Shovel { name, .. } => format!("shovel '{name}'"),
         Row::Binding { source, destination, .. } => {
             format!("binding from '{source}' to '{}'", destination.name())

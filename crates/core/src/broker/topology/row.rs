@@ -14,7 +14,7 @@ use crate::broker::versions::ClusterVersion;
 use crate::protocol::table;
 use crate::protocol::wire::put_long_str;
 
-use super::{Destination, MigrationState, UserLimits, VhostSettings};
+use super::{Destination, MigrationState, UserLimits, VhostQueue, VhostSettings};
 
 /// Version of a row's value and of a change.
 const VERSION: u8 = 1;
@@ -35,6 +35,7 @@ const TOPIC_PERMISSION: u8 = 11;
 const SHOVEL: u8 = 13;
 const INTERNAL_QUEUE: u8 = 20;
 const HALF_QUEUE: u8 = 21;
+const VHOST_QUEUE: u8 = 22;
 const CLUSTER: u8 = 64;
 
 const TO_QUEUE: u8 = 1;
@@ -111,6 +112,15 @@ pub enum Row {
     HalfQueue { vhost: String, exchange: String, id: QueueId, home: Option<Home> },
     /// A shovel.
     Shovel { vhost: String, name: String, spec: ShovelSpec },
+    /// An internal queue that belongs to a vhost.
+    VhostQueue {
+        vhost: String,
+        name: String,
+        purpose: VhostQueue,
+        id: QueueId,
+        home: Option<Home>,
+        durable: bool,
+    },
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -169,6 +179,7 @@ impl Row {
             Self::Shovel { vhost, name, .. } => RowKey::new(SHOVEL, &[vhost, name]),
             Self::InternalQueue { vhost, exchange, .. } => RowKey::new(INTERNAL_QUEUE, &[vhost, exchange]),
             Self::HalfQueue { vhost, exchange, .. } => RowKey::new(HALF_QUEUE, &[vhost, exchange]),
+            Self::VhostQueue { vhost, id, .. } => RowKey::new(VHOST_QUEUE, &[vhost, &id.0.to_string()]),
             Self::Cluster { key, .. } => RowKey([[CLUSTER].as_slice(), key.as_slice()].concat()),
         }
     }

@@ -15,6 +15,7 @@ use super::errors::without_line_breaks;
 use super::exchanges::{ExchangeEntry, Exchanges};
 use super::policies::Policies;
 use super::queues::Queues;
+use super::vhost_queues::VhostQueues;
 use super::{Change, Command, Outcome, QueueEntry, Row};
 
 /// Name, type, and whether the exchange is internal. The default exchange is built into the routing.
@@ -76,6 +77,7 @@ pub(super) struct Vhost {
     pub(super) name: Arc<str>,
     pub(super) exchanges: Exchanges,
     pub(super) queues: Map<Arc<str>, Arc<QueueEntry>>,
+    pub(super) own_queues: VhostQueues,
     /// Sorted by destination, so that the bindings to one destination are adjacent.
     pub(super) bindings: BTreeSet<Binding>,
     pub(super) policies: Policies,
@@ -95,7 +97,7 @@ impl Vhost {
                 exchanges.insert(ExchangeEntry::predeclared(exchange, ExchangeKind::Topic, true));
             }
         }
-        Self { name: name.into(), exchanges, ..Self::default() }
+        Self { name: name.into(), exchanges, own_queues: VhostQueues::new(name), ..Self::default() }
     }
 
     pub(super) fn row(&self) -> Row {
@@ -109,6 +111,7 @@ impl Vhost {
         out.extend(self.policies.rows(&self.name));
         out.extend(self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues)));
         out.extend(self.queues.values().filter_map(|queue| queue.row(queues)));
+        out.extend(self.own_queues.iter().filter_map(|queue| queue.vhost_queue_row(queues)));
         out.extend(self.bindings.iter().filter_map(|binding| self.binding_row(binding, queues)));
     }
 
@@ -173,6 +176,10 @@ impl Vhost {
         changes.extend(deleted_queues.iter().filter_map(|queue| queue.row(queues)).map(Change::delete));
         deleted_queues.extend(self.queues.values().filter_map(|queue| queues.predecessor(queue).cloned()));
         deleted_queues.extend(self.exchanges.iter().flat_map(ExchangeEntry::own_queues).cloned());
+        deleted_queues.extend(self.own_queues.iter().cloned());
+        changes.extend(
+            self.own_queues.iter().filter_map(|queue| queue.vhost_queue_row(queues)).map(Change::delete),
+        );
         deleted_queues.iter().for_each(|queue| queues.remove(queue));
         let rows = self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues).rev());
         changes.extend(rows.chain(self.policies.rows(&self.name)).map(Change::delete));

@@ -247,6 +247,7 @@ impl Publisher {
             priority: properties.priority,
             persistent: properties.delivery_mode == Some(2),
             may_be_duplicate: false,
+            automatic_deaths: 0,
             role: Role::Message,
         };
         if let PublishRoute::Uncached(uncached) = &route

@@ -215,7 +215,7 @@ fn declared(test: &TestClient) -> QueueId {
 }
 
 #[test]
-fn dead_letters_for_a_removed_node_are_routed_again() {
+fn dead_letters_for_a_removed_node_are_returned() {
     let mut test = TestClient::new(QueueHome::Node(2), "");
     let queue = declared(&test);
     test.break_link(2);
@@ -241,7 +241,7 @@ fn dead_letters_for_a_removed_node_are_routed_again() {
     else {
         panic!("{received:?}")
     };
-    assert!(matches!(first, TransferOutcome::TargetGone), "no queue has stored it");
+    assert!(matches!(first, TransferOutcome::Refused), "no queue has stored it");
     assert!(matches!(second, TransferOutcome::Refused), "another queue has stored it");
 }
 

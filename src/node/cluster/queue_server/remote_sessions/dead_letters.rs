@@ -40,14 +40,16 @@ impl SessionDeadLetters {
     /// Returns the positions of rejected messages for each pending request.
     pub(super) fn rejected(&self) -> impl Iterator<Item = (u64, BatchRanges)> {
         self.pending.iter().map(|(number, tickets)| {
-            let was_rejected = |(_, ticket): &&(u32, Arc<Ticket>)| ticket.is_refused();
+            let was_rejected = |(_, ticket): &&(u32, Arc<Ticket>)| ticket.has_missed_target();
             (*number, tickets.iter().filter(was_rejected).map(|(position, _)| (*position, 1)).collect())
         })
     }
 
-    /// Ends a request whose dead letters have all arrived. Returns false if it had none.
-    pub(super) fn end(&mut self, number: u64) -> bool {
-        self.pending.remove(&number).is_some()
+    /// Ends a request whose tickets are complete. Returns the positions of the dead letters that no queue has stored,
+    /// which their sources must take back; `None` if the request had no dead letters.
+    pub(super) fn end(&mut self, number: u64) -> Option<BatchRanges> {
+        let refused = self.pending.remove(&number)?.into_iter().filter(|(_, ticket)| ticket.is_refused());
+        Some(refused.map(|(position, _)| (position, 1)).collect())
     }
 
     /// Drops all pending requests.

@@ -296,7 +296,7 @@ fn the_next_leader_sends_only_rejected_dead_letters_again() {
     first.receive(request_batch(1, 1, 1, operations()));
     let (_, tickets) = take_dead_letters(&mut first);
     for ticket in [&tickets[1], &tickets[3]] {
-        ticket.mark_refused();
+        ticket.mark_passed_on();
     }
     let first_marks = first.marks().unwrap();
     let mut second = next(std::slice::from_ref(&first_marks));
@@ -305,7 +305,7 @@ fn the_next_leader_sends_only_rejected_dead_letters_again() {
     assert_eq!(bodies(&batch), [b"b", b"d"]);
     assert_eq!((batch.count, batch.persistent), (2, 2));
     // The queue has accepted one of them in the meantime.
-    tickets[1].mark_refused();
+    tickets[1].mark_passed_on();
     let second_marks = second.marks().unwrap();
     let mut third = next(&[first_marks.clone(), second_marks.clone()]);
     third.receive(request_batch(3, 1, 1, operations()));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::index::NameHash;
 use super::{NamedMessages, Refusal};
 use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Set;
 use crate::broker::named::{self, Failure};
@@ -76,13 +77,17 @@ impl NamedMessages<'_> {
             (Some(_), _) => return Err(self.fail_resolution(Failure::Conflict, now_ms, effects)),
             (None, None) => return Err(self.fail_resolution(Failure::NotFound, now_ms, effects)),
             (None, Some(seq)) => {
-                copies.into_iter().for_each(|copy| self.remove_waiting(copy));
+                copies.into_iter().for_each(|copy| self.remove_waiting(copy, Exit::Duplicate));
                 self.tables.change(
                     self.states,
                     self.options,
                     Change::Outcome(hash.entry(resolution), now_ms),
                 );
-                if resolution == Role::Commit { self.release(seq) } else { self.remove_waiting(seq) }
+                if resolution == Role::Commit {
+                    self.release(seq)
+                } else {
+                    self.remove_waiting(seq, Exit::RolledBack)
+                }
             }
         }
         effects.extend(half.filter(|seq| self.states.withheld().contains(seq)).map(Effect::AwaitTransfer));
@@ -114,7 +119,7 @@ impl NamedMessages<'_> {
         let ((half, _), settings) =
             batch::read(&record).zip(self.options.settings().transactions.as_ref())?;
         if NameHash::of(&half).and_then(|hash| self.outcome(hash)).is_some() {
-            self.remove_waiting(seq);
+            self.remove_waiting(seq, Exit::Duplicate);
             return None;
         }
         let checks = batch::copies(&record);
@@ -154,7 +159,10 @@ impl NamedMessages<'_> {
         let is_own = self.options.settings().exchange.as_deref().map(str::as_bytes) == Some(message.exchange);
         message.role = role.ok().filter(|role| is_own && !role.is_request()).unwrap_or_default();
         if let Some(hash) = NameHash::of(&message).filter(|_| message.role == Role::Replacement) {
-            self.removable(hash).into_iter().flatten().for_each(|seq| self.remove_waiting(seq));
+            self.removable(hash)
+                .into_iter()
+                .flatten()
+                .for_each(|seq| self.remove_waiting(seq, Exit::Replaced));
         }
         Batch::of([message])
     }

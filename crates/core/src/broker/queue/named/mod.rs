@@ -23,6 +23,7 @@ use super::states::MessageStates;
 use super::tables::{Change, QueueTables};
 use super::{DeathReason, Effect, OperationResult, Options};
 use crate::broker::batch::{self, Batch, Message, Role};
+use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::maps::Set;
 use crate::broker::named::Failure;
 use index::NameHash;
@@ -50,6 +51,7 @@ pub struct WaitingStats {
     pub next_due_at_ms: Option<u64>,
     /// Commits and rollbacks that have failed since the leader took over.
     pub failed_resolutions: u64,
+    pub flow: MessageFlow,
 }
 
 impl WaitingStats {
@@ -66,6 +68,7 @@ impl WaitingStats {
             in_doubt,
             next_due_at_ms: next.map(|(at_ms, _)| to_unix_ms(at_ms)),
             failed_resolutions: failed.map_or(0, FailedResolutions::count),
+            flow: *states.messages.flow(),
         }
     }
 }
@@ -123,12 +126,15 @@ impl NamedMessages<'_> {
         let has_reasons = request.count > 1;
         let result = match message.role {
             Role::Cancel => self.cancel(hash, has_reasons),
-            Role::Replacement => {
-                self.removable(hash).map(|seqs| seqs.into_iter().for_each(|seq| self.remove_waiting(seq)))
-            }
+            Role::Replacement => self
+                .removable(hash)
+                .map(|seqs| seqs.into_iter().for_each(|seq| self.remove_waiting(seq, Exit::Replaced))),
             Role::Commit | Role::Rollback => self.resolve(hash, message.role, now_ms, effects),
             // A half message that is repeated.
-            _ => Ok(()),
+            _ => {
+                self.states.messages.pass_through(Exit::Duplicate, 1);
+                Ok(())
+            }
         };
         self.verify_leadership(result, effects);
         let rejected = match result {
@@ -200,7 +206,7 @@ impl NamedMessages<'_> {
                 cancelled.push(seq);
             }
         }
-        cancelled.iter().for_each(|seq| self.remove_waiting(*seq));
+        cancelled.iter().for_each(|seq| self.remove_waiting(*seq, Exit::Cancelled));
         if cancelled.is_empty() { Err(Refusal::Failed(Failure::NotFound)) } else { Ok(()) }
     }
 
@@ -230,8 +236,8 @@ impl NamedMessages<'_> {
     }
 
     /// Removes a ready message, in the same log record as the messages that follow.
-    fn remove_waiting(&mut self, seq: u64) {
-        self.states.discard_ready(seq);
+    fn remove_waiting(&mut self, seq: u64, exit: Exit) {
+        self.states.discard_ready(seq, exit);
         self.tables.change(self.states, self.options, Change::Remove(seq));
     }
 
@@ -240,7 +246,7 @@ impl NamedMessages<'_> {
         let mut record = Vec::new();
         message.encode(&mut record);
         batch::set_copies(&mut record, copies);
-        self.remove_waiting(seq);
+        self.remove_waiting(seq, Exit::Rescheduled);
         Batch::new(record, 1, 1)
     }
 

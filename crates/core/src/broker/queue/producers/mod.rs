@@ -19,6 +19,7 @@ use super::{Effect, Notice, Options, SeqRange};
 use crate::broker::arguments::SequenceMode;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::dead_letter;
+use crate::broker::exit::Exit;
 use crate::broker::maps::Set;
 use crate::broker::report_timer::ReportTimer;
 use crate::protocol::{properties, table};
@@ -181,7 +182,7 @@ impl Producers {
                 && !is_dead_letter()
                 && self.get(name).is_some_and(|known| known.has_received(number))
             {
-                states.drop_ready(seq, seq + 1);
+                states.replay_settle(seq, seq + 1);
             }
             self.record(name, &[(number, 1)], at_ms);
         }
@@ -265,6 +266,7 @@ impl Sequences<'_> {
                     })
                 });
                 self.count_duplicates(name, run.count.into(), now_ms);
+                self.states.messages.pass_through(Exit::Duplicate, run.count.into());
                 effects.push(Effect::DuplicatesDropped);
                 continue;
             }

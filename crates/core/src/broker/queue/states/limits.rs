@@ -6,6 +6,7 @@
 use super::{MessageStates, remove_due_time};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch, Message};
+use crate::broker::exit::Exit;
 use crate::broker::queue::command::MESSAGES_PER_STEP;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::segment::Segment;
@@ -169,7 +170,7 @@ impl MessageStates {
             dropped_below = seq + 1;
             next = segment.next_alive(dropped_below);
         }
-        self.messages.settle(first, dropped_below);
+        self.messages.settle(first, dropped_below, Exit::DropHead);
         self.messages.lanes.get_mut(at.lane).cursor = dropped_below;
         max
     }

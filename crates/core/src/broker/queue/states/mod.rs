@@ -36,6 +36,7 @@ use super::reservation::Reservations;
 use super::segment::Segment;
 use super::{Effect, MessageState};
 use crate::broker::batch::{self, Batch};
+use crate::broker::exit::Exit;
 use limits::Limits;
 use requeued::Requeued;
 use watch::Watch;
@@ -174,7 +175,7 @@ impl MessageStates {
     pub(super) fn finish_fill(&mut self, first: u64, batch: &Batch, duplicates: &[u64]) {
         for seq in duplicates.iter().copied() {
             self.count_body(seq, false);
-            self.drop_ready(seq, seq + 1);
+            self.drop_ready(seq, seq + 1, Exit::Duplicate);
         }
         if first < self.messages.cursor(first) {
             for seq in first..first + u64::from(batch.count) {
@@ -208,15 +209,20 @@ impl MessageStates {
     }
 
     /// Settles a ready message.
-    pub(super) fn discard_ready(&mut self, seq: u64) {
+    pub(super) fn discard_ready(&mut self, seq: u64, exit: Exit) {
         self.withdraw_ready(seq);
-        self.messages.settle(seq, seq + 1);
+        self.messages.settle(seq, seq + 1, exit);
     }
 
     /// Settles the ready messages in `from..to`, which must not be requeued. Leaves due times and the byte count to
     /// the caller.
-    pub(super) fn drop_ready(&mut self, from: u64, to: u64) {
-        self.ready -= self.messages.settle(from, to);
+    pub(super) fn drop_ready(&mut self, from: u64, to: u64, exit: Exit) {
+        self.ready -= self.messages.settle(from, to, exit);
+    }
+
+    /// Removes the messages in `from..to` during a replay, in which all messages are ready.
+    pub(super) fn replay_settle(&mut self, from: u64, to: u64) {
+        self.ready -= self.messages.replay_settle(from, to);
     }
 
     /// Makes an unacknowledged message ready again.
@@ -235,8 +241,8 @@ impl MessageStates {
 
     /// Settles `from..to`, which must contain no ready or withheld messages. Returns how many were unsettled.
     #[inline]
-    pub(super) fn settle_deliveries(&mut self, from: u64, to: u64) -> u64 {
-        let count = self.messages.settle(from, to);
+    pub(super) fn settle_deliveries(&mut self, from: u64, to: u64, exit: Exit) -> u64 {
+        let count = self.messages.settle(from, to, exit);
         self.unacked -= count;
         count
     }
@@ -245,7 +251,7 @@ impl MessageStates {
     pub(super) fn purge(&mut self) {
         self.purge_retries();
         for seq in std::mem::take(&mut self.requeued).iter() {
-            self.ready -= self.messages.settle(seq, seq + 1);
+            self.ready -= self.messages.settle(seq, seq + 1, Exit::Purged);
         }
         (0..self.messages.lanes.count()).for_each(|lane| self.purge_lane(lane));
         self.limits.ready_bytes = 0;
@@ -257,16 +263,16 @@ impl MessageStates {
         let end = lane.next_seq;
         let mut from = std::mem::replace(&mut lane.cursor, end);
         for withheld in self.withheld.range(from..end) {
-            self.ready -= self.messages.settle(from, *withheld);
+            self.ready -= self.messages.settle(from, *withheld, Exit::Purged);
             from = withheld + 1;
         }
-        self.ready -= self.messages.settle(from, end);
+        self.ready -= self.messages.settle(from, end, Exit::Purged);
     }
 
     /// Settles dead letters that their targets have stored.
-    pub(super) fn dead_lettered(&mut self, mut seqs: Vec<u64>) {
+    pub(super) fn dead_lettered(&mut self, mut seqs: Vec<u64>, exit: Exit) {
         seqs.retain(|seq| self.withheld.remove(seq));
-        self.messages.settle_runs(&seqs);
+        self.messages.settle_runs(&seqs, exit);
     }
 
     /// Records the due times of the ready messages in a batch.

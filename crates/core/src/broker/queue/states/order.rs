@@ -5,6 +5,7 @@
 use std::ops::Range;
 
 use super::{MessageStates, Requeued, remove_due_time};
+use crate::broker::exit::Exit;
 use crate::broker::queue::consumers::{MessageSource, QueueConsumers};
 use crate::broker::queue::due_times::DueTimes;
 use crate::broker::queue::lanes::{Lane, SegmentPosition};
@@ -249,7 +250,7 @@ impl MessageStates {
         self.ready -= 1;
         self.unacked += 1;
         if no_ack {
-            self.unacked -= self.messages.settle(seq, seq + 1);
+            self.unacked -= self.messages.settle(seq, seq + 1, Exit::NoAck);
         }
         redelivered
     }
@@ -265,7 +266,7 @@ impl MessageStates {
 
     pub(in crate::broker::queue) fn settle_each(&mut self, mut seqs: Vec<u64>) {
         seqs.sort_unstable();
-        self.unacked -= self.messages.settle_runs(&seqs);
+        self.unacked -= self.messages.settle_runs(&seqs, Exit::NoAck);
     }
 
     /// Drops delivered messages from memory if the cold store has them.

@@ -48,7 +48,7 @@ impl MessageStates {
         if batch.persistent < batch.count {
             for (seq, message) in (first..end).zip(batch::messages(&batch.records)) {
                 if !message.persistent {
-                    self.drop_ready(seq, seq + 1);
+                    self.replay_settle(seq, seq + 1);
                 }
             }
         }
@@ -57,6 +57,7 @@ impl MessageStates {
     /// Derives the states from the replayed messages, which must be sealed.
     pub(in crate::broker::queue) fn finish_replay(&mut self, delivered_below: Option<&[u64]>, now_ms: u64) {
         self.reservations = Reservations::default();
+        self.messages.restart_flow();
         self.recount_ready_bytes();
         self.mark_delivered(delivered_below);
         self.restore_retries(now_ms);

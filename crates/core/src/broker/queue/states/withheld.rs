@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::MessageStates;
+use crate::broker::exit::Exit;
 use crate::broker::queue::segment::Segment;
 use crate::broker::queue::{BrowsedMessage, Effect, MessageState};
 
@@ -74,11 +75,11 @@ impl MessageStates {
         self.claims.contains_key(&seq)
     }
 
-    pub(in crate::broker::queue) fn settle_claimed(&mut self, seqs: &[u64]) {
+    pub(in crate::broker::queue) fn settle_claimed(&mut self, seqs: &[u64], exit: Exit) {
         for seq in seqs.iter().copied() {
             if self.claims.remove(&seq).is_some() {
                 self.withheld.remove(&seq);
-                self.messages.settle(seq, seq + 1);
+                self.messages.settle(seq, seq + 1, exit);
                 self.watch.state_changed(seq);
             }
         }
@@ -139,7 +140,7 @@ impl MessageStates {
     pub(super) fn purge_retries(&mut self) {
         for seq in std::mem::take(&mut self.retries).due_by_seq.into_keys() {
             self.withheld.remove(&seq);
-            self.messages.settle(seq, seq + 1);
+            self.messages.settle(seq, seq + 1, Exit::Purged);
         }
     }
 
@@ -156,12 +157,12 @@ impl MessageStates {
 
     /// Settles withheld messages in `from..to`. Their acknowledgement was accepted, so the next leader must
     /// not deliver them again. Dead letters or moved copies that are already in flight may still arrive.
-    pub(in crate::broker::queue) fn settle_withheld(&mut self, from: u64, to: u64) {
+    pub(in crate::broker::queue) fn settle_withheld(&mut self, from: u64, to: u64, exit: Exit) {
         for seq in self.withheld.range(from..to).copied().collect::<Vec<_>>() {
             self.withheld.remove(&seq);
             self.claims.remove(&seq);
             self.cancel_retry(seq);
-            self.messages.settle(seq, seq + 1);
+            self.messages.settle(seq, seq + 1, exit);
         }
     }
 }

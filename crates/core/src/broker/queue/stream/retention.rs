@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use super::StreamQueue;
 use crate::broker::batch::Batch;
+use crate::broker::exit::Exit;
 use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::segment::{Segment, StoreState};
 use crate::broker::queue::states::MessageStates;
@@ -71,7 +72,7 @@ impl Retention {
             if oldest.alive == 0 || !is_too_large && !is_too_old || is_newest() {
                 break;
             }
-            queue.states.drop_ready(oldest.first, oldest.end());
+            queue.states.drop_ready(oldest.first, oldest.end(), Exit::Retention);
             self.bytes = self.bytes.saturating_sub(bytes);
             deleted += 1;
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::broker::batch::{Batch, Message};
+use crate::broker::exit::Exit;
 use crate::broker::queue::Priorities;
 use crate::broker::queue::{BrowseRequest, MessageState};
 
@@ -107,7 +108,7 @@ fn claimed_messages_are_withheld_until_they_are_released() {
 fn settled_claims_are_logged() {
     let mut queue = filled(Options { durable: true, ..Options::default() }, &[0; 4]);
     assert_eq!(queue.claim(&[1, 2]), [1, 2]);
-    let effects = apply(&mut queue, QueueCommand::SettleClaimed(vec![1, 2, 3]));
+    let effects = apply(&mut queue, QueueCommand::SettleClaimed(vec![1, 2, 3], Exit::Moved));
     assert!(effects.contains(&Effect::LogSettle(vec![(1, 2)])), "{effects:?}");
     assert_eq!(seqs(&queue, ALL), [0, 3]);
     apply(&mut queue, QueueCommand::ReleaseClaims(vec![1, 2]));

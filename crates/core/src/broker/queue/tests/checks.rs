@@ -19,6 +19,7 @@ impl TestQueue {
         let messages = &self.queue.states.messages;
         let hot_bytes: usize = messages.segments().map(|segment| segment.hot_bytes()).sum();
         assert_eq!(messages.hot_bytes(), hot_bytes, "wrong memory usage");
+        assert_eq!(messages.flow().remaining(), messages.alive, "every exit must be counted");
         let mut end = 0;
         for lane in messages.lanes.iter() {
             assert!(lane.base >= end, "lanes must be sorted");

@@ -232,6 +232,7 @@ fn a_delivery_limit_counts_only_later_requeues() {
     queue.change(Options { delivery_limit: Some(1), ..Options::default() });
     queue.settle(Settlement::Requeue, 1, &[0]);
     queue.settle(Settlement::Requeue, 1, &[0]);
+    queue.complete_dead_letters(1);
     assert_eq!(queue.queue.states.messages.alive, 0);
 }
 

@@ -9,6 +9,7 @@ use super::test_queue::{ExpectedMessage, ExpectedState, StoreEvent, TestQueue, m
 use super::{Options, bodies, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::{Batch, Message};
+use crate::broker::exit::Exit;
 use crate::broker::queue::Priorities;
 use crate::broker::queue::{
     ChunkWrite, DeathReason, Digest, MemoryPressure, Queue, QueueCommand, QueueCounts, Settlement,
@@ -264,8 +265,7 @@ fn an_ack_of_the_previous_leaders_delivery_settles_expired_messages() {
     next.apply(QueueCommand::Settle(Settlement::Ack, 7, vec![(0, 3)]));
     assert!(matches!(next.events.last(), Some(StoreEvent::Settle(ranges)) if *ranges == [(0, 3)]));
     // Late results of the dead letters have no effect.
-    next.apply(QueueCommand::DeadLettered(vec![0]));
-    next.apply(QueueCommand::ResendDeadLetter(1, DeathReason::Expired));
+    next.apply(QueueCommand::DeadLettered(vec![0], Exit::DeadLettered));
     assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (3, 0));
     assert_empty_after_failover(&next);
 }

@@ -31,8 +31,9 @@ fn the_delivery_limit_is_the_number_of_requeues() {
         [get_and_requeue(&mut queue), get_and_requeue(&mut queue), get_and_requeue(&mut queue)],
         [0, 1, 2]
     );
+    assert_eq!(queue.dead_letters, [(0, DeathReason::DeliveryLimit)], "it stays until it is kept elsewhere");
+    queue.complete_dead_letters(1);
     assert_eq!((queue.seqs(ExpectedState::Settled), queue.queue.counts()), (vec![0], QueueCounts::default()));
-    assert!(queue.dead_letters.is_empty());
     let requeues = |count| StoreEvent::Requeues(vec![(0, 1, count)]);
     let expected = [requeues(1), requeues(2), StoreEvent::Settle(vec![(0, 1)])];
     assert_eq!(format!("{:?}", &queue.events[1..]), format!("{expected:?}"));

@@ -3,6 +3,7 @@
 use super::test_queue::{ExpectedState, StoreEvent, message};
 use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::broker::batch::Message;
+use crate::broker::exit::Exit;
 use crate::broker::queue::{BASIC_GET_CONSUMER, DeathReason, QueueCommand, QueueCounts, Settlement};
 
 #[test]
@@ -58,7 +59,7 @@ fn a_dead_letter_stays_until_its_targets_have_stored_it() {
         panic!("{:?}", queue.events)
     };
     assert_eq!(*ranges, [(0, 1)]);
-    queue.apply(QueueCommand::DeadLettered(vec![0]));
+    queue.apply(QueueCommand::DeadLettered(vec![0], Exit::DeadLettered));
 }
 
 #[test]

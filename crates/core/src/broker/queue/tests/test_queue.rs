@@ -1,5 +1,6 @@
 //! A queue with simulated consumers, clock, log and cold store.
 
+use crate::broker::exit::Exit;
 use crate::broker::queue::MemoryPressure;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -298,13 +299,12 @@ impl TestQueue {
                     match limit.is_some_and(|limit| u64::from(expected.requeues) > limit) {
                         false => delay_ms
                             .map_or(ExpectedState::Ready, |ms| ExpectedState::Delayed(self.now_ms + ms)),
-                        true if self.options.dead_letters => ExpectedState::Withheld,
-                        true => ExpectedState::Settled,
+                        true => ExpectedState::Withheld,
                     }
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
-                Settlement::Recall | Settlement::Withdraw => {
+                Settlement::Recall | Settlement::Withdraw | Settlement::Migrate => {
                     unreachable!("the model does not take deliveries back")
                 }
             };
@@ -341,7 +341,7 @@ impl TestQueue {
     pub(super) fn complete_dead_letters(&mut self, count: usize) {
         for (seq, _) in self.dead_letters.drain(..count.min(self.dead_letters.len())).collect::<Vec<_>>() {
             self.model.get_mut(&seq).unwrap().state = ExpectedState::Settled;
-            self.apply(QueueCommand::DeadLettered(vec![seq]));
+            self.apply(QueueCommand::DeadLettered(vec![seq], Exit::DeadLettered));
         }
     }
 

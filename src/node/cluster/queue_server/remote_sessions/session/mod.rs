@@ -393,10 +393,11 @@ impl RemoteSession {
                 self.publishes.resolve(message, 1, true);
             }
         }
-        for (number, positions) in self.publishes.take_finished() {
-            if self.dead_letters.end(number) {
-                // The queue has dead-lettered them again, so they must not be sent again.
+        for (number, mut positions) in self.publishes.take_finished() {
+            if let Some(refused) = self.dead_letters.end(number) {
+                // Those that the queue has dead-lettered again must not be sent to it again.
                 self.progress.revoke_rejections(number);
+                positions = refused;
             }
             if !positions.is_empty() {
                 self.responses.push(Response::Rejected(number, positions.clone()));

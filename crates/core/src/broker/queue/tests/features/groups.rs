@@ -9,6 +9,7 @@ use proptest::sample::Index;
 use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::broker::arguments::{Features, RetrySettings, RetryType};
+use crate::broker::exit::Exit;
 use crate::broker::queue::{
     ConsumerId, Operation, OperationResult, Options, Priorities, Queue, QueueCommand, Settlement,
 };
@@ -313,7 +314,7 @@ fn a_claimed_message_blocks_its_group_until_it_is_released_or_settled() {
     assert_eq!(stored.drain(), [30]);
     stored.apply(QueueCommand::ReleaseClaims(vec![0]));
     assert_eq!(stored.drain(), [10, 11]);
-    stored.apply(QueueCommand::SettleClaimed(vec![2]));
+    stored.apply(QueueCommand::SettleClaimed(vec![2], Exit::Moved));
     assert_eq!(stored.drain(), [21]);
 }
 

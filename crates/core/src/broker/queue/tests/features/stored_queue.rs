@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::{Numbered, number_of};
 use crate::broker::arguments::StreamConsumer;
 use crate::broker::batch::Batch;
+use crate::broker::exit::Exit;
 use crate::broker::queue::tests::test_queue::{consumer, load_due_messages, read_chunk, store_chunk};
 use crate::broker::queue::{
     ChunkWrite, ConsumerId, ConsumerSpec, Effect, FeatureStats, MemoryPressure, Operation, OperationResult,
@@ -168,7 +169,9 @@ impl StoredQueue {
                     None => continue,
                 },
                 Some(Effect::LoadDueMessages(request)) => load_due_messages(&self.chunks, request),
-                Some(Effect::DeadLetter { seq, .. }) => QueueCommand::DeadLettered(vec![seq]),
+                Some(Effect::DeadLetter { seq, .. }) => {
+                    QueueCommand::DeadLettered(vec![seq], Exit::DeadLettered)
+                }
                 Some(_) => QueueCommand::Synced,
                 None if self.queue.next_due_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms) => {
                     QueueCommand::Tick

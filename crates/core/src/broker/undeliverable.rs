@@ -1,0 +1,160 @@
+//! Undeliverable messages: confirmed messages that the broker could not place, such as a dead letter whose exchange
+//! is misspelled. Each vhost keeps them in an internal queue. See `docs/undeliverable-messages.md`.
+//!
+//! A record in that queue has [`Role::Undeliverable`]. Its header is an [`Undeliverable`], and its body is the whole
+//! record of the message as it would have arrived. So the message needs no header that clients could see or forge,
+//! and the queue's limit of bytes covers its headers too.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::batch::{self, Message, Role};
+use super::codec;
+
+const VERSION: u8 = 1;
+
+/// Why the broker could not place a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    NoExchange,
+    NoRoute,
+    /// All queues that match have dead-lettered the message before, without a rejection in between.
+    Cycle,
+    TooManyCopies,
+    TooManySteps,
+    TargetFull,
+    TargetDeleted,
+    /// The delivery limit was exceeded in a queue without a dead-letter exchange.
+    DeliveryLimit,
+    /// The message waited in an auto-delete exchange that lost its last binding, or was a dead letter that could not
+    /// leave before its queue was deleted.
+    SourceDeleted,
+    InvalidHeaders,
+}
+
+impl Reason {
+    /// In the order of the variants.
+    pub const ALL: [Self; 10] = [
+        Self::NoExchange,
+        Self::NoRoute,
+        Self::Cycle,
+        Self::TooManyCopies,
+        Self::TooManySteps,
+        Self::TargetFull,
+        Self::TargetDeleted,
+        Self::DeliveryLimit,
+        Self::SourceDeleted,
+        Self::InvalidHeaders,
+    ];
+
+    /// Returns the name in logs, metrics and the HTTP API.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoExchange => "no_exchange",
+            Self::NoRoute => "no_route",
+            Self::Cycle => "cycle",
+            Self::TooManyCopies => "too_many_copies",
+            Self::TooManySteps => "too_many_steps",
+            Self::TargetFull => "target_full",
+            Self::TargetDeleted => "target_deleted",
+            Self::DeliveryLimit => "delivery_limit",
+            Self::SourceDeleted => "source_deleted",
+            Self::InvalidHeaders => "invalid_headers",
+        }
+    }
+
+    /// Returns what has happened and what to repair, for operators.
+    #[must_use]
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::NoExchange => {
+                "the exchange does not exist: declare it, or correct the dead-letter exchange"
+            }
+            Self::NoRoute => "no queue matches the routing key: bind a queue to the exchange",
+            Self::Cycle => {
+                "the message would return to a queue that has dead-lettered it: give that queue room or \
+                 consumers, or bind a queue outside the cycle"
+            }
+            Self::TooManyCopies => {
+                "queues that dead-letter to each other make too many copies: end their chain with one queue, or \
+                 raise limits.dead_letter_copies_max"
+            }
+            Self::TooManySteps => {
+                "routing needs too many steps: simplify the bindings, or raise limits.routing_steps_max"
+            }
+            Self::TargetFull => "the target queue is full: consume its messages, or raise its limit",
+            Self::TargetDeleted => "the target queue was deleted: declare and bind it again",
+            Self::DeliveryLimit => {
+                "consumers have returned the message too often: repair them, or give the queue a dead-letter \
+                 exchange"
+            }
+            Self::SourceDeleted => {
+                "the queue or exchange was deleted while the message waited in it: declare it again, or move \
+                 the message"
+            }
+            Self::InvalidHeaders => "the headers of the message cannot be read: move or delete it",
+        }
+    }
+}
+
+/// The kind of object that an undeliverable message came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SourceKind {
+    Queue,
+    Exchange,
+}
+
+/// Where an undeliverable message came from, and the way that it was to take.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Undeliverable {
+    pub reason: Reason,
+    /// When the message became undeliverable, Unix milliseconds by the system clock.
+    pub at_ms: u64,
+    pub source_kind: SourceKind,
+    /// The name of the queue or exchange.
+    pub source: String,
+    /// The exchange that was to route the message.
+    pub exchange: String,
+    /// The routing key, followed by the keys of `CC` and `BCC`.
+    pub routing_keys: Vec<String>,
+    /// The routing key that the message had in its source, which applies if the source's dead-letter routing key is
+    /// removed.
+    pub original_routing_key: String,
+    /// The one queue that lacks the message: a full target, or the source after its delivery limit. A retry goes
+    /// directly there, because other queues behind the exchange may have the message already.
+    pub queue: Option<String>,
+    /// A delay that had not ended, by the node's clock. A retry must not deliver the message earlier.
+    pub due_at_ms: Option<u64>,
+    /// A half message whose commit is not known. A retry must not deliver it.
+    pub is_uncommitted: bool,
+}
+
+impl Undeliverable {
+    /// Returns the record for the queue of undeliverable messages. `now_ms` is the node's time.
+    #[must_use]
+    pub fn wrap(&self, message: &Message<'_>, now_ms: u64) -> Vec<u8> {
+        let (mut body, mut record) = (Vec::new(), Vec::new());
+        Message { role: Role::Message, ..*message }.encode(&mut body);
+        let wrapper = Message {
+            header: &codec::encode(VERSION, self),
+            body: &body,
+            enqueued_ms: now_ms,
+            persistent: true,
+            role: Role::Undeliverable,
+            ..Message::default()
+        };
+        wrapper.encode(&mut record);
+        record
+    }
+
+    /// Returns the description and the record of the message in a record from [`Self::wrap`]; `None` for other
+    /// records.
+    #[must_use]
+    pub fn open(record: &Bytes) -> Option<(Self, Bytes)> {
+        let (wrapper, _) = batch::read(record).filter(|(wrapper, _)| wrapper.role == Role::Undeliverable)?;
+        Some((codec::decode(VERSION, wrapper.header).ok()?, record.slice_ref(wrapper.body)))
+    }
+}
