@@ -246,6 +246,8 @@ fn the_metrics_and_labels_of_the_alert_rules_exist() {
         warren(&broker, &["declare"].into_iter().chain(object.split(' ')).collect::<Vec<_>>())
             .expect_success();
     }
+    let shovel = r#"{"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}"#;
+    warren(&broker, &["set", "parameter", "shovel", "s", shovel]).expect_success();
     let rules: Vec<_> = include_str!("../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
     assert!(rules.len() > 10);
     for rule in rules {

@@ -89,3 +89,44 @@ fn queues_without_consumers_move_last_and_the_links_are_removed() {
     assert_eq!(HttpApi::of(&brokers.new).get("/shovels").1, json!([]));
     assert!(brokers.migrate(&["--status"]).err.contains("no migration"), "the password is deleted");
 }
+
+#[test]
+fn links_share_a_connection_and_shovels_are_imported_last() {
+    let Some(brokers) = Brokers::start() else { return };
+    let (old, new) = (HttpApi::of(&brokers.old), HttpApi::of(&brokers.new));
+    numbers(0..8).iter().for_each(|queue| fill(&brokers.old, queue, 0..30));
+    let value = json!({"src-uri": "amqp://", "src-queue": "in", "dest-uri": "amqp://", "dest-queue": "out"});
+    old.put("/parameters/shovel/%2F/own", &json!({"value": value}));
+    old.put("/vhost-limits/%2F/max-connections", &json!({"value": 5}));
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    assert_eq!(new.get("/parameters/shovel/%2F/own").0, 404);
+    brokers.migrate(&["--quiet-time", "0"]).expect_success();
+    let conn = brokers.new.connect();
+    let ch = conn.channel(1);
+    numbers(0..8).iter().for_each(|queue| assert_eq!(ch.pull_all(queue), numbers(0..30)));
+    assert_eq!(new.get("/parameters/shovel/%2F/own").0, 200);
+}
+
+#[test]
+fn messages_that_were_published_before_their_consumer_has_moved_are_stranded() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "second", 0..0);
+    let client = brokers.old.connect();
+    client.channel(1).consume("second", "c").ok();
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    fill(&brokers.new, "second", 0..2);
+    assert_eq!(brokers.await_first_queue("stranded")["queues"][0]["at_destination"], 2);
+}
+
+#[test]
+fn a_migration_does_not_finish_while_messages_are_missing() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "parked", 0..20);
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    let policy = json!({"pattern": "parked", "definition": {"max-length": 15}});
+    HttpApi::of(&brokers.new).put("/policies/%2F/short", &policy);
+    let output = brokers.migrate(&["--quiet-time", "0"]);
+    assert!(output.err.contains("have not arrived") && !output.out.contains("finished"), "{}", output.out);
+    assert_eq!(brokers.await_first_queue("missing")["queues"][0]["missing"], 5);
+    brokers.migrate(&["--quiet-time", "0", "--accept-missing"]).expect_success();
+}

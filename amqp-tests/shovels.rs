@@ -133,7 +133,7 @@ fn a_blocked_destination_gets_only_the_prefetch_count_and_its_crash_loses_nothin
     shovel(&here, &json!({"dest-uri": uri(&there), "src-prefetch-count": 10}));
     await_status(&here, "blocked_status", "blocked");
     assert_eq!(await_status(&here, "pending", 10)["forwarded"], 0);
-    assert_eq!(here.connect().channel(1).counts("from"), (20, 1));
+    assert_eq!(here.connect().channel(1).counts("from").0, 20);
     there.kill();
     await_status(&here, "state", "terminated");
     there.rewrite_config("");
@@ -145,7 +145,7 @@ fn a_blocked_destination_gets_only_the_prefetch_count_and_its_crash_loses_nothin
     for (number, got) in ch.deliveries(30).iter().enumerate() {
         assert_eq!(
             (got.text(), got.props.has_header("x-shovel-redelivered")),
-            (number.to_string(), number < 10)
+            (number.to_string(), number == 0)
         );
     }
     here.terminate();
@@ -203,6 +203,98 @@ fn a_full_or_deleted_destination_queue_loses_nothing() {
     eventually("the message in a new queue", || {
         (HttpApi::of(&broker).get("/queues/%2F/to").1["messages"] == 1).then_some(())
     });
+}
+
+/// Fills a quorum queue that gives a message up when it is returned for the second time.
+fn fill_fragile_source(broker: &Broker, bodies: &[String]) {
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let declare = ch.queue_declare("from").durable().arg("x-queue-type", "quorum");
+    declare.arg("x-delivery-limit", 1).arg("x-consumer-timeout", 300).ok();
+    bodies.iter().for_each(|body| ch.put("from", body));
+    ch.await_ready("from", u32::try_from(bodies.len()).expect("few messages"));
+}
+
+#[test]
+fn a_destination_that_keeps_failing_does_not_use_up_the_delivery_limit() {
+    let Some(broker) = Broker::own() else { return };
+    let api = HttpApi::of(&broker);
+    fill_fragile_source(&broker, &numbers(0..40));
+    api.put("/users/ann", &json!({"password": "pw", "tags": ""}));
+    api.put("/permissions/%2F/ann", &json!({"configure": ".*", "write": "", "read": ".*"}));
+    shovel(&broker, &json!({"dest-uri": "amqp://ann:pw@", "src-delete-after": "queue-length"}));
+    for _ in 0..3 {
+        let last = await_status(&broker, "state", "terminated");
+        assert!(last["reason"].to_string().contains("refused for user 'ann'"), "{last}");
+        eventually("the next failure", || {
+            (api.get(STATUS).1["timestamp"] != last["timestamp"]).then_some(())
+        });
+    }
+    api.put("/permissions/%2F/ann", &json!({"configure": ".*", "write": ".*", "read": ".*"}));
+    eventually("the deletion", || (api.get(STATUS).0 == 404).then_some(()));
+    assert_eq!(broker.connect().channel(1).pull_all("to"), numbers(0..40));
+}
+
+#[test]
+fn a_stalled_shovel_stops_consuming_and_its_restarts_are_not_counted() {
+    let Some(broker) = Broker::own() else { return };
+    fill_fragile_source(&broker, &numbers(0..10));
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    for _ in 0..3 {
+        let full = json!({"x-max-length": 1, "x-overflow": "reject-publish"});
+        shovel(&broker, &json!({"dest-queue-args": full}));
+        await_status(&broker, "blocked_status", "blocked");
+        eventually("the cancel", || (ch.counts("from").1 == 0).then_some(()));
+        assert_eq!(HttpApi::of(&broker).delete(STATUS).0, 204);
+        ch.await_ready("from", 9);
+    }
+}
+
+#[test]
+fn a_message_that_is_too_large_costs_no_other_and_causes_no_copies() {
+    let (Some(here), Some(there)) = (Broker::own(), Broker::own_with("[limits]\nmessage_bytes_max = 1000\n"))
+    else {
+        return;
+    };
+    let bodies = [numbers(0..60), vec!["x".repeat(2000)], numbers(60..100)].concat();
+    fill_fragile_source(&here, &bodies);
+    shovel(&here, &json!({"dest-uri": uri(&there), "src-delete-after": "queue-length"}));
+    let status = await_status(&here, "forwarded", 100);
+    assert_eq!([&status["refused"], &status["remaining"]], [1, 1]);
+    assert_eq!(there.connect().channel(1).pull_all("to"), numbers(0..100));
+}
+
+#[test]
+fn the_shovel_of_an_administrator_keeps_any_user_id_and_does_not_apply_cc_again() {
+    let Some(broker) = Broker::own() else { return };
+    fill(&broker, "from", 0..0);
+    let api = HttpApi::of(&broker);
+    let message = json!({
+        "routing_key": "none", "payload": "x", "payload_encoding": "string", "properties": {"headers": {"CC": ["from"]}},
+    });
+    api.post("/exchanges/%2F/amq.default/publish", &message);
+    shovel(&broker, &json!({"dest-publish-properties": {"user_id": "ann"}}));
+    await_status(&broker, "forwarded", 1);
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let props = ch.pull_soon("to").props;
+    assert!(props.has_header("x-shovel-cc") && !props.has_header("CC"));
+    assert_eq!((props.user_id.as_deref(), ch.counts("from").0, ch.counts("to").0), (Some("ann"), 0, 0));
+}
+
+#[test]
+fn a_message_that_is_unroutable_or_comes_back_stays_in_the_source() {
+    let Some(broker) = Broker::own() else { return };
+    fill(&broker, "from", 0..1);
+    shovel(&broker, &json!({"dest-queue": null, "dest-exchange": "amq.fanout"}));
+    assert!(await_status(&broker, "refused", 1)["reason"].to_string().contains("no queue is bound"));
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_bind("from", "amq.fanout", "").ok();
+    let has_looped = |status: &Json| status["reason"].to_string().contains("back to the source");
+    let status = eventually("the loop", || Some(HttpApi::of(&broker).get(STATUS).1).filter(has_looped));
+    assert_eq!([&status["forwarded"], &status["pending"]], [1, 1]);
 }
 
 #[test]

@@ -93,11 +93,11 @@ fn passwords_are_never_shown_but_survive_an_update() {
 }
 
 #[test]
-fn an_option_that_looks_like_a_hidden_password_does_not_prevent_a_restart() {
+fn an_option_that_looks_like_a_password_is_refused() {
     let Some(mut broker) = Broker::own() else { return };
     let http = Http::of(&broker);
     assert_eq!(put(&http, "dest-uri", "amqp://").status, 201);
-    assert_eq!(put(&http, "dest-uri", "amqp://?x=:****@").status, 204);
+    assert_eq!(put(&http, "dest-uri", "amqp://?x=:****@").status, 400);
     broker.kill();
     broker.restart();
     assert_eq!(Http::of(&broker).get(PARAMETER).status, 200);

@@ -1,4 +1,4 @@
-"""A Warren and a RabbitMQ (Debian's package) that tests can kill. Run them with `scripts/conformance migration`."""
+"""A Warren and a RabbitMQ that tests can kill. Run them with `scripts/conformance migration`."""
 
 import contextlib
 import itertools
@@ -13,6 +13,7 @@ import pika
 import pytest
 
 PROGRAM = os.environ["WARREN_TEST_BIN"]
+RABBITMQ = os.environ["WARREN_TEST_RABBITMQ"]
 # Below the range of outgoing connections, so that the ports of a killed broker stay free.
 PORTS = itertools.count(int(os.environ.get("WARREN_TEST_FIRST_PORT", "21100")))
 
@@ -62,6 +63,7 @@ class Broker:
 def warren(tmp_path_factory, request):
     broker = Broker(tmp_path_factory.mktemp("warren"))
     broker.command = [PROGRAM, "server", f"--data-dir={broker.folder}/data", f"--bind=127.0.0.1:{broker.port}"]
+    broker.variables = {"WARREN_LIMITS__MESSAGE_BYTES_MAX": "100000"}
     broker.command += [f"--management-bind=127.0.0.1:{broker.http_port}", "--metrics-bind=off"]
     request.addfinalizer(broker.kill)
     broker.start()
@@ -77,7 +79,7 @@ def rabbitmq(tmp_path_factory, request):
         f"listeners.tcp.1 = 127.0.0.1:{broker.port}\nmqtt.listeners.tcp.1 = 127.0.0.1:{next(PORTS)}\n"
         f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {broker.http_port}\n"
     )
-    broker.command = ["/usr/lib/rabbitmq/bin/rabbitmq-server"]
+    broker.command = [RABBITMQ]
     broker.variables = {
         "HOME": folder,
         "ERL_EPMD_PORT": mapper_port,

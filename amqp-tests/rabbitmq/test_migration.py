@@ -157,6 +157,23 @@ def test_a_migration_is_reversed_in_the_middle(migration, rabbitmq, warren):
     migration.check()
 
 
+def test_a_message_that_is_too_large_stays_and_the_others_move(rabbitmq, warren):
+    bodies = [b"%d" % number for number in range(150)]
+    with rabbitmq.connect() as connection, connection.channel() as channel:
+        channel.confirm_delivery()
+        channel.queue_declare("q", durable=True, arguments={"x-queue-type": "quorum", "x-delivery-limit": 3})
+        for body in [*bodies[:75], bytes(200_000), *bodies[75:]]:
+            channel.basic_publish("", "q", body, pika.BasicProperties(delivery_mode=2))
+    migration = Migration(rabbitmq, warren)
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        migration.run(*migration.addresses, "--quiet-time", "0")
+    print(failure.value.output)
+    assert "stuck (q)" in failure.value.output and "finished" not in failure.value.output
+    assert rabbitmq.api("GET", "queues/%2F/q")["messages"] == 1
+    with warren.connect() as connection, connection.channel() as channel:
+        assert [channel.basic_get("q", auto_ack=True)[2] for _ in range(151)] == [*bodies, None]
+
+
 def test_a_backlog_stays_in_order_while_its_link_pauses_and_resumes(rabbitmq, warren):
     bodies = [b"%d" % number for number in range(3000)]
     for kind in ("classic", "quorum"):

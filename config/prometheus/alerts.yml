@@ -88,6 +88,14 @@ groups:
           summary: Commits or rollbacks fail in exchange {{ $labels.exchange }} in vhost {{ $labels.vhost }}
           description: Their transactions are unknown or have the opposite outcome. Checks may be answered too early.
 
+      - alert: WarrenShovelStalled
+        expr: warren_shovel_stalled == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Shovel {{ $labels.shovel }} in vhost {{ $labels.vhost }} cannot move messages
+          description: Run `warren list shovels` for the reason. The messages wait in the source.
+
       - alert: WarrenSequenceGap
         expr: warren_queue_sequence_missing > 0
         for: 1m

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::progress::{clients, publish_rate};
-use super::{Migration, links};
+use super::{Migration, limits, links};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
 use crate::cli::output::{cell_text, items};
 
 pub(super) const COLUMNS: [&str; 5] = ["result", "kind", "vhost", "name", "details"];
 
-const OK: &str = "ok";
-const DIFFERS: &str = "differs";
+pub(super) const OK: &str = "ok";
+pub(super) const DIFFERS: &str = "differs";
 const UNSUPPORTED: &str = "unsupported";
 
 /// Parts of the names of listeners for protocols that Warren lacks.
@@ -24,16 +24,18 @@ pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec
     let (old, node) = (migration.old.api(), &migration.node);
     let overview = old.get("overview")?;
     let (report, _) = send_import(node, definitions, None, true)?;
-    let mut rows = vec![version("old", &overview), version("new", &node.get("overview")?)];
+    let (own_overview, queues) = (node.get("overview")?, old.list_pages("queues")?);
+    let mut rows = vec![version("old", &overview), version("new", &own_overview)];
     rows.extend(listeners(&overview));
     rows.extend(imports(&report));
     rows.extend(cautions(migration, definitions));
-    rows.extend(old.list_pages("queues")?.iter().map(queue));
+    rows.extend(limits::findings(migration, [&overview, &own_overview], &queues)?);
+    rows.extend(queues.iter().map(queue));
     rows.extend(clients(old)?.iter().map(client));
     Ok(rows)
 }
 
-fn finding(result: &str, kind: &str, object: &Value, details: &str) -> Value {
+pub(super) fn finding(result: &str, kind: &str, object: &Value, details: &str) -> Value {
     json!({"result": result, "kind": kind, "vhost": object["vhost"], "name": object["name"], "details": details})
 }
 
@@ -76,9 +78,11 @@ fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
         let objects = items(&definitions[format!("{kind}s")]).iter().filter(|object| applies(object));
         rows.extend(objects.map(|object| finding(DIFFERS, kind, object, details)));
     };
-    add("parameter", "the shovel runs on both brokers until you delete the old one", &|parameter| {
-        parameter["component"] == "shovel"
-    });
+    add(
+        "parameter",
+        "the shovel is imported in the last step; until then it runs only on the old broker",
+        &|parameter| parameter["component"] == "shovel",
+    );
     add("exchange", "delayed messages are not counted: wait until all are due", &|exchange| {
         exchange["type"] == "x-delayed-message"
     });

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use warren::broker::shovel::hide_passwords;
 
 use super::{Migration, QueueKey, key_of};
 use crate::cli::definitions::send_import;
@@ -13,6 +14,8 @@ use crate::cli::output::field_text;
 
 /// The name of a link is this prefix and the name of its queue.
 const PREFIX: &str = "migrate:";
+/// All links share the connections with this name.
+const CONNECTION_NAME: &str = "migrate:links";
 /// Limits the messages that wait at the destination while consumers at the source could take them.
 const ON_DEMAND_PREFETCH: u16 = 200;
 
@@ -79,6 +82,7 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
         let value = json!({
             "src-protocol": from.0, "src-uri": from.1, "src-queue": queue, "src-predeclared": true,
             "dest-protocol": to.0, "dest-uri": to.1, "dest-queue": queue, "dest-predeclared": true,
+            "connection-name": CONNECTION_NAME,
             "dest-on-demand": is_on_demand, "src-prefetch-count": is_on_demand.then_some(ON_DEMAND_PREFETCH),
         });
         json!({"component": "shovel", "vhost": vhost, "name": format!("{PREFIX}{queue}"), "value": value})
@@ -86,8 +90,16 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
     for queue in list(node)?.keys().filter(|queue| !queues.contains(*queue)) {
         delete_one(node, queue)?;
     }
+    // Setting a shovel restarts it, which the source counts as a failed delivery of the messages that it holds.
+    let (existing, statuses) = (node.list("parameters/shovel")?, list(node)?);
+    let existing: BTreeMap<_, _> = existing.iter().map(|link| (key_of(link), &link["value"])).collect();
+    let changed = queues.iter().map(|queue| (queue, parameter(queue))).filter(|(queue, link)| {
+        let is_running = statuses.get(*queue).is_some_and(|status| status["state"] == "running");
+        !is_running
+            || existing.get(&key_of(link)).copied() != Some(&hide_passwords(&link["value"].to_string()))
+    });
     // Imported shovels may use all vhosts, and keep the `user_id` of messages.
-    let file = json!({"parameters": queues.iter().map(parameter).collect::<Value>()});
+    let file = json!({"parameters": changed.map(|(_, link)| link).collect::<Value>()});
     let (_, result) = send_import(node, &file, None, false)?;
     result.map(|()| queues.len())
 }

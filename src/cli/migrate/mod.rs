@@ -2,31 +2,41 @@
 //! interrupted at any time.
 //!
 //! - `old_broker`: its addresses, which are saved for later commands
-//! - `check`: compares the old broker with the features of Warren
+//! - `check`: compares the old broker with the features of Warren; `limits`: with its limits
 //! - `links`: one shovel for each queue
-//! - `progress`: the clients and messages that have not moved yet
+//! - `progress`: the clients and messages that have not moved yet; `tally`: messages that are missing
 
 mod check;
+mod limits;
 mod links;
 mod old_broker;
 mod progress;
+mod tally;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::access::{Access, Output};
 use super::definitions::send_import;
 use super::error::CliError;
 use super::http::ApiClient;
-use super::output::{cell_text, print_result, print_rows, print_warning};
+use super::output::{cell_text, items, print_result, print_rows, print_warning};
 use links::{Direction, Pace};
 use old_broker::OldBroker;
 use progress::Progress;
+use tally::Tally;
 
 /// RabbitMQ updates its statistics in this interval.
 const POLL_INTERVAL_S: u64 = 5;
+/// Time after which the statistics of RabbitMQ certainly show a change.
+const SETTLE_TIME_S: u64 = 2 * POLL_INTERVAL_S + 1;
+
+/// A service that consumes and publishes has a place in this order too: messages follow consumers in one direction only.
+const ORDER: &str = "move the consumers, then the publishers; move a service that does both after the consumers of all \
+                     queues that it publishes to";
 
 #[derive(Args, Debug)]
 pub(crate) struct Migrate {
@@ -51,6 +61,9 @@ pub(crate) struct Migrate {
     /// Seconds without clients and messages after which the migration is finished
     #[arg(long, value_name = "S", default_value_t = 60)]
     quiet_time: u64,
+    /// Finish although messages are missing, or stay in streams
+    #[arg(long)]
+    accept_missing: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -70,7 +83,7 @@ pub(crate) fn run(args: &Migrate) -> Result<(), CliError> {
     let old = OldBroker::new(args.amqp.clone().zip(args.http.clone()), &target)?;
     let migration = Migration { node: ApiClient::new(target), old, output: args.access.output };
     if args.status {
-        return Progress::fetch(&migration, Direction::ToWarren)
+        return Progress::fetch(&migration, Direction::ToWarren, &migration.old.tally())
             .map(|progress| progress.print(migration.output));
     }
     if args.dry_run {
@@ -81,11 +94,13 @@ pub(crate) fn run(args: &Migrate) -> Result<(), CliError> {
         migration.import_definitions()?;
     }
     migration.old.save();
+    if links::list(&migration.node)?.values().next().map(Direction::of) != Some(direction) {
+        migration.old.save_tally(&Tally::default());
+    }
     let count = links::create(&migration, direction, Pace::OnDemand)?;
     let (from, to) = direction.order("the old broker", "Warren");
-    migration
-        .say(&format!("{count} queues linked from {from} to {to}: move the consumers, then the publishers"));
-    if args.no_wait { Ok(()) } else { migration.watch(direction, args.quiet_time) }
+    migration.say(&format!("{count} queues linked from {from} to {to}: {ORDER}"));
+    if args.no_wait { Ok(()) } else { migration.watch(direction, args) }
 }
 
 impl Migration {
@@ -102,7 +117,11 @@ impl Migration {
 
     /// Objects that cannot be imported do not stop the migration; the check has listed them.
     fn import_definitions(&self) -> Result<(), CliError> {
-        let (_, result) = send_import(&self.node, &self.check()?, None, false)?;
+        let mut definitions = self.check()?;
+        if let Some(parameters) = definitions.get_mut("parameters").and_then(Value::as_array_mut) {
+            parameters.retain(|parameter| !is_shovel(parameter));
+        }
+        let (_, result) = send_import(&self.node, &definitions, None, false)?;
         match result {
             Ok(()) => self.say("definitions imported"),
             Err(incomplete) => print_warning(&incomplete.text),
@@ -110,21 +129,40 @@ impl Migration {
         Ok(())
     }
 
+    /// Imports the old broker's shovels. Earlier, each would count as a consumer, attract the messages of its source,
+    /// and put them into a queue whose consumers are still on the old broker.
+    fn import_shovels(&self) -> Result<(), CliError> {
+        let definitions = self.old.api().get("definitions")?;
+        let own: BTreeSet<_> = self.node.list("shovels")?.iter().map(key_of).collect();
+        let is_new = |parameter: &&Value| is_shovel(parameter) && !own.contains(&key_of(parameter));
+        let shovels: Vec<_> = items(&definitions["parameters"]).iter().filter(is_new).collect();
+        if !shovels.is_empty() {
+            match send_import(&self.node, &json!({"parameters": shovels}), None, false)?.1 {
+                Ok(()) => self.say(&format!("{} shovels imported", shovels.len())),
+                Err(incomplete) => print_warning(&incomplete.text),
+            }
+        }
+        Ok(())
+    }
+
     /// Reports changes until the migration is finished, then removes the links.
     #[expect(clippy::disallowed_methods, reason = "a command has no node whose clock it could use")]
-    fn watch(&self, direction: Direction, quiet_time_s: u64) -> Result<(), CliError> {
-        let (mut without_clients_since, mut empty_since) = (None, None);
-        let has_lasted = |since: &mut Option<Instant>, holds: bool| {
+    fn watch(&self, direction: Direction, args: &Migrate) -> Result<(), CliError> {
+        let (mut without_clients_since, mut empty_since, mut stuck_since) = (None, None, None);
+        let has_lasted = |since: &mut Option<Instant>, holds: bool, time_s: u64| {
             *since = holds.then(|| since.unwrap_or_else(Instant::now));
-            since.is_some_and(|since| since.elapsed().as_secs() >= quiet_time_s)
+            since.is_some_and(|since| since.elapsed().as_secs() >= time_s)
         };
-        let (mut pace, mut shown) = (Pace::OnDemand, String::new());
+        let is_exact = is_warren(&self.old.api().get("overview")?);
+        let quiet_time_s = if is_exact { args.quiet_time } else { args.quiet_time.max(SETTLE_TIME_S) };
+        let done: &[&str] = if args.accept_missing { &["empty", "missing", "stays"] } else { &["empty"] };
+        let (mut pace, mut shown, mut tally) = (Pace::OnDemand, String::new(), self.old.tally());
         loop {
             std::thread::sleep(Duration::from_secs(quiet_time_s.clamp(1, POLL_INTERVAL_S)));
             let Ok(progress) =
-                Progress::fetch(self, direction).inspect_err(|error| print_warning(&error.text))
+                Progress::fetch(self, direction, &tally).inspect_err(|error| print_warning(&error.text))
             else {
-                (without_clients_since, empty_since) = (None, None);
+                (without_clients_since, empty_since, stuck_since) = (None, None, None);
                 continue;
             };
             if progress.direction() != direction {
@@ -136,16 +174,34 @@ impl Migration {
             if std::mem::replace(&mut shown, progress.summary()) != shown {
                 self.say(&shown);
             }
-            if has_lasted(&mut empty_since, !progress.has_clients() && !progress.has_messages()) {
-                break;
+            let is_unused = !progress.has_clients();
+            let is_done = has_lasted(&mut empty_since, is_unused && progress.has_only(done), quiet_time_s);
+            let is_at_rest =
+                pace == Pace::Unlimited && progress.has_only(&["empty", "missing", "stays", "stuck"]);
+            if has_lasted(
+                &mut stuck_since,
+                is_at_rest && !progress.has_only(done),
+                quiet_time_s.max(SETTLE_TIME_S),
+            ) {
+                let text = "some messages have not arrived, so the links stay. Repair them and repeat the command; \
+                            --accept-missing gives up messages that are missing or in streams";
+                return Err(CliError::new(CliError::INCOMPLETE, text));
             }
-            let is_unused = has_lasted(&mut without_clients_since, !progress.has_clients());
-            if is_unused && progress.has_messages() && pace == Pace::OnDemand {
+            let is_last_step = has_lasted(&mut without_clients_since, is_unused, quiet_time_s);
+            if is_last_step && pace == Pace::Unlimited && is_done {
+                break;
+            } else if is_last_step && pace == Pace::OnDemand {
                 self.say("no clients are left: moving the messages of queues without consumers too");
-                pace = Pace::Unlimited;
+                (pace, tally) = (Pace::Unlimited, progress.tally().clone());
+                self.old.save_tally(&tally);
+                if direction == Direction::ToWarren {
+                    self.import_shovels()?;
+                }
                 links::create(self, direction, pace)?;
-            } else if progress.has_clients() && pace == Pace::Unlimited {
-                pace = Pace::OnDemand;
+            } else if !is_unused && (pace == Pace::Unlimited || tally != Tally::default()) {
+                // Clients take messages that the tally would report as missing.
+                (pace, tally) = (Pace::OnDemand, Tally::default());
+                self.old.save_tally(&tally);
                 links::create(self, direction, pace)?;
             }
         }
@@ -156,6 +212,14 @@ impl Migration {
         ));
         Ok(())
     }
+}
+
+fn is_shovel(parameter: &Value) -> bool {
+    parameter["component"] == "shovel"
+}
+
+fn is_warren(overview: &Value) -> bool {
+    overview["product_name"] == "Warren"
 }
 
 fn key_of(queue: &Value) -> QueueKey {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use warren::protocol::uri::{AmqpUri, with_vhost};
 
+use super::tally::Tally;
 use crate::cli::access::{Target, config_dir};
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
@@ -33,6 +34,9 @@ impl OldBroker {
         let invalid = |reason| CliError::usage(format!("AMQP_URI is not valid: {reason}"));
         let uri: AmqpUri = amqp.parse().map_err(invalid)?;
         uri.address().ok_or_else(|| invalid("the host is missing"))?;
+        if http.contains('@') {
+            return Err(CliError::usage("--http must not contain a login: that of AMQP_URI is used"));
+        }
         let (user, password) = uri.login();
         let api = ApiClient::new(Target {
             node: http.trim_end_matches('/').trim_end_matches("/api").to_owned(),
@@ -78,8 +82,27 @@ impl OldBroker {
         Ok(serde_json::to_writer(file, &(&self.amqp, self.api.address()))?)
     }
 
-    /// Deletes the saved addresses, if there are any.
+    /// Returns the counts of an unfinished last step.
+    pub(super) fn tally(&self) -> Tally {
+        let saved = || serde_json::from_slice(&fs::read(self.tally_file()?).ok()?).ok();
+        saved().unwrap_or_default()
+    }
+
+    /// Saves the counts for `--status`, and for a command that continues after an interruption.
+    pub(super) fn save_tally(&self, tally: &Tally) {
+        let write = |path| fs::write(path, serde_json::to_vec(tally)?);
+        if let Some(Err(error)) = self.tally_file().map(write) {
+            print_warning(&format!("cannot save the message counts for later commands: {error}"));
+        }
+    }
+
+    fn tally_file(&self) -> Option<PathBuf> {
+        self.file.as_ref().map(|file| PathBuf::from(format!("{}.counts", file.display())))
+    }
+
+    /// Deletes the saved addresses and counts, if there are any.
     pub(super) fn forget(&self) {
         let _ = self.file.as_ref().map(fs::remove_file);
+        let _ = self.tally_file().map(fs::remove_file);
     }
 }

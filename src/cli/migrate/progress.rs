@@ -1,20 +1,36 @@
 //! The clients and messages that are still on the broker that they must leave.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use warren::protocol::uri::AmqpUri;
 
 use super::links::{self, Direction};
+use super::tally::Tally;
 use super::{Migration, key_of};
 use crate::cli::access::Output;
 use crate::cli::error::CliError;
 use crate::cli::http::ApiClient;
-use crate::cli::output::{cell_text, field, print_json, print_line, print_result, print_rows};
+use crate::cli::output::{cell_text, field, field_text, print_json, print_line, print_result, print_rows};
 
-const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "state", "messages", "publish_rate", "moved", "link"];
+const QUEUE_COLUMNS: [&str; 9] =
+    ["vhost", "queue", "state", "messages", "at_destination", "missing", "publish_rate", "moved", "link"];
 const CLIENT_COLUMNS: [&str; 5] = ["address", "user", "vhost", "protocol", "connections"];
 
+/// States of queues that need the operator, with the remedy.
+const PROBLEMS: [(&str, &str); 4] = [
+    (
+        "missing",
+        "messages have left one broker and are not on the other: look for length limits and expirations",
+    ),
+    ("stuck", "the link is absent or cannot move messages: `warren migrate --status` shows why"),
+    ("stranded", "publishers have moved before the consumers: move these consumers now"),
+    ("stays", "the messages of streams are not moved"),
+];
+
 pub(super) struct Progress {
+    /// The counts from which the last step would start.
+    tally: Tally,
     direction: Direction,
     queues: Vec<Value>,
     clients: Vec<Value>,
@@ -22,19 +38,36 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Asks both brokers. The links determine the direction; `default` applies if there are none.
-    pub(super) fn fetch(migration: &Migration, default: Direction) -> Result<Self, CliError> {
+    pub(super) fn fetch(migration: &Migration, default: Direction, tally: &Tally) -> Result<Self, CliError> {
         let links = links::list(&migration.node)?;
         let direction = links.values().next().map_or(default, Direction::of);
         let (source, destination) = direction.order(migration.old.api(), &migration.node);
         let targets = destination.list_pages("queues")?.into_iter();
         let targets: BTreeMap<_, _> = targets.map(|queue| (key_of(&queue), queue)).collect();
-        let queues = source.list_pages("queues")?.into_iter().filter(|queue| !links::is_stream(queue));
-        let row = |queue: Value| {
+        let (mut queues, mut next_tally) = (Vec::new(), tally.clone());
+        for queue in source.list_pages("queues")? {
             let [link, target] =
                 [&links, &targets].map(|all| all.get(&key_of(&queue)).unwrap_or(&Value::Null));
-            queue_row(&queue, link, target)
-        };
-        Ok(Self { direction, queues: queues.map(row).collect(), clients: clients(source)? })
+            queues.push(queue_row(&queue, link, target, tally.missing(&queue, target)));
+            next_tally.add(&queue, target, link);
+        }
+        for exchange in
+            source.list_pages("exchanges")?.iter().filter(|it| is_positive(&it["messages_delayed"]))
+        {
+            let (vhost, name, messages) =
+                (&exchange["vhost"], &exchange["name"], &exchange["messages_delayed"]);
+            queues.push(json!({"vhost": vhost, "queue": name, "state": "delayed", "messages": messages}));
+        }
+        Ok(Self { tally: next_tally, direction, queues, clients: clients(source)? })
+    }
+
+    pub(super) fn tally(&self) -> &Tally {
+        &self.tally
+    }
+
+    /// Returns whether all queues are in one of these states.
+    pub(super) fn has_only(&self, states: &[&str]) -> bool {
+        self.queues.iter().all(|queue| states.iter().any(|state| queue["state"] == *state))
     }
 
     pub(super) fn direction(&self) -> Direction {
@@ -45,18 +78,23 @@ impl Progress {
         !self.clients.is_empty()
     }
 
-    pub(super) fn has_messages(&self) -> bool {
-        self.queues.iter().any(|queue| queue["state"] != "empty")
-    }
-
     pub(super) fn summary(&self) -> String {
         let sum =
             |rows: &[Value], column| rows.iter().filter_map(|row| field(row, column).as_u64()).sum::<u64>();
         let (connections, messages) = (sum(&self.clients, "connections"), sum(&self.queues, "messages"));
         let (source, _) = self.direction.order("the old broker", "Warren");
-        let is_stuck = self.queues.iter().any(|queue| queue["state"] == "stuck");
-        let hint = if is_stuck { "; some have no working link, see `warren migrate --status`" } else { "" };
-        format!("left on {source}: {connections} connections, {messages} messages{hint}")
+        let (mut summary, arrived) = (format!("left on {source}: "), sum(&self.queues, "at_destination"));
+        summary += &format!(
+            "{connections} connections, {messages} messages; at the destination: {arrived} messages"
+        );
+        for (state, remedy) in PROBLEMS {
+            let queues = self.queues.iter().filter(|queue| queue["state"] == state);
+            let names: Vec<_> = queues.map(|queue| cell_text(&queue["queue"])).collect();
+            if !names.is_empty() {
+                summary += &format!("\n{state} ({}): {remedy}", names.join(", "));
+            }
+        }
+        summary
     }
 
     pub(super) fn print(&self, output: Output) {
@@ -75,24 +113,62 @@ impl Progress {
 }
 
 /// `link` and `target`, the queue at the destination, are null if they do not exist.
-fn queue_row(queue: &Value, link: &Value, target: &Value) -> Value {
-    let is_positive = |count: &Value| count.as_u64().is_some_and(|count| count > 0);
-    let state = match queue["messages"].as_u64() {
-        None => "unknown",
-        Some(0) if !is_positive(&link["pending"]) => "empty",
-        Some(_) if link.is_null() || link["state"] == "terminated" => "stuck",
-        Some(_) if is_positive(&target["consumers"]) || is_positive(&link["pending"]) => "moving",
-        Some(_) => "waiting",
+fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value {
+    let is_left = is_positive(&queue["messages"]) || is_positive(&link["pending"]);
+    let is_failing = link.is_null() || link["state"] == "terminated" || link["blocked_status"] == "blocked";
+    let state = if queue["messages"].is_null() {
+        "unknown"
+    } else if links::is_stream(queue) {
+        if is_left { "stays" } else { "empty" }
+    } else if missing > 0 {
+        "missing"
+    } else if is_left && is_failing {
+        "stuck"
+    } else if is_stranded(queue, link, target) {
+        "stranded"
+    } else if !is_left {
+        "empty"
+    } else if is_positive(&target["consumers"]) || is_positive(&link["pending"]) {
+        "moving"
+    } else {
+        "waiting"
     };
     json!({
         "vhost": queue["vhost"],
         "queue": queue["name"],
         "state": state,
         "messages": queue["messages"],
+        "at_destination": target["messages"],
+        "missing": missing,
         "publish_rate": publish_rate(queue),
         "moved": link["forwarded"],
         "link": link["reason"].as_str().or_else(|| link["state"].as_str()).unwrap_or("none"),
     })
+}
+
+/// Returns whether messages wait at the destination while the consumers of their queue are still at the source.
+fn is_stranded(queue: &Value, link: &Value, target: &Value) -> bool {
+    // A link that is not on demand is always one of the consumers.
+    let own_consumers = u64::from(link["state"] == "running" && link["dest_on_demand"] == false);
+    let has_consumers = queue["consumers"].as_u64().is_some_and(|count| count > own_consumers);
+    has_consumers && is_positive(&target["messages"]) && !is_positive(&target["consumers"])
+}
+
+fn is_positive(count: &Value) -> bool {
+    count.as_u64().is_some_and(|count| count > 0)
+}
+
+/// Returns the connection names of the shovels that only pass on messages of their own broker. A shovel whose source has
+/// a host brings new messages, so it counts as a client until the operator deletes it.
+fn own_shovels(broker: &ApiClient) -> BTreeSet<String> {
+    let is_local = |uri: &Value| cell_text(uri).parse::<AmqpUri>().is_ok_and(|uri| uri.address().is_none());
+    // RabbitMQ has this path only with its shovel plugin.
+    let shovels = broker.list("parameters/shovel").unwrap_or_default();
+    let local = shovels.iter().filter(|shovel| match &shovel["value"]["src-uri"] {
+        Value::Array(uris) => uris.iter().all(is_local),
+        uri => is_local(uri),
+    });
+    local.map(|shovel| format!("Shovel {}", cell_text(&shovel["name"]))).collect()
 }
 
 /// Returns the messages per second that enter a queue.
@@ -100,10 +176,15 @@ pub(super) fn publish_rate(queue: &Value) -> f64 {
     field(queue, "message_stats.publish_details.rate").as_f64().unwrap_or_default().round()
 }
 
-/// Returns the connections of a broker except those of links, grouped by client.
+/// Returns the connections of a broker except those of links and of its own shovels, grouped by client.
 pub(super) fn clients(broker: &ApiClient) -> Result<Vec<Value>, CliError> {
     let mut counts = BTreeMap::<_, u64>::new();
-    for connection in broker.list_pages("connections")?.iter().filter(|connection| !links::owns(connection)) {
+    let shovels = own_shovels(broker);
+    let is_client = |connection: &&Value| {
+        !links::owns(connection)
+            && !shovels.contains(&field_text(connection, "client_properties.connection_name"))
+    };
+    for connection in broker.list_pages("connections")?.iter().filter(is_client) {
         let client = ["peer_host", "user", "vhost", "protocol"].map(|name| cell_text(&connection[name]));
         *counts.entry(client).or_default() += 1;
     }

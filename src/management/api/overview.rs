@@ -44,6 +44,8 @@ struct Row {
     node: String,
     totals: Totals,
     churn: Map<String, Value>,
+    /// Limits that `warren migrate` compares with those of the old broker.
+    limits: Value,
 }
 
 struct Totals {
@@ -54,7 +56,7 @@ struct Totals {
 
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { caller, node, totals, churn } = self;
+        let Self { caller, node, totals, churn, limits } = self;
         let (control, is_monitoring) = (&caller.control, caller.is_monitoring());
         let ages_s = [60, 3600, 28800];
         let retention = json!({"global": ages_s, "basic": ages_s, "detailed": ages_s});
@@ -82,6 +84,7 @@ impl Serialize for Row {
         object.field("node", node)?;
         object.optional("listeners", is_monitoring.then(|| listeners(control, node)))?;
         object.optional("contexts", is_monitoring.then(|| contexts(control, node)))?;
+        object.optional("limits", is_monitoring.then_some(limits))?;
         object.end()
     }
 }
@@ -112,7 +115,8 @@ async fn overview(State(api): State<Api>, caller: Caller, query: ListQuery) -> R
         visible_totals(&caller).await
     };
     let churn = churn(&nodes, &histories);
-    query.reply_one(&Row { caller, node: api.config.node.name.clone(), totals, churn })
+    let limits = caller.control.limits();
+    query.reply_one(&Row { caller, node: api.config.node.name.clone(), totals, churn, limits })
 }
 
 /// Returns the totals of all virtual hosts, with their histories.

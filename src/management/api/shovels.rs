@@ -75,15 +75,19 @@ fn row(shovel: &Shovel, status: &ShovelStatus) -> Value {
         "node": status.node,
         "state": status.state,
         "timestamp": time_text(status.since_ms),
-        "blocked_status": if status.is_blocked { "blocked" } else { "running" },
+        "blocked_status": if status.problem.is_some() { "blocked" } else { "running" },
         "forwarded": status.forwarded,
         "forwarded_details": {"rate": status.rate},
         "pending": status.pending,
+        "dest_on_demand": shovel.settings().is_on_demand,
+        "refused": status.refused,
         "remaining": status.remaining.map_or_else(|| json!("unlimited"), Value::from),
         "last_error": status.last_error,
     });
     if status.state == ShovelState::Terminated {
         row["reason"] = json!(status.last_error);
+    } else if let Some(problem) = &status.problem {
+        row["reason"] = json!(problem);
     }
     let ends = [("src", &shovel.settings().source), ("dest", &shovel.settings().destination)];
     for ((prefix, end), index) in ends.into_iter().zip(status.uri_indexes) {

@@ -8,7 +8,7 @@ use super::{ObjectQuery, fetch_queues};
 use crate::broker::exit::MessageFlow;
 use crate::broker::queue::{FeatureStats, Operation, OperationResult, TenantInfo};
 use crate::broker::topology::{QueueEntry, Topology};
-use crate::node::{Control, MessageSource, QueueName};
+use crate::node::{Control, MessageSource, QueueName, ShovelState, ShovelStatus};
 
 const PREFIX: &str = "warren_";
 /// Number of tenants of a queue that get samples: those with most ready messages.
@@ -49,6 +49,27 @@ const OF_TENANTS: &[Family<TenantInfo>] = &[
         |tenant| Some(to_f64(tenant.oldest_age_ms) / 1000.0)),
 ];
 
+#[rustfmt::skip]
+const OF_SHOVELS: &[Family<ShovelStatus>] = &[
+    ("shovel_stalled", Kind::Gauge, "1 if a shovel is not connected, or cannot forward some messages",
+        |status| Some((status.state != ShovelState::Running || status.problem.is_some()).into())),
+    ("shovel_refused_messages", Kind::Gauge, "Messages that the destination of a shovel does not take",
+        |status| Some(to_f64(status.refused))),
+    ("shovel_forwarded_total", Kind::Counter, "Messages that a shovel has moved",
+        |status| Some(to_f64(status.forwarded))),
+];
+
+fn write_shovels(text: &mut Text, control: &Control, query: &ObjectQuery) {
+    let shovels = control.statistics().own_shovels();
+    for (family, kind, help, value) in OF_SHOVELS {
+        text.family(PREFIX, family, *kind, help);
+        for status in shovels.iter().filter(|status| query.has_vhost(&status.vhost)) {
+            let labels = [("vhost", status.vhost.as_str()), ("shovel", &status.name)];
+            text.sample(&labels, value(status).unwrap_or_default());
+        }
+    }
+}
+
 /// Returns the queues with features that this node leads.
 async fn fetch(control: &Control, query: &ObjectQuery) -> Vec<(QueueName, Box<FeatureStats>)> {
     let mut entries = control.statistics().declared_queues();
@@ -65,6 +86,7 @@ fn exchange_queues(topology: &Topology) -> Vec<Arc<QueueEntry>> {
 }
 
 pub(super) async fn write(text: &mut Text, control: &Control, query: &ObjectQuery) {
+    write_shovels(text, control, query);
     let queues = fetch(control, query).await;
     for (family, kind, help, value) in OF_QUEUES {
         text.family(PREFIX, family, *kind, help);

@@ -31,9 +31,21 @@ const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 128 * 1024;
 /// Capacity that the output buffer keeps after a burst.
 const SPARE_OUTPUT_BYTES: usize = 512 * 1024;
+const FRAME_OVERHEAD_BYTES: u64 = 8;
 const REPLY_SUCCESS: u16 = 200;
 
+/// The limits that client and broker have agreed on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tuning {
+    pub(super) channel_max: u16,
+    pub(super) heartbeat_s: u16,
+    frame_max: u32,
+}
+
 pub(super) struct AmqpClient {
+    tuning: Tuning,
+    /// Whether the stream is a pipe to a connection that other shovels use too.
+    is_shared: bool,
     stream: Pin<Box<dyn ByteStream>>,
     received: BytesMut,
     frames: ServerFrames,
@@ -46,7 +58,36 @@ pub(super) struct AmqpClient {
 }
 
 impl AmqpClient {
-    /// Logs in and opens the channel. The broker shows `name` to its operators.
+    fn new(stream: Pin<Box<dyn ByteStream>>, tuning: Tuning, is_shared: bool) -> Self {
+        Self {
+            tuning,
+            is_shared,
+            stream,
+            received: BytesMut::new(),
+            frames: ServerFrames::default(),
+            output: Outbound::new(tuning.frame_max),
+            written: 0,
+            heartbeat: None,
+            silent_ticks: 0,
+            is_blocked: false,
+        }
+    }
+
+    pub(super) fn on_shared_connection(pipe: Pin<Box<dyn ByteStream>>, tuning: Tuning) -> Self {
+        Self::new(pipe, tuning, true)
+    }
+
+    /// Gives up a connection that has just been opened, so that it can be shared.
+    pub(super) fn into_stream(self) -> (Pin<Box<dyn ByteStream>>, Tuning) {
+        (self.stream, self.tuning)
+    }
+
+    /// Returns whether a content header can be sent. A larger one would make the broker close the connection.
+    pub(super) fn fits_one_frame(&self, header: &[u8]) -> bool {
+        header.len() as u64 + FRAME_OVERHEAD_BYTES <= u64::from(self.tuning.frame_max)
+    }
+
+    /// Logs in. The broker shows `name` to its operators.
     pub(super) async fn open(
         stream: Pin<Box<dyn ByteStream>>,
         uri: &AmqpUri,
@@ -54,40 +95,30 @@ impl AmqpClient {
     ) -> Result<Self, String> {
         use connection::AMQPMethod::{Open, StartOk, Tune, TuneOk};
 
-        let mut client = Self {
-            stream,
-            received: BytesMut::new(),
-            frames: ServerFrames::default(),
-            output: Outbound::new(FRAME_MAX),
-            written: 0,
-            heartbeat: None,
-            silent_ticks: 0,
-            is_blocked: false,
-        };
+        let mut client =
+            Self::new(stream, Tuning { channel_max: 0, heartbeat_s: 0, frame_max: FRAME_MAX }, false);
         client.output.buf.extend_from_slice(b"AMQP\x00\x00\x09\x01");
         let _start = client.next_method().await?;
         client.send(&AMQPClass::Connection(StartOk(login(uri, name)?)));
-        let frame_max = match client.next_method().await? {
-            AMQPClass::Connection(Tune(tune)) if tune.frame_max == 0 => FRAME_MAX,
-            AMQPClass::Connection(Tune(tune)) => tune.frame_max.min(FRAME_MAX),
+        let tune = match client.next_method().await? {
+            AMQPClass::Connection(Tune(tune)) => tune,
             other => return Err(describe_unexpected(&other)),
         };
         let heartbeat =
             uri.option("heartbeat").and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_HEARTBEAT_S);
+        let frame_max = if tune.frame_max == 0 { FRAME_MAX } else { tune.frame_max.min(FRAME_MAX) };
+        let channel_max = if tune.channel_max == 0 { u16::MAX } else { tune.channel_max };
+        client.tuning = Tuning { channel_max, heartbeat_s: heartbeat, frame_max };
         client.output.set_frame_max(frame_max);
         client.heartbeat = (heartbeat > 0).then(|| heartbeat_timer(heartbeat));
-        client.send(&AMQPClass::Connection(TuneOk(connection::TuneOk {
-            channel_max: CHANNEL,
-            frame_max,
-            heartbeat,
-        })));
+        client.send(&AMQPClass::Connection(TuneOk(connection::TuneOk { channel_max, frame_max, heartbeat })));
         client
             .call(AMQPClass::Connection(Open(connection::Open { virtual_host: uri.vhost().into() })))
             .await?;
-        client.open_channel().await.map(|()| client)
+        Ok(client)
     }
 
-    async fn open_channel(&mut self) -> Result<(), String> {
+    pub(super) async fn open_channel(&mut self) -> Result<(), String> {
         self.call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}))).await
     }
 
@@ -96,6 +127,9 @@ impl AmqpClient {
     pub(super) async fn close(mut self) -> Result<(), String> {
         let close = channel::Close { reply_code: REPLY_SUCCESS, ..channel::Close::default() };
         self.call(AMQPClass::Channel(channel::AMQPMethod::Close(close))).await?;
+        if self.is_shared {
+            return Ok(());
+        }
         let close = connection::Close { reply_code: REPLY_SUCCESS, ..connection::Close::default() };
         self.call(AMQPClass::Connection(connection::AMQPMethod::Close(close))).await
     }
@@ -183,7 +217,7 @@ impl AmqpClient {
         loop {
             match self.next_input()? {
                 Some(ServerInput::Method(method)) => return Ok(method),
-                Some(ServerInput::Delivery(_)) => {}
+                Some(ServerInput::Delivery(_) | ServerInput::Returned(_)) => {}
                 None => poll_fn(|cx| self.poll_io(cx, true)).await.map_err(|error| error.to_string())?,
             }
         }
@@ -234,7 +268,7 @@ impl AmqpClient {
 
     fn try_read(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         if self.received.capacity() - self.received.len() < READ_BYTES_MIN {
-            self.received.reserve(READ_BYTES_MAX);
+            self.received.reserve(if self.is_shared { 4 * READ_BYTES_MIN } else { READ_BYTES_MAX });
         }
         match pin!(self.stream.read_buf(&mut self.received)).poll(cx)? {
             Poll::Ready(0) => Err(io::Error::other("the broker closed the connection")),
@@ -258,6 +292,7 @@ fn login(uri: &AmqpUri, name: &str) -> Result<connection::StartOk, String> {
             "authentication_failure_close": true,
             "connection.blocked": true,
             "consumer_cancel_notify": true,
+            "uncounted_requeues": true,
         },
     });
     Ok(connection::StartOk {

@@ -1,33 +1,37 @@
-//! Moves messages from one open connection to another.
+//! Moves messages from the source to the destination. Each of the two connections fails and reconnects on its own,
+//! so that the shovel keeps its deliveries while the destination is away.
 
-use std::fmt::Display;
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
-use amq_protocol::protocol::{AMQPClass, queue};
-use amq_protocol::types::ShortString;
+use amq_protocol::protocol::{AMQPClass, channel, queue};
+use amq_protocol::types::{AMQPValue, ShortString};
 
 use super::client::{AmqpClient, CHANNEL, describe_unexpected};
+use super::end::{End, Side};
 use super::worker::Worker;
+use crate::broker::arguments::QueueType;
 use crate::broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
-use crate::node::clock::Clock;
+use crate::node::shared::Shared;
 use crate::node::timer::Timer;
+use crate::protocol::reply_code::ReplyCode;
 use crate::protocol::server_frames::{ReceivedMessage, ServerInput};
 
-/// Time after which rejected messages are published again.
-const RETRY_DELAY_MS: u64 = 250;
 /// A source that does not read this many bytes of acknowledgements is not read either.
 const SOURCE_OUTPUT_BYTES_MAX: usize = 64 * 1024;
+/// Interval in which the length of a full destination queue is requested.
+const LENGTH_INTERVAL_MS: u64 = 250;
+/// The acknowledgement timeout that the shovel asks for, 24 days. RabbitMQ before 4.3 ignores it.
+const CONSUMER_TIMEOUT_MS: i32 = i32::MAX;
 
-/// The connections of a shovel, ready for consuming and publishing.
-pub(super) struct ShovelConnections<'a> {
-    pub(super) source: AmqpClient,
-    pub(super) source_queue: ShortString,
-    pub(super) destination: AmqpClient,
-    pub(super) editor: HeaderEditor<'a>,
-}
+const REJECTED: &str = "the destination rejects messages: make room in its queues";
+const BLOCKED: &str = "the destination blocks publishers: end its memory or disk alarm";
+const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
+const LOOP: &str = "the destination routes them back to the source: remove that binding";
 
 /// The state of the consumer at the source.
 #[derive(PartialEq)]
@@ -41,169 +45,293 @@ enum Subscription {
 pub(super) struct Forwarder<'a> {
     worker: &'a Worker,
     settings: &'a ShovelSettings,
-    clock: &'a Clock,
-    ends: ShovelConnections<'a>,
+    shared: &'a Arc<Shared>,
+    source: End<'a>,
+    destination: End<'a>,
+    editor: HeaderEditor<'a>,
     subscription: Subscription,
     window: Window,
     demand: Option<Demand>,
-    /// The last delivery tag to forward. The source requeues later ones when the connection closes.
-    final_tag: u64,
-    acknowledged_tag: u64,
-    retry_at_ms: Option<u64>,
+    /// Delivery tags that are accepted but not acknowledged, in the order of their confirms.
+    accepted_tags: VecDeque<u64>,
+    /// Messages that were accepted, including those in `accepted_tags`.
+    accepted_count: u64,
+    /// Set from a failure of the destination until it accepts a message.
+    failure: Option<String>,
+    /// The reason why a message was last set aside.
+    refusal: Option<String>,
+    /// The last known length of a full destination queue.
+    full_length: Option<u32>,
+    /// Time for the next request of that length; `None` while one is unanswered.
+    length_due_ms: Option<u64>,
     is_stopping: bool,
 }
 
 impl<'a> Forwarder<'a> {
-    pub(super) fn new(worker: &'a Worker, clock: &'a Clock, ends: ShovelConnections<'a>) -> Self {
+    pub(super) fn new(worker: &'a Worker, shared: &'a Arc<Shared>) -> Self {
         let settings = worker.shovel().settings();
+        let (from, to) = (&settings.source.uris[0], &settings.destination.uris[0]);
         Self {
             worker,
             settings,
-            clock,
-            ends,
+            shared,
+            source: End::new(worker, shared, Side::Source),
+            destination: End::new(worker, shared, Side::Destination),
+            editor: HeaderEditor::new(worker.shovel(), &shared.cluster_name(), from, to),
             subscription: Subscription::None,
             window: Window::default(),
             demand: settings.is_on_demand.then(Demand::default),
-            final_tag: worker.status().remaining.unwrap_or(u64::MAX),
-            acknowledged_tag: 0,
-            retry_at_ms: None,
+            accepted_tags: VecDeque::new(),
+            accepted_count: 0,
+            failure: None,
+            refusal: None,
+            full_length: None,
+            length_due_ms: Some(0),
             is_stopping: false,
         }
     }
 
     /// Forwards messages until none remain or the worker must stop. Completes the messages in transfer first, so
-    /// that a stop causes no duplicates. Returns the connections, which must be closed to flush them.
-    pub(super) async fn run(mut self) -> Result<ShovelConnections<'a>, String> {
+    /// that a stop causes no duplicates. Fails only if the shovel must not reconnect, or closing fails.
+    pub(super) async fn run(mut self) -> Result<(), String> {
         let (mut timer, mut stop) = (Timer::default(), pin!(self.worker.stop_requested()));
         loop {
-            let now_ms = self.clock.now_ms();
-            self.read_confirms().map_err(at_destination)?;
-            self.retry_rejected(now_ms).map_err(at_source)?;
-            self.read_deliveries(now_ms).map_err(at_source)?;
-            self.probe_demand(now_ms);
-            self.acknowledge();
-            self.update_subscription();
-            let is_idle =
-                self.subscription == Subscription::None && self.acknowledged_tag == self.window.last_tag();
-            if is_idle && self.is_ending() {
-                return Ok(self.ends);
+            self.advance(self.shared.clock.now_ms())?;
+            let is_quiet = self.window.is_quiet() || !self.destination.is_open();
+            let is_idle = self.subscription == Subscription::None && is_quiet;
+            if is_idle && (self.is_stopping || self.worker.status().remaining == Some(0)) {
+                let (source, destination) = tokio::join!(self.source.close(), self.destination.close());
+                return source.and(destination);
             }
-            let probe_at_ms =
-                self.demand.as_ref().and_then(|demand| demand.probe_at_ms(self.window.last_tag()));
-            let wake_at =
-                probe_at_ms.into_iter().chain(self.retry_at_ms).min().map(|ms| self.clock.instant_of(ms));
-            let may_read =
-                self.window.has_capacity() && self.ends.source.output().length() < SOURCE_OUTPUT_BYTES_MAX;
+            let wake_at = self.wake_at_ms().map(|ms| self.shared.clock.instant_of(ms));
+            let may_read = self.window.has_capacity()
+                && self.source.client().is_some_and(|it| it.output().length() < SOURCE_OUTPUT_BYTES_MAX);
             poll_fn(|cx| {
-                let destination = self.ends.destination.poll_io(cx, true).map_err(at_destination)?;
-                let source = self.ends.source.poll_io(cx, may_read).map_err(at_source)?;
+                let ends = [self.destination.poll(cx, true), self.source.poll(cx, may_read)];
                 let must_stop = !self.is_stopping && stop.as_mut().poll(cx).is_ready();
                 self.is_stopping |= must_stop;
                 let has_work =
-                    must_stop || [destination, source, timer.poll(wake_at, cx)].contains(&Poll::Ready(()));
-                if has_work { Poll::Ready(Ok::<_, String>(())) } else { Poll::Pending }
+                    must_stop || ends.contains(&Poll::Ready(())) || timer.poll(wake_at, cx).is_ready();
+                if has_work { Poll::Ready(()) } else { Poll::Pending }
             })
-            .await?;
+            .await;
         }
     }
 
-    fn is_ending(&self) -> bool {
-        self.is_stopping || self.window.last_tag() >= self.final_tag
+    fn advance(&mut self, now_ms: u64) -> Result<(), String> {
+        if self.source.take_is_new() | self.destination.take_is_new() {
+            let [from, to] = self.worker.uris_in_use();
+            self.editor = HeaderEditor::new(self.worker.shovel(), &self.shared.cluster_name(), from, to);
+        }
+        if let Err(error) = self.read_confirms(now_ms).and_then(|()| self.destination.check()) {
+            self.lose_destination(false, now_ms);
+            self.failure = Some(self.destination.fail(&error)?);
+        }
+        self.collect_accepted();
+        if let Err(error) = self.read_deliveries().and_then(|()| self.source.check()) {
+            self.window.lose_source(self.failure.is_some() || self.window.is_paused());
+            self.accepted_tags.clear();
+            self.subscription = Subscription::None;
+            self.source.fail(&error)?;
+        }
+        self.publish(now_ms);
+        self.probe_destination(now_ms);
+        self.acknowledge();
+        self.update_subscription();
+        let problem = self.problem();
+        let pending = self.window.count() + self.accepted_tags.len() as u64;
+        let is_connected = self.source.is_open() && self.destination.is_open();
+        self.worker.report(self.shared, is_connected, problem, [pending, self.window.set_aside_count()]);
+        Ok(())
     }
 
-    fn read_confirms(&mut self) -> Result<(), String> {
-        let destination = &mut self.ends.destination;
-        while let Some(input) = destination.next_input()? {
-            let ServerInput::Method(method) = input else { return Err("unexpected delivery".to_owned()) };
-            match (method, &mut self.demand) {
-                (AMQPClass::Basic(Basic::Ack(ack)), _) => {
-                    self.window.confirm(ack.delivery_tag, ack.multiple, true);
+    fn wake_at_ms(&self) -> Option<u64> {
+        let demand = self.demand.as_ref().and_then(|demand| demand.probe_at_ms(self.accepted_count));
+        let length = self.length_due_ms.filter(|_| self.wants_length());
+        let times = [demand, length, self.window.retry_at_ms()];
+        times.into_iter().flatten().min().filter(|_| self.destination.is_open())
+    }
+
+    /// Returns why messages do not move although the connections may be open.
+    fn problem(&mut self) -> Option<String> {
+        let refused = self.window.set_aside_count();
+        let problem = if self.destination.client().is_some_and(|client| client.is_blocked()) {
+            BLOCKED.to_owned()
+        } else if let Some(failure) = self.failure.as_ref().filter(|_| self.window.count() > refused) {
+            failure.clone()
+        } else if self.window.is_paused() {
+            REJECTED.to_owned()
+        } else if refused > 0 {
+            format!("{refused} messages stay in the source: {}", self.refusal.as_deref().unwrap_or(REJECTED))
+        } else {
+            return None;
+        };
+        let effect = "; the source has taken its messages back, and the shovel has stopped consuming";
+        Some(if self.window.has_copies() { problem + effect } else { problem })
+    }
+
+    fn read_confirms(&mut self, now_ms: u64) -> Result<(), String> {
+        while let Some(input) = self.destination.client().map_or(Ok(None), AmqpClient::next_input)? {
+            match input {
+                ServerInput::Method(AMQPClass::Basic(Basic::Ack(ack))) => {
+                    self.window.confirm(ack.delivery_tag, ack.multiple, true, now_ms);
+                    self.failure = None;
+                    self.destination.note_progress();
                 }
-                (AMQPClass::Basic(Basic::Nack(nack)), _) => {
-                    self.window.confirm(nack.delivery_tag, nack.multiple, false);
+                ServerInput::Method(AMQPClass::Basic(Basic::Nack(nack))) => {
+                    self.window.confirm(nack.delivery_tag, nack.multiple, false, now_ms);
+                    self.failure = None;
                 }
-                (AMQPClass::Basic(Basic::Return(_)), _) => return Err("the queue was deleted".to_owned()),
-                (AMQPClass::Queue(queue::AMQPMethod::DeclareOk(queue)), Some(demand)) => {
-                    demand.finish_probe(queue.message_count, queue.consumer_count);
+                ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(queue))) => {
+                    self.on_probe_reply(&queue, now_ms);
                 }
-                (other, _) => return Err(describe_unexpected(&other)),
+                ServerInput::Method(AMQPClass::Channel(channel::AMQPMethod::Close(close)))
+                    if self.is_refusal(&close) =>
+                {
+                    self.refusal = Some(close.reply_text.to_string());
+                    self.lose_destination(true, now_ms);
+                    self.destination.reopen();
+                }
+                ServerInput::Method(other) => return Err(describe_unexpected(&other)),
+                ServerInput::Returned(_) if self.settings.destination.queue.is_some() => {
+                    return Err("the queue was deleted".to_owned());
+                }
+                ServerInput::Returned(message) => {
+                    self.refusal = Some(UNROUTABLE.to_owned());
+                    self.window.mark_returned(&message.body);
+                }
+                ServerInput::Delivery(_) => return Err("unexpected delivery".to_owned()),
             }
-        }
-        if !self.settings.uses_confirms && !destination.is_blocked() && destination.output().length() == 0 {
-            self.window.confirm(u64::MAX, true, true);
         }
         Ok(())
     }
 
-    fn retry_rejected(&mut self, now_ms: u64) -> Result<(), String> {
-        if !self.window.needs_retry() || *self.retry_at_ms.get_or_insert(now_ms + RETRY_DELAY_MS) > now_ms {
-            return Ok(());
-        }
-        self.retry_at_ms = None;
-        self.window.take_rejected().try_for_each(|message| self.publish(message, now_ms))
+    /// Returns whether a channel was closed because of one message, so that others may succeed.
+    fn is_refusal(&self, close: &channel::Close) -> bool {
+        let end = &self.settings.destination;
+        let uses_own_exchange = end.queue.is_none() && end.exchange.is_none();
+        let is_topic_refused = close.reply_text.as_str().contains("access to topic");
+        !self.window.is_quiet()
+            && (close.reply_code == ReplyCode::PreconditionFailed.id()
+                || uses_own_exchange
+                || is_topic_refused && end.exchange_key.is_none())
     }
 
-    fn read_deliveries(&mut self, now_ms: u64) -> Result<(), String> {
+    fn lose_destination(&mut self, is_refusal: bool, now_ms: u64) {
+        self.window.lose_destination(is_refusal, now_ms);
+        self.length_due_ms = Some(0);
+        if let Some(demand) = &mut self.demand {
+            // No probe is answered any more.
+            demand.finish_probe(0, 0);
+        }
+    }
+
+    fn collect_accepted(&mut self) {
+        for tag in self.window.take_accepted() {
+            self.accepted_tags.push_back(tag);
+            self.accepted_count += 1;
+        }
+    }
+
+    /// Returns whether the shovel has all messages that it will move. The source requeues later ones at the end.
+    fn has_enough(&self) -> bool {
+        let taken = self.window.count() + self.accepted_tags.len() as u64;
+        self.worker.status().remaining.is_some_and(|remaining| taken >= remaining)
+    }
+
+    fn read_deliveries(&mut self) -> Result<(), String> {
         while self.window.has_capacity()
-            && let Some(input) = self.ends.source.next_input()?
+            && let Some(input) = self.source.client().map_or(Ok(None), AmqpClient::next_input)?
         {
             match input {
-                ServerInput::Delivery(message) if message.tag > self.final_tag => {}
-                ServerInput::Delivery(message) if message.tag == self.window.last_tag() + 1 => {
-                    self.publish(message, now_ms)?;
+                ServerInput::Delivery(_) if self.has_enough() => {}
+                // The exclusive queue has only a copy of a message that this shovel has forwarded before.
+                ServerInput::Delivery(message)
+                    if self.settings.source.queue.is_none() && self.editor.has_looped(&message) =>
+                {
+                    self.accepted_tags.push_back(message.tag);
+                    self.accepted_count += 1;
                 }
-                ServerInput::Delivery(_) => return Err("delivery tags are not consecutive".to_owned()),
+                ServerInput::Delivery(message) => self.window.push(message),
                 ServerInput::Method(method) => self.subscription = subscription_after(method)?,
+                ServerInput::Returned(_) => return Err("unexpected return".to_owned()),
             }
         }
         Ok(())
     }
 
-    fn publish(&mut self, message: ReceivedMessage, now_ms: u64) -> Result<(), String> {
-        let end = &self.settings.destination;
-        let bytes = |name: &'a Option<ShortString>| name.as_ref().map(|name| name.as_str().as_bytes());
-        let (exchange, routing_key) = match bytes(&end.queue) {
-            Some(queue) => (&b""[..], queue),
-            None => (
-                bytes(&end.exchange).unwrap_or(&message.exchange),
-                bytes(&end.exchange_key).unwrap_or(&message.routing_key),
-            ),
-        };
-        let header = self.ends.editor.edit(&message, self.clock.to_unix_ms(now_ms));
-        let header = header.map_err(|error| error.to_string())?;
-        // Without this flag, messages for a deleted queue would be confirmed and lost.
-        let mandatory = end.queue.is_some();
-        self.ends.destination.output().publish(
-            CHANNEL,
-            exchange,
-            routing_key,
-            mandatory,
-            &header,
-            &message.body,
-        );
-        self.window.push(message);
-        Ok(())
+    fn publish(&mut self, now_ms: u64) {
+        let Some(client) = self.destination.client() else { return };
+        let unix_ms = self.shared.clock.to_unix_ms(now_ms);
+        self.window.publish(now_ms, |message| {
+            let result = publish(client, &self.editor, message, unix_ms);
+            result.map_err(|reason| self.refusal = Some(reason)).is_ok()
+        });
     }
 
-    fn probe_demand(&mut self, now_ms: u64) {
-        if let (Some(demand), Some(queue)) = (&mut self.demand, &self.settings.destination.queue)
-            && demand.start_probe(self.window.last_tag(), now_ms)
+    fn wants_length(&self) -> bool {
+        self.demand.is_none() && self.settings.destination.queue.is_some() && self.window.is_paused()
+    }
+
+    fn probe_destination(&mut self, now_ms: u64) {
+        let wants_length = self.wants_length();
+        let (Some(client), Some(queue)) = (self.destination.client(), &self.settings.destination.queue)
+        else {
+            return;
+        };
+        if self.demand.as_mut().is_some_and(|demand| demand.start_probe(self.accepted_count, now_ms))
+            || self.length_due_ms.take_if(|due_ms| wants_length && *due_ms <= now_ms).is_some()
         {
-            self.ends.destination.probe_queue(queue);
+            client.probe_queue(queue);
         }
+    }
+
+    fn on_probe_reply(&mut self, queue: &queue::DeclareOk, now_ms: u64) {
+        if let Some(demand) = &mut self.demand {
+            demand.finish_probe(queue.message_count, queue.consumer_count);
+        }
+        if self.full_length.is_some_and(|length| queue.message_count < length) {
+            self.window.retry_now();
+        }
+        self.full_length = self.window.is_paused().then_some(queue.message_count);
+        self.length_due_ms = Some(now_ms + LENGTH_INTERVAL_MS);
+    }
+
+    /// Returns whether the shovel makes no progress and may cancel its consumer, so that others get the new messages.
+    ///
+    /// A cancel deletes an auto-delete queue with all its messages, lets `x-expires` run, and makes a stream start
+    /// again at its first offset. AMQP does not tell these properties, so a consumer at another broker stays. It gets
+    /// no more than its prefetch count.
+    fn should_yield(&self) -> bool {
+        let is_stalled = self.window.is_paused()
+            || self.failure.is_some() && self.window.count() > self.window.set_aside_count();
+        let is_plain = |(vhost, name)| {
+            self.shared.topology().queue(vhost, name).is_some_and(|queue| {
+                !queue.auto_delete
+                    && queue.settings.expires_ms.is_none()
+                    && queue.settings.queue_type != QueueType::Stream
+            })
+        };
+        is_stalled && self.settings.source.local_queue().is_some_and(is_plain)
     }
 
     fn update_subscription(&mut self) {
-        let wants_messages = !self.is_ending() && self.demand.as_ref().is_none_or(Demand::wants_messages);
+        let wants_messages = !self.is_stopping
+            && !self.should_yield()
+            && !self.has_enough()
+            && self.demand.as_ref().is_none_or(Demand::wants_messages);
+        // Each consumer has its own prefetch count, so the messages of the previous one must be settled.
+        let may_start = self.destination.is_open()
+            && self.window.count() == self.window.set_aside_count()
+            && !self.window.has_copies();
         let (method, next) = match &self.subscription {
-            // Each consumer has its own prefetch count, so the messages of the previous one must be settled.
-            Subscription::None if wants_messages && self.acknowledged_tag == self.window.last_tag() => {
-                let consume = basic::Consume {
-                    queue: self.ends.source_queue.clone(),
-                    consumer_tag: self.settings.consumer_tag.clone(),
-                    arguments: self.settings.consumer_arguments.clone(),
-                    ..basic::Consume::default()
-                };
+            Subscription::None if wants_messages && may_start => {
+                let mut arguments = self.settings.consumer_arguments.clone();
+                if !arguments.contains_key("x-consumer-timeout") {
+                    arguments.insert("x-consumer-timeout".into(), AMQPValue::LongInt(CONSUMER_TIMEOUT_MS));
+                }
+                let (queue, consumer_tag) = (self.source.queue().clone(), self.settings.consumer_tag.clone());
+                let consume = basic::Consume { queue, consumer_tag, arguments, ..basic::Consume::default() };
                 (Basic::Consume(consume), Subscription::Starting)
             }
             Subscription::Active(tag) if !wants_messages => (
@@ -212,25 +340,55 @@ impl<'a> Forwarder<'a> {
             ),
             _ => return,
         };
-        self.ends.source.send(&AMQPClass::Basic(method));
-        self.subscription = next;
+        if let Some(client) = self.source.client() {
+            client.send(&AMQPClass::Basic(method));
+            self.subscription = next;
+        }
     }
 
-    /// Acknowledges accepted messages at the source, and updates the status.
+    /// Acknowledges accepted messages at the source, and counts them.
     fn acknowledge(&mut self) {
         let demand = self.demand.as_ref().filter(|_| self.subscription != Subscription::None);
-        let tag = self.window.accepted_tag().min(demand.map_or(u64::MAX, Demand::consumed_tag));
-        let count = tag.saturating_sub(self.acknowledged_tag);
-        if count > 0 {
-            self.ends.source.output().ack(CHANNEL, tag, true);
-            self.acknowledged_tag = tag;
+        let withheld = demand.map_or(0, |demand| self.accepted_count - demand.consumed_count());
+        let count = self.accepted_tags.len().saturating_sub(usize::try_from(withheld).unwrap_or(usize::MAX));
+        let Some(client) = self.source.client().filter(|_| count > 0) else { return };
+        let kept = self.accepted_tags.iter().skip(count).copied().chain(self.window.oldest_tag()).min();
+        let mut last_of_run = None;
+        for tag in self.accepted_tags.drain(..count) {
+            if kept.is_some_and(|kept| kept < tag) {
+                client.output().ack(CHANNEL, tag, false);
+            } else {
+                last_of_run = last_of_run.max(Some(tag));
+            }
         }
+        if let Some(tag) = last_of_run {
+            client.output().ack(CHANNEL, tag, true);
+        }
+        self.source.note_progress();
         let mut status = self.worker.status();
-        status.forwarded += count;
-        status.remaining = status.remaining.map(|remaining| remaining.saturating_sub(count));
-        status.pending = self.window.last_tag() - self.acknowledged_tag;
-        status.is_blocked = self.ends.destination.is_blocked() || self.retry_at_ms.is_some();
+        status.forwarded += count as u64;
+        status.remaining = status.remaining.map(|remaining| remaining.saturating_sub(count as u64));
     }
+}
+
+/// Publishes a message, or returns why that must not be done.
+fn publish(
+    client: &mut AmqpClient,
+    editor: &HeaderEditor<'_>,
+    message: &ReceivedMessage,
+    unix_ms: u64,
+) -> Result<(), String> {
+    if editor.has_looped(message) {
+        return Err(LOOP.to_owned());
+    }
+    let header = editor.edit(message, unix_ms).map_err(|error| error.to_string())?;
+    if !client.fits_one_frame(&header) {
+        return Err("their headers exceed the destination's frame_max: raise it".to_owned());
+    }
+    let (exchange, routing_key) = editor.route(message);
+    let mandatory = editor.is_mandatory(message);
+    client.output().publish(CHANNEL, exchange, routing_key, mandatory, &header, &message.body);
+    Ok(())
 }
 
 fn subscription_after(method: AMQPClass) -> Result<Subscription, String> {
@@ -240,12 +398,4 @@ fn subscription_after(method: AMQPClass) -> Result<Subscription, String> {
         AMQPClass::Basic(Basic::Cancel(_)) => Err("the broker cancelled the consumer".to_owned()),
         other => Err(describe_unexpected(&other)),
     }
-}
-
-pub(super) fn at_source(error: impl Display) -> String {
-    format!("source: {error}")
-}
-
-pub(super) fn at_destination(error: impl Display) -> String {
-    format!("destination: {error}")
 }

@@ -2,13 +2,15 @@
 //! to this broker is a pipe in memory.
 //!
 //! - `supervisor`: starts and stops the tasks; `placement`: selects the shovels of this node
-//! - `worker`: the task of one shovel, which connects and reconnects; `forwarder`: moves the messages
-//! - `client`: an AMQP client; `transport`, `tls`: its socket, TLS stream or pipe
+//! - `worker`: the task of one shovel; `end`: reconnects one of its connections; `forwarder`: moves the messages
+//! - `client`: an AMQP client; `transport`, `tls`: its socket, TLS stream or pipe; `sharing`: one connection for many
 //! - `status`: state and counters for operators
 
 mod client;
+mod end;
 mod forwarder;
 mod placement;
+mod sharing;
 pub(crate) mod status;
 pub(crate) mod supervisor;
 mod tls;

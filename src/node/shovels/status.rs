@@ -27,13 +27,15 @@ pub struct ShovelStatus {
     pub since_ms: u64,
     /// Positions of the URIs in use, for the source and the destination.
     pub uri_indexes: [usize; 2],
-    /// Whether the destination has blocked the connection or rejects messages.
-    pub is_blocked: bool,
+    /// The reason why some or all messages do not move.
+    pub problem: Option<String>,
+    /// Messages that the destination refuses while it takes others. They count as pending.
+    pub refused: u64,
     /// Messages that were published and then acknowledged at the source.
     pub forwarded: u64,
     /// Forwarded messages per second.
     pub rate: f64,
-    /// Messages that were published but not acknowledged yet.
+    /// Messages that were received but not acknowledged yet.
     pub pending: u64,
     /// Messages until the shovel deletes itself.
     pub remaining: Option<u64>,

@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::placement::own_shovels;
+use super::sharing::SharedConnections;
 use super::status::ShovelStatus;
 use super::worker::Worker;
 use crate::broker::shovel::Shovel;
@@ -29,11 +30,16 @@ type Workers = BTreeMap<ShovelKey, (Arc<Worker>, JoinHandle<()>)>;
 #[derive(Debug, Default)]
 pub(crate) struct RunningShovels {
     workers: Mutex<Workers>,
+    connections: SharedConnections,
     changed: Notify,
     is_stopping: AtomicBool,
 }
 
 impl RunningShovels {
+    pub(super) fn connections(&self) -> &SharedConnections {
+        &self.connections
+    }
+
     pub(crate) fn statuses(&self) -> Vec<ShovelStatus> {
         lock(&self.workers).values().map(|(worker, _)| worker.status().clone()).collect()
     }

@@ -45,7 +45,11 @@ pub(super) async fn open(
 
 fn identity_of(shared: &Shared, owner: Option<&str>) -> Result<Identity, String> {
     let Some(owner) = owner else { return Ok(Identity::unrestricted(INTERNAL_USER)) };
-    let found = shared.topology().user(owner).map(Identity::of);
+    let mut found = shared.topology().user(owner).map(Identity::of);
+    // Administrators could give themselves this tag, without which messages of other users cannot be moved.
+    if let Some(administrator) = found.as_mut().filter(|identity| identity.has_tag("administrator")) {
+        administrator.tags.push("impersonator".to_owned());
+    }
     found.ok_or_else(|| format!("user '{owner}' created the shovel and was deleted: create the shovel again"))
 }
 

@@ -1,18 +1,19 @@
-//! The task of one shovel: connects to both ends, forwards messages, and reconnects after errors.
+//! The task of one shovel: its status, the steps that open its connections, and its deletion at the end.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use amq_protocol::protocol::{AMQPClass, basic, confirm, queue};
+use amq_protocol::protocol::{AMQPClass, basic, confirm, exchange, queue};
 use amq_protocol::types::ShortString;
 use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
 
 use super::client::AmqpClient;
-use super::forwarder::{Forwarder, ShovelConnections, at_destination, at_source};
+use super::end::Side;
+use super::forwarder::Forwarder;
 use super::status::{ShovelState, ShovelStatus};
 use super::transport;
-use crate::broker::shovel::{DeleteAfter, HeaderEditor, Shovel, ShovelEnd};
+use crate::broker::shovel::{DeleteAfter, Shovel, ShovelEnd};
 use crate::broker::topology::Command;
 use crate::node::admin::events::topology::INTERNAL_USER;
 use crate::node::lock;
@@ -23,13 +24,7 @@ use crate::protocol::uri::AmqpUri;
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to complete the messages in transfer when a shovel stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay doubles up to this limit, unless the definition has a longer one.
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
 const RATE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Positions in [`ShovelStatus::uri_indexes`].
-const SOURCE: usize = 0;
-const DESTINATION: usize = 1;
 
 /// A shovel on this node.
 #[derive(Debug)]
@@ -106,48 +101,67 @@ impl Worker {
     }
 
     async fn forward_with_retries(&self, shared: &Arc<Shared>) {
-        let first_delay = self.shovel.settings().reconnect_delay;
-        let mut delay = first_delay;
-        loop {
-            let forwarded_before = self.status().forwarded;
-            let Err(error) = self.forward(shared).await else { return };
-            let last = self.record_failure(shared, error);
-            let uptime = Duration::from_millis(shared.clock.now_unix_ms().saturating_sub(last.since_ms));
-            let was_stable = last.state == ShovelState::Running && uptime > delay;
-            if was_stable || last.forwarded > forwarded_before {
-                delay = first_delay;
+        let delay = self.shovel.settings().reconnect_delay;
+        while let Err(error) = self.forward(shared).await {
+            self.record_failure(shared, error);
+            if delay.is_zero() || self.unless_stopped(sleep(delay)).await.is_none() {
+                break;
             }
-            if delay.is_zero() || self.unless_stopped(sleep(with_jitter(delay))).await.is_none() {
-                return;
-            }
-            delay = delay.saturating_mul(2).min(RECONNECT_DELAY_MAX).max(first_delay);
         }
+        let mut status = self.status();
+        (status.pending, status.refused, status.problem) = (0, 0, None);
     }
 
-    /// Returns the status before the failure.
-    fn record_failure(&self, shared: &Shared, error: String) -> ShovelStatus {
+    pub(super) fn record_failure(&self, shared: &Shared, error: String) {
         let mut status = self.status();
-        let before = status.clone();
-        if before.state != ShovelState::Terminated || before.last_error.as_ref() != Some(&error) {
-            tracing::warn!(vhost = before.vhost, name = before.name, error, "shovel failed");
+        if status.state != ShovelState::Terminated || status.last_error.as_ref() != Some(&error) {
+            tracing::warn!(vhost = status.vhost, name = status.name, error, "shovel failed");
             (status.state, status.since_ms) = (ShovelState::Terminated, shared.clock.now_unix_ms());
         }
-        (status.pending, status.is_blocked, status.last_error) = (0, false, Some(error));
-        before
+        status.last_error = Some(error);
     }
 
-    /// Connects once, and forwards until the shovel is complete or must stop.
+    /// Updates the status. The counts are the pending and the refused messages.
+    pub(super) fn report(
+        &self,
+        shared: &Shared,
+        is_connected: bool,
+        problem: Option<String>,
+        counts: [u64; 2],
+    ) {
+        let mut status = self.status();
+        if is_connected && status.state != ShovelState::Running {
+            tracing::info!(vhost = status.vhost, name = status.name, "shovel connected");
+            (status.state, status.since_ms) = (ShovelState::Running, shared.clock.now_unix_ms());
+        }
+        let [pending, refused] = counts;
+        if refused > 0 && status.refused == 0 {
+            tracing::warn!(
+                vhost = status.vhost,
+                name = status.name,
+                problem,
+                "shovel cannot forward some messages"
+            );
+        }
+        (status.pending, status.refused, status.problem) = (pending, refused, problem);
+    }
+
+    /// Returns the URIs of the source and the destination that worked last.
+    pub(super) fn uris_in_use(&self) -> [&AmqpUri; 2] {
+        let (settings, [from, to]) = (self.shovel.settings(), self.status().uri_indexes);
+        [&settings.source.uris[from], &settings.destination.uris[to]]
+    }
+
+    /// Forwards until the shovel is complete or must stop.
     async fn forward(&self, shared: &Arc<Shared>) -> Result<(), String> {
         let (vhost, name) = (self.shovel.vhost().to_owned(), self.shovel.name().to_owned());
         if self.status().remaining != Some(0) {
-            let Some(ends) = self.unless_stopped(Box::pin(self.connect(shared))).await.transpose()? else {
-                return Ok(());
-            };
-            tracing::info!(vhost, name, "shovel connected");
-            let ends = Forwarder::new(self, &shared.clock, ends).run().await?;
-            let closed = tokio::join!(in_time(ends.source.close()), in_time(ends.destination.close()));
-            closed.0.map_err(at_source)?;
-            closed.1.map_err(at_destination)?;
+            let result = Box::pin(Forwarder::new(self, shared).run()).await;
+            if result.is_err() && self.shovel.settings().delete_after == DeleteAfter::QueueLength {
+                // The last acknowledgements may not have arrived, so the queue must be counted again.
+                self.status().remaining = None;
+            }
+            result?;
         }
         if self.status().remaining == Some(0) {
             tracing::info!(vhost, name, "shovel has forwarded all messages: deleting it");
@@ -158,38 +172,34 @@ impl Worker {
         Ok(())
     }
 
-    async fn connect(&self, shared: &Arc<Shared>) -> Result<ShovelConnections<'_>, String> {
+    /// Opens one end after a delay. For the source, also returns the queue to consume from.
+    pub(super) async fn connect(
+        &self,
+        shared: &Arc<Shared>,
+        side: Side,
+        delay: Duration,
+    ) -> Result<(AmqpClient, ShortString), String> {
+        sleep(delay).await;
         let settings = self.shovel.settings();
-        let (mut source, from) = self.dial(shared, &settings.source, SOURCE).await.map_err(at_source)?;
-        let (mut destination, to) =
-            self.dial(shared, &settings.destination, DESTINATION).await.map_err(at_destination)?;
-        in_time(self.prepare_destination(&mut destination)).await.map_err(at_destination)?;
-        let source_queue = in_time(self.prepare_source(&mut source)).await.map_err(at_source)?;
-        let editor = HeaderEditor::new(&self.shovel, &shared.cluster_name(), from, to);
-        let mut status = self.status();
-        (status.state, status.since_ms) = (ShovelState::Running, shared.clock.now_unix_ms());
-        Ok(ShovelConnections { source, source_queue, destination, editor })
+        if side == Side::Source {
+            let mut client = self.dial(shared, &settings.source, side).await?;
+            let queue = in_time(self.prepare_source(&mut client)).await?;
+            return Ok((client, queue));
+        }
+        let mut client = self.dial(shared, &settings.destination, side).await?;
+        in_time(self.prepare_destination(&mut client)).await?;
+        Ok((client, ShortString::default()))
     }
 
     /// Tries the URIs of an end in turn, beginning with the one that worked last.
-    async fn dial<'a>(
-        &self,
-        shared: &Arc<Shared>,
-        end: &'a ShovelEnd,
-        position: usize,
-    ) -> Result<(AmqpClient, &'a AmqpUri), String> {
-        let (name, owner) = (format!("Shovel {}", self.shovel.name()), self.shovel.spec().owner.as_deref());
-        let first = self.status().uri_indexes[position];
+    async fn dial(&self, shared: &Arc<Shared>, end: &ShovelEnd, side: Side) -> Result<AmqpClient, String> {
+        let first = self.status().uri_indexes[side as usize];
         let mut errors = Vec::new();
         for (index, uri) in end.uris.iter().enumerate().cycle().skip(first).take(end.uris.len()) {
-            let open = async {
-                let stream = transport::open(shared, uri, owner).await.map_err(|error| error.to_string())?;
-                AmqpClient::open(stream, uri, &name).await
-            };
-            match in_time(open).await {
+            match in_time(Box::pin(self.open_channel(shared, uri, side))).await {
                 Ok(client) => {
-                    self.status().uri_indexes[position] = index;
-                    return Ok((client, uri));
+                    self.status().uri_indexes[side as usize] = index;
+                    return Ok(client);
                 }
                 Err(error) => errors.push(format!("cannot connect to {uri}: {error}")),
             }
@@ -197,15 +207,41 @@ impl Worker {
         Err(errors.join("; "))
     }
 
+    async fn open_channel(
+        &self,
+        shared: &Arc<Shared>,
+        uri: &AmqpUri,
+        side: Side,
+    ) -> Result<AmqpClient, String> {
+        let (shared_name, owner) =
+            (self.shovel.settings().connection_name.as_ref(), &self.shovel.spec().owner);
+        let name = format!("Shovel {}", shared_name.map_or_else(|| self.shovel.name(), ShortString::as_str));
+        let open = async {
+            let stream =
+                transport::open(shared, uri, owner.as_deref()).await.map_err(|error| error.to_string())?;
+            AmqpClient::open(stream, uri, &name).await
+        };
+        let mut client = if shared_name.is_some() {
+            shared.shovels.connections().join((name.clone(), uri.clone(), owner.clone(), side), open).await?
+        } else {
+            open.await?
+        };
+        client.open_channel().await?;
+        Ok(client)
+    }
+
     async fn prepare_destination(&self, client: &mut AmqpClient) -> Result<(), String> {
         let settings = self.shovel.settings();
         if let Some(name) = &settings.destination.queue {
             client.ensure_queue(&settings.destination, name).await?;
         }
-        if settings.uses_confirms {
-            client.call(AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default()))).await?;
+        // A missing exchange is found before any message is taken from the source.
+        if let Some(exchange) = settings.destination.exchange.clone().filter(|name| !name.as_str().is_empty())
+        {
+            let declare = exchange::Declare { exchange, passive: true, ..exchange::Declare::default() };
+            client.call(AMQPClass::Exchange(exchange::AMQPMethod::Declare(declare))).await?;
         }
-        Ok(())
+        client.call(AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default()))).await
     }
 
     /// Returns the queue to consume from.
@@ -222,7 +258,9 @@ impl Worker {
             client.call(AMQPClass::Queue(queue::AMQPMethod::Bind(bind))).await?;
         }
         if settings.delete_after == DeleteAfter::QueueLength {
-            self.status().remaining = Some(declared.message_count.into());
+            // After a reconnect, the source may not have requeued the deliveries of the previous connection yet.
+            let mut status = self.status();
+            status.remaining = status.remaining.max(Some(declared.message_count.into()));
         }
         // Messages that the shovel receives but does not forward would be marked as redelivered.
         let remaining = self.status().remaining.and_then(|count| u16::try_from(count).ok());
@@ -238,11 +276,6 @@ impl Worker {
     }
 }
 
-async fn in_time<T>(step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+pub(super) async fn in_time<T>(step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     timeout(STEP_TIMEOUT, step).await.map_err(|_| format!("no response within {STEP_TIMEOUT:?}"))?
-}
-
-/// Shortens a delay by up to a quarter, so that the shovels to a failed broker do not all reconnect at once.
-fn with_jitter(delay: Duration) -> Duration {
-    delay - delay / 1000 * (getrandom::u32().unwrap_or(0) % 250)
 }

@@ -1,16 +1,24 @@
 //! Decodes the bytes that a server sends to a client with a single channel. Shovels are such clients.
 
-use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::{AMQPClass, channel, connection};
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::content::BODY_MAX;
 use super::frame::{self, Head};
 use super::method::{self, BASIC_DELIVER};
+use super::outbound::Outbound;
 use super::properties::body_size;
 use super::wire::Reader;
 
 /// Largest accepted frame in bytes. The client must not negotiate more.
 pub const FRAME_MAX: u32 = 131_072;
+
+const CONNECTION_CLOSE: (u16, u16) = (10, 50);
+const CONNECTION_CLOSE_OK: (u16, u16) = (10, 51);
+const CHANNEL_CLOSE: (u16, u16) = (20, 40);
+const CHANNEL_CLOSE_OK: (u16, u16) = (20, 41);
+const PUBLISH: (u16, u16) = (60, 40);
+const RETURN: (u16, u16) = (60, 50);
 
 const MALFORMED: &str = "the peer sent an invalid frame; check the port, and whether it needs TLS";
 
@@ -19,6 +27,8 @@ const MALFORMED: &str = "the peer sent an invalid frame; check the port, and whe
 pub enum ServerInput {
     Method(AMQPClass),
     Delivery(ReceivedMessage),
+    /// `basic.return`, of which only the content is set.
+    Returned(ReceivedMessage),
 }
 
 /// `basic.deliver` with its content.
@@ -37,6 +47,7 @@ pub struct ReceivedMessage {
 #[derive(Debug, Default)]
 pub struct ServerFrames {
     incomplete: Option<ReceivedMessage>,
+    is_return: bool,
     /// Collects a body that has several frames.
     body: BytesMut,
 }
@@ -45,11 +56,14 @@ impl ServerFrames {
     /// Removes frames from `received` until an input is complete. Returns `None` if more bytes are needed.
     ///
     /// # Errors
-    /// If a frame is malformed or out of place. This includes the content after `basic.return`.
+    /// If a frame is malformed or out of place.
     pub fn next(&mut self, received: &mut BytesMut) -> Result<Option<ServerInput>, &'static str> {
         while let Some((kind, payload)) = take_frame(received)? {
             match (kind, &mut self.incomplete) {
                 (frame::HEARTBEAT, _) => {}
+                (frame::METHOD, _) if matches!(method::split(&payload), Some((RETURN, _))) => {
+                    (self.incomplete, self.is_return) = (Some(ReceivedMessage::default()), true);
+                }
                 (frame::METHOD, _) => {
                     let Some((BASIC_DELIVER, fields)) = method::split(&payload) else {
                         return Ok(Some(ServerInput::Method(method::decode(&payload).or(Err(MALFORMED))?)));
@@ -78,7 +92,12 @@ impl ServerFrames {
             }
             let is_complete = |it: &mut ReceivedMessage| body_size(&it.header) == Some(it.body.len() as u64);
             if let Some(message) = self.incomplete.take_if(is_complete) {
-                return Ok(Some(ServerInput::Delivery(message)));
+                let is_return = std::mem::take(&mut self.is_return);
+                return Ok(Some(if is_return {
+                    ServerInput::Returned(message)
+                } else {
+                    ServerInput::Delivery(message)
+                }));
             }
         }
         Ok(None)
@@ -87,17 +106,100 @@ impl ServerFrames {
 
 /// Removes the first frame if it is complete. Returns its type and payload.
 fn take_frame(received: &mut BytesMut) -> Result<Option<(u8, Bytes)>, &'static str> {
-    let Some(head) = Head::parse(received) else { return Ok(None) };
-    match frame::payload(received, &head) {
-        None if head.size <= FRAME_MAX => Ok(None),
-        Some((_, frame::END)) => {
-            received.advance(frame::HEAD_LENGTH);
-            let payload = received.split_to(head.length()).freeze();
-            received.advance(1);
-            Ok(Some((head.kind, payload)))
+    Ok(RawFrame::take(received)?.map(|RawFrame { head, mut bytes }| {
+        bytes.advance(frame::HEAD_LENGTH);
+        bytes.truncate(head.length());
+        (head.kind, bytes.freeze())
+    }))
+}
+
+/// A complete frame that is passed on without decoding it.
+#[derive(Debug)]
+pub struct RawFrame {
+    head: Head,
+    bytes: BytesMut,
+}
+
+impl RawFrame {
+    /// Removes the first frame if it is complete.
+    ///
+    /// # Errors
+    /// If it is malformed or too large.
+    pub fn take(received: &mut BytesMut) -> Result<Option<Self>, &'static str> {
+        let Some(head) = Head::parse(received) else { return Ok(None) };
+        match frame::payload(received, &head) {
+            None if head.size <= FRAME_MAX => Ok(None),
+            Some((_, frame::END)) => {
+                Ok(Some(Self { bytes: received.split_to(frame::HEAD_LENGTH + head.length() + 1), head }))
+            }
+            _ => Err(MALFORMED),
         }
-        _ => Err(MALFORMED),
     }
+
+    /// Returns the bytes of a heartbeat.
+    #[must_use]
+    pub fn heartbeat() -> BytesMut {
+        BytesMut::from(&[frame::HEARTBEAT, 0, 0, 0, 0, 0, 0, frame::END][..])
+    }
+
+    #[must_use]
+    pub fn is_heartbeat(&self) -> bool {
+        self.head.kind == frame::HEARTBEAT
+    }
+
+    #[must_use]
+    pub fn channel(&self) -> u16 {
+        self.head.channel
+    }
+
+    #[must_use]
+    pub fn ends_connection(&self) -> bool {
+        matches!(self.method(), Some(CONNECTION_CLOSE | CONNECTION_CLOSE_OK))
+    }
+
+    #[must_use]
+    pub fn leaves_channel_open(&self) -> bool {
+        !matches!(self.method(), Some(CHANNEL_CLOSE | CHANNEL_CLOSE_OK))
+    }
+
+    /// Returns the body bytes that a client's publish lacks after this frame; the maximum until its size is known.
+    #[must_use]
+    pub fn content_bytes_after(&self, before: u64) -> u64 {
+        match self.head.kind {
+            frame::HEADER => body_size(&self.bytes[frame::HEAD_LENGTH..]).unwrap_or(0),
+            frame::BODY => before.saturating_sub(self.head.size.into()),
+            _ if self.method() == Some(PUBLISH) => u64::MAX,
+            _ => before,
+        }
+    }
+
+    /// Returns the bytes of the frame with another channel number.
+    #[must_use]
+    pub fn on_channel(mut self, channel: u16) -> BytesMut {
+        self.bytes[1..3].copy_from_slice(&channel.to_be_bytes());
+        self.bytes
+    }
+
+    fn method(&self) -> Option<(u16, u16)> {
+        let found = method::split(&self.bytes[frame::HEAD_LENGTH..]);
+        found.filter(|_| self.head.kind == frame::METHOD).map(|(id, _)| id)
+    }
+}
+
+/// Returns the frame by which a client closes a channel, or the connection if the number is 0.
+#[must_use]
+pub fn closing_frame(number: u16) -> BytesMut {
+    let (mut out, reply_code) = (Outbound::new(FRAME_MAX), 200);
+    let method = if number == 0 {
+        AMQPClass::Connection(connection::AMQPMethod::Close(connection::Close {
+            reply_code,
+            ..Default::default()
+        }))
+    } else {
+        AMQPClass::Channel(channel::AMQPMethod::Close(channel::Close { reply_code, ..Default::default() }))
+    };
+    out.method(number, &method);
+    BytesMut::from(&out.buf[..])
 }
 
 /// `fields` must be a part of `payload`.
@@ -118,7 +220,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::outbound::Outbound;
     use crate::protocol::properties::{Properties, encode_header};
 
     fn encode(body: &[u8]) -> Vec<u8> {

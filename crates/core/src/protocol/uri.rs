@@ -77,6 +77,17 @@ impl FromStr for AmqpUri {
             _ => return Err("it must begin with amqp:// or amqps://"),
         };
         let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
+        // Only the login is hidden when a URI is shown. A second URI, or a password with an unencoded `/` or `?`, would
+        // put a password into the other parts.
+        let (plain_user, is_blank) = (decode(user)?, |c: char| c.is_whitespace() || c.is_control());
+        if location.contains('@') || location.contains("://") || text.contains(is_blank) {
+            return Err(
+                "use a list for several URIs, and percent-encode spaces, @, / and ? within their parts",
+            );
+        }
+        if password.is_none() && plain_user.contains(':') {
+            return Err("the colon between user and password must not be percent-encoded");
+        }
         let (path, query) = location.split_once('?').unwrap_or((location, ""));
         let (address, vhost) = path.split_once('/').unwrap_or((path, ""));
         let options = query.split('&').filter_map(|option| option.split_once('='));
@@ -84,7 +95,7 @@ impl FromStr for AmqpUri {
         let uri = Self {
             without_login: format!("{scheme}://{location}"),
             is_tls,
-            user: Some(decode(user)?).filter(|user| !user.is_empty()),
+            user: Some(plain_user).filter(|user| !user.is_empty()),
             password: password.map(decode).transpose()?,
             address: (!address.is_empty()).then(|| parse_address(address, default_port)).transpose()?,
             vhost: decode(if vhost.is_empty() { "/" } else { vhost })?,
@@ -93,7 +104,13 @@ impl FromStr for AmqpUri {
         if uri.vhost.len() > 255 {
             return Err("the vhost is longer than 255 bytes");
         }
-        if uri.option("password").is_some() {
+        if uri.address().is_some_and(|(host, _)| host.contains('@')) {
+            return Err("the @ before the host must not be percent-encoded");
+        }
+        if query
+            .split('&')
+            .any(|option| option.split('=').next().is_some_and(|name| name.to_lowercase().contains("pass")))
+        {
             return Err("encrypted key files are not supported");
         }
         Ok(uri)
@@ -168,6 +185,21 @@ mod tests {
         for (text, address, login, vhost) in cases {
             let uri: AmqpUri = text.parse().unwrap();
             assert_eq!((uri.address(), uri.login(), uri.vhost()), (address, login, vhost), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_uri_that_would_show_its_password_is_refused() {
+        for text in [
+            "amqp://a:b@one/v amqp://a:secret@two",
+            "amqp://a:b@one/v,amqp://a:secret@two",
+            "amqp://a:12/secret@host",
+            "amqp://a:12?secret@host",
+            "amqp://a%3Asecret@host",
+            "amqp://a%3Asecret%40host",
+            "amqp://host?Password=secret",
+        ] {
+            assert!(text.parse::<AmqpUri>().is_err_and(|reason| !reason.contains("secret")), "{text}");
         }
     }
 

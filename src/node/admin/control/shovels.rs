@@ -1,6 +1,6 @@
 //! Shovels.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Control, ControlError};
 use crate::broker::shovel::{Shovel, ShovelSettings, ShovelSpec};
@@ -29,6 +29,17 @@ impl Control {
         }
         let spec = ShovelSpec { definition: definition.to_string(), owner };
         self.put_shovel(vhost, name, Some(spec), None).await
+    }
+
+    /// Returns the limits of this node that decide whether messages and clients can move here.
+    #[must_use]
+    pub fn limits(&self) -> Value {
+        let config = self.shared.live_config.load();
+        json!({
+            "max_message_size": config.limits.message_bytes_max,
+            "consumer_timeout": config.limits.consumer_timeout_ms,
+            "connections_max": self.shared.config.listener.connections_max,
+        })
     }
 
     /// Deletes a shovel. It stops shortly afterwards.

@@ -342,6 +342,12 @@ impl ClusterStatistics {
         sums
     }
 
+    /// Returns the status of the shovels on this node.
+    #[must_use]
+    pub fn own_shovels(&self) -> Vec<ShovelStatus> {
+        self.shared.shovels.statuses()
+    }
+
     /// Returns the status of the shovels on all nodes that respond, by vhost and name.
     pub async fn running_shovels(&self) -> BTreeMap<(String, String), ShovelStatus> {
         let responses = self.query_nodes(StatsRequest::Shovels).await.value;

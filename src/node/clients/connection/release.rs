@@ -11,9 +11,16 @@ use crate::broker::topology::Command;
 use crate::node::inputs::MetadataInput;
 use crate::node::queues::requests::QueueRequest;
 
+/// A client with this capability only passes messages on, so the end of its channel is no failure to process them.
+/// Shovels have it. Otherwise restarting a shovel whose destination is full would use up the source's delivery limit.
+const UNCOUNTED_REQUEUES: &str = "uncounted_requeues";
+
 impl Session {
     /// Ends a channel and requeues its unacknowledged messages in their original order.
     pub(super) async fn release_channel(&mut self, number: u16) {
+        if self.connection.has_capability(UNCOUNTED_REQUEUES) {
+            self.withdraw_deliveries(number).await;
+        }
         // Earlier publishes are still valid. The protocol machine drops everything that follows.
         self.publisher.send_pending(&mut self.context);
         let consumers = self.context.channels.get(number).map(channel_consumers).unwrap_or_default();
@@ -21,7 +28,7 @@ impl Session {
         self.end_channel(number).await;
     }
 
-    /// Requeues all deliveries of a channel that a consumer timeout is about to close. The end of the channel would
+    /// Requeues all deliveries of a channel that is about to close, as after a timeout. The end of the channel would
     /// count them as failed, also those of its other consumers, and repeated timeouts would use up their delivery limit.
     pub(super) async fn withdraw_deliveries(&mut self, number: u16) {
         self.publisher.send_pending(&mut self.context);
@@ -82,6 +89,11 @@ impl Session {
         // Suspend all consumers first. Otherwise messages requeued by one channel would be delivered to the
         // next, and each time count as a failed delivery.
         self.stop_deliveries().await;
+        if self.connection.has_capability(UNCOUNTED_REQUEUES) {
+            for number in self.context.channels.numbers().collect::<Vec<_>>() {
+                self.withdraw_deliveries(number).await;
+            }
+        }
         self.end_idle_channels();
         let numbers: Vec<_> = self.context.channels.numbers().collect();
         for number in numbers {

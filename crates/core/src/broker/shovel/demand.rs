@@ -14,10 +14,10 @@ const BUSY_MS_MAX: u64 = 1000;
 #[derive(Debug, Default)]
 pub struct Demand {
     wants_messages: bool,
-    /// The last delivery tag before the unanswered probe.
-    probed_tag: Option<u64>,
-    /// Messages up to this tag have reached consumers.
-    consumed_tag: u64,
+    /// The number of confirmed messages before the unanswered probe.
+    probed_count: Option<u64>,
+    /// This number of messages has reached consumers.
+    consumed_count: u64,
     probed_at_ms: u64,
     busy_since_ms: Option<u64>,
 }
@@ -29,34 +29,34 @@ impl Demand {
         self.wants_messages
     }
 
-    /// Returns the highest delivery tag that may be acknowledged while the shovel consumes.
+    /// Returns the number of messages that may be acknowledged while the shovel consumes.
     #[must_use]
-    pub fn consumed_tag(&self) -> u64 {
-        self.consumed_tag
+    pub fn consumed_count(&self) -> u64 {
+        self.consumed_count
     }
 
-    /// Returns the time for the next probe, or `None` while one is unanswered. `last_tag` was published last.
+    /// Returns the time for the next probe, or `None` while one is unanswered. `accepted` counts the confirmed messages.
     #[must_use]
-    pub fn probe_at_ms(&self, last_tag: u64) -> Option<u64> {
-        let is_active = self.wants_messages && last_tag > self.consumed_tag;
+    pub fn probe_at_ms(&self, accepted: u64) -> Option<u64> {
+        let is_active = self.wants_messages && accepted > self.consumed_count;
         let interval_ms = if is_active { ACTIVE_INTERVAL_MS } else { IDLE_INTERVAL_MS };
-        self.probed_tag.is_none().then_some(self.probed_at_ms + interval_ms)
+        self.probed_count.is_none().then_some(self.probed_at_ms + interval_ms)
     }
 
     /// Returns whether a probe is due, and records it as sent if so.
-    pub fn start_probe(&mut self, last_tag: u64, now_ms: u64) -> bool {
-        let is_due = self.probe_at_ms(last_tag).is_some_and(|at_ms| at_ms <= now_ms);
+    pub fn start_probe(&mut self, accepted: u64, now_ms: u64) -> bool {
+        let is_due = self.probe_at_ms(accepted).is_some_and(|at_ms| at_ms <= now_ms);
         if is_due {
-            (self.probed_tag, self.probed_at_ms) = (Some(last_tag), now_ms);
+            (self.probed_count, self.probed_at_ms) = (Some(accepted), now_ms);
         }
         is_due
     }
 
     /// Applies the counts of `queue.declare-ok`.
     pub fn finish_probe(&mut self, ready: u32, consumers: u32) {
-        let Some(tag) = self.probed_tag.take() else { return };
+        let Some(count) = self.probed_count.take() else { return };
         if consumers > 0 && ready == 0 {
-            (self.wants_messages, self.consumed_tag, self.busy_since_ms) = (true, tag, None);
+            (self.wants_messages, self.consumed_count, self.busy_since_ms) = (true, count, None);
         } else {
             let since_ms = *self.busy_since_ms.get_or_insert(self.probed_at_ms);
             self.wants_messages &= consumers > 0 && self.probed_at_ms < since_ms + BUSY_MS_MAX;

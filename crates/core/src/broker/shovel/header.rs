@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use serde_json::Value;
 
 use super::{Shovel, ShovelSettings};
-use crate::protocol::properties::{Properties, PropertiesError, encode_header};
+use crate::protocol::properties::{self, Properties, PropertiesError, encode_header};
 use crate::protocol::server_frames::ReceivedMessage;
 use crate::protocol::table;
 use crate::protocol::uri::AmqpUri;
@@ -16,6 +16,13 @@ const SHOVELLED: &[u8] = b"x-shovelled";
 const TIMESTAMP: &[u8] = b"x-shovelled-timestamp";
 /// Marks a message that the destination may have received before.
 const REDELIVERED: &[u8] = b"x-shovel-redelivered";
+/// The former header `CC` of a message for which the shovel names the queue or the routing key. The destination would
+/// apply `CC` again: other queues would get another copy, and the source one for each time that it is forwarded.
+const FORMER_CC: &[u8] = b"x-shovel-cc";
+/// Detects loops through exchanges. It lists the exchange and routing key of the last publish by a shovel, and then the
+/// shovels that the message has passed. A message that arrives by another route was dead-lettered or published by a
+/// client in between, and begins a new path.
+const PATH: &[u8] = b"x-shovel-path";
 
 /// Creates the content headers for the destination.
 #[derive(Debug)]
@@ -23,6 +30,8 @@ pub struct HeaderEditor<'a> {
     settings: &'a ShovelSettings,
     /// The entry of this shovel in `x-shovelled`.
     description: AMQPValue,
+    /// The entry of this shovel in `x-shovel-path`.
+    path_entry: Vec<u8>,
 }
 
 impl<'a> HeaderEditor<'a> {
@@ -43,7 +52,36 @@ impl<'a> HeaderEditor<'a> {
             insert(&format!("{prefix}-uri"), &uri.to_string());
             end.names().for_each(|(key, name)| insert(&format!("{prefix}-{key}"), name));
         }
-        Self { settings, description: AMQPValue::FieldTable(description) }
+        let path_entry = format!("{cluster_name} {} {}", shovel.vhost(), shovel.name()).into_bytes();
+        Self { settings, description: AMQPValue::FieldTable(description), path_entry }
+    }
+
+    /// Returns the exchange and the routing key with which a message is published.
+    #[must_use]
+    pub fn route<'m>(&'m self, message: &'m ReceivedMessage) -> (&'m [u8], &'m [u8]) {
+        let end = &self.settings.destination;
+        let bytes = |name: &'m Option<ShortString>| name.as_ref().map(|name| name.as_str().as_bytes());
+        match bytes(&end.queue) {
+            Some(queue) => (&[], queue),
+            None => (
+                bytes(&end.exchange).unwrap_or(&message.exchange),
+                bytes(&end.exchange_key).unwrap_or(&message.routing_key),
+            ),
+        }
+    }
+
+    /// Returns whether the destination must return the message if it has no queue for it. RabbitMQ's delayed
+    /// exchange returns all messages that it stores, so those are exempt.
+    #[must_use]
+    pub fn is_mandatory(&self, message: &ReceivedMessage) -> bool {
+        let is_delayed = || table::find(properties::headers(&message.header), b"x-delay").is_some();
+        self.settings.destination.queue.is_some() || !self.settings.drops_unroutable && !is_delayed()
+    }
+
+    /// Returns whether this shovel has forwarded the message before, and only shovels have moved it since.
+    #[must_use]
+    pub fn has_looped(&self, message: &ReceivedMessage) -> bool {
+        passed_shovels(message).contains(&self.path_entry.as_slice())
     }
 
     /// Returns the content header with which a message is published.
@@ -56,7 +94,16 @@ impl<'a> HeaderEditor<'a> {
         unix_ms: u64,
     ) -> Result<Cow<'m, [u8]>, PropertiesError> {
         let settings = self.settings;
-        let adds_headers = message.redelivered || settings.adds_forward_headers || settings.adds_timestamp;
+        let (end, old_headers) = (&settings.destination, properties::headers(&message.header));
+        let cc =
+            table::find(old_headers, b"CC").filter(|_| end.queue.is_some() || end.exchange_key.is_some());
+        let passed = passed_shovels(message);
+        let adds_path = end.queue.is_none() || !passed.is_empty();
+        let adds_headers = cc.is_some()
+            || adds_path
+            || message.redelivered
+            || settings.adds_forward_headers
+            || settings.adds_timestamp;
         if !adds_headers && settings.publish_properties.is_empty() {
             return Ok(Cow::Borrowed(&message.header));
         }
@@ -65,6 +112,20 @@ impl<'a> HeaderEditor<'a> {
             set_property(&mut properties, name, value);
         }
         let mut headers = properties.headers.unwrap_or_default().to_vec();
+        if let Some(cc) = cc {
+            let before = std::mem::take(&mut headers);
+            let kept =
+                table::fields(&before).flatten().filter(|it| it.name != cc.name && it.name != FORMER_CC);
+            kept.for_each(|field| table::put_raw(&mut headers, &field));
+            table::put_raw(&mut headers, &table::Field { name: FORMER_CC, ..cc });
+        }
+        if adds_path {
+            let (exchange, routing_key) = self.route(message);
+            let entries =
+                [exchange, routing_key].into_iter().chain(passed).chain([self.path_entry.as_slice()]);
+            let path: Vec<_> = entries.map(|entry| AMQPValue::LongString(entry.to_vec().into())).collect();
+            set_header(&mut headers, PATH, &AMQPValue::FieldArray(path.into()));
+        }
         if settings.adds_forward_headers {
             let mut shovels = vec![self.description.clone()];
             if let Some(AMQPValue::FieldArray(earlier)) =
@@ -85,6 +146,15 @@ impl<'a> HeaderEditor<'a> {
         }
         Ok(Cow::Owned(encode_header(message.body.len() as u64, &properties)))
     }
+}
+
+/// Returns the shovels in the header `x-shovel-path`, if the message comes directly from the last of them.
+fn passed_shovels(message: &ReceivedMessage) -> Vec<&[u8]> {
+    let path = table::find(properties::headers(&message.header), PATH);
+    let mut entries = path.into_iter().flat_map(table::Field::strings);
+    let is_direct =
+        entries.next() == Some(&message.exchange[..]) && entries.next() == Some(&message.routing_key[..]);
+    if is_direct { entries.collect() } else { Vec::new() }
 }
 
 fn set_header(headers: &mut Vec<u8>, name: &[u8], value: &AMQPValue) {

@@ -26,8 +26,8 @@ pub struct ShovelSettings {
     /// 0 means no limit.
     pub prefetch: u16,
     pub delete_after: DeleteAfter,
-    /// Whether acknowledgements wait for the confirms of the destination.
-    pub uses_confirms: bool,
+    /// Shovels with the same name share their connections.
+    pub connection_name: Option<ShortString>,
     /// Whether messages are forwarded only while the destination queue has consumers with free prefetch.
     pub is_on_demand: bool,
     /// Zero means that the shovel does not reconnect.
@@ -35,6 +35,8 @@ pub struct ShovelSettings {
     pub(super) publish_properties: Map<String, Value>,
     pub(super) adds_forward_headers: bool,
     pub(super) adds_timestamp: bool,
+    /// Whether messages that the destination exchange routes nowhere are acknowledged.
+    pub(super) drops_unroutable: bool,
 }
 
 /// The source or destination of a shovel.
@@ -68,11 +70,16 @@ impl ShovelSettings {
     /// Describes the first invalid value.
     pub fn parse(definition: &Value) -> Result<Self, String> {
         let mut keys = Keys::new(definition)?;
+        // All modes wait for confirms. Otherwise a destination that refuses messages would empty the source.
         let ack_mode = keys.choice("ack-mode", ["on-confirm", "on-publish", "no-ack"])?;
         let count = |value: &Value| u16::try_from(value.as_u64()?).ok();
         let seconds = |value: &Value| Duration::try_from_secs_f64(value.as_f64()?).ok();
+        let source = ShovelEnd::parse(&mut keys, "src")?;
         let settings = Self {
-            source: ShovelEnd::parse(&mut keys, "src")?,
+            drops_unroutable: keys
+                .take("dest-drop-unroutable", "boolean", Value::as_bool)?
+                .unwrap_or_else(|| source.queue.is_none()),
+            source,
             destination: ShovelEnd::parse(&mut keys, "dest")?,
             consumer_tag: keys.name("src-consumer-name")?.unwrap_or_default(),
             consumer_arguments: keys.table("src-consumer-args")?,
@@ -80,7 +87,7 @@ impl ShovelSettings {
                 .take("src-prefetch-count", "a number up to 65535", count)?
                 .unwrap_or(DEFAULT_PREFETCH),
             delete_after: delete_after(&mut keys)?,
-            uses_confirms: ack_mode == "on-confirm",
+            connection_name: keys.name("connection-name")?,
             is_on_demand: keys.flag("dest-on-demand")?,
             reconnect_delay: keys
                 .take("reconnect-delay", "a number", seconds)?

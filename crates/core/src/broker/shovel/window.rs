@@ -1,101 +1,397 @@
-//! The messages that a shovel has published and the destination has not accepted yet.
+//! The messages that a shovel has received and the destination has not accepted yet.
 //!
-//! Rejected messages stay here and are published again. A requeue at the source would count towards its delivery
-//! limit, so a full destination would make the source drop messages.
+//! They stay here whatever happens to the destination. A requeue at the source would count towards its delivery limit,
+//! so a destination that is away would make the source drop messages.
+//!
+//! ```text
+//! delivery --> waiting --> unconfirmed --> accepted: acknowledged at the source
+//!                ^  ^        |     |
+//!                |  +--------+     | refused, although the destination takes other messages
+//!                +--- set aside <--+
+//! ```
+//!
+//! A publish that fails may still make copies: a fan-out stores the message in the queues that have room, and
+//! `reject-publish-dlx` makes a dead letter of it. So after a rejection only one message is tried, at intervals that
+//! double without a limit. The number of copies then grows only with the logarithm of the time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
+use crate::protocol::properties::{self, Properties};
 use crate::protocol::server_frames::ReceivedMessage;
+use crate::protocol::table;
 
 /// Above this size a shovel takes no further messages, even if its prefetch count allows them.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The same for messages that are set aside. They have their own limit, because they are often very large.
+const SET_ASIDE_BYTES_MAX: usize = 256 * 1024 * 1024;
+const FIRST_DELAY_MS: u64 = 250;
+/// Longest delay after refusals that cannot make copies.
+const HARMLESS_DELAY_MS_MAX: u64 = 30_000;
+/// After a failure, this number of messages is published one at a time.
+const SINGLE_PUBLISHES: usize = 16;
+/// After this number of rejections in a row, a second message shows whether the first one is the reason.
+const REJECTIONS_BEFORE_COMPARISON: u32 = 4;
+/// Number of remembered user IDs and exchanges.
+const KINDS_MAX: usize = 4096;
 
-/// Translates confirms of the destination to delivery tags of the source. Both count from 1 without gaps.
+#[derive(Debug)]
+struct Entry {
+    message: ReceivedMessage,
+    /// False after the source has taken the delivery back. The entry is then only a copy.
+    is_held: bool,
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.message.header.len() + self.message.body.len()
+    }
+
+    /// Returns whether the source has counted an earlier delivery towards its limit.
+    fn is_counted(&self) -> bool {
+        let count = table::find(properties::headers(&self.message.header), b"x-delivery-count");
+        self.message.redelivered && count.and_then(|count| count.as_i64()).is_some_and(|count| count > 0)
+    }
+}
+
+/// A delay that doubles with each failure.
+#[derive(Debug, Default)]
+struct Backoff {
+    failures: u32,
+    until_ms: u64,
+}
+
+impl Backoff {
+    fn fail(&mut self, now_ms: u64, may_copy: bool) {
+        let delay_ms = FIRST_DELAY_MS << self.failures.min(32);
+        self.until_ms = now_ms + if may_copy { delay_ms } else { delay_ms.min(HARMLESS_DELAY_MS_MAX) };
+        self.failures = self.failures.saturating_add(1);
+    }
+}
+
+/// The kinds of messages that the destination has accepted.
+///
+/// A broker refuses a message that is too large, or has a foreign `user_id`, by closing the channel. It has stored the
+/// messages before it, but their confirms never arrive, so they would be published twice. Therefore a message that is
+/// unlike all accepted ones is published alone.
+#[derive(Debug, Default)]
+struct Accepted {
+    body_bytes_max: usize,
+    kinds: BTreeSet<u64>,
+}
+
+impl Accepted {
+    fn kind(message: &ReceivedMessage) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        let user = Properties::parse(&message.header).ok().and_then(|properties| properties.user_id);
+        (user, &message.exchange).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    fn add(&mut self, message: &ReceivedMessage) {
+        self.body_bytes_max = self.body_bytes_max.max(message.body.len());
+        if self.kinds.len() < KINDS_MAX {
+            self.kinds.insert(Self::kind(message));
+        }
+    }
+
+    fn covers(&self, message: &ReceivedMessage) -> bool {
+        message.body.len() <= self.body_bytes_max && self.kinds.contains(&Self::kind(message))
+    }
+}
+
+/// Decides which message is published next, and which may be acknowledged.
 #[derive(Debug, Default)]
 pub struct Window {
-    /// By the number of their publish, which is also the order of their tags.
-    unconfirmed: BTreeMap<u64, ReceivedMessage>,
-    /// By delivery tag.
-    rejected: BTreeMap<u64, ReceivedMessage>,
+    /// All messages by their position, which is the order of their arrival.
+    entries: BTreeMap<u64, Entry>,
+    arrivals: u64,
+    bytes: usize,
+    waiting: BTreeSet<u64>,
+    /// Positions by the number of their publish on the current channel.
+    unconfirmed: BTreeMap<u64, u64>,
     publishes: u64,
-    last_tag: u64,
-    unconfirmed_bytes: usize,
+    /// Unconfirmed positions that the destination has returned as unroutable.
+    returned: BTreeSet<u64>,
+    /// The size of each message that the destination refuses. It stays here during its retries.
+    set_aside: BTreeMap<u64, usize>,
+    last_retried: u64,
+    retry: Backoff,
+    /// Delays all publishes after a rejection.
+    pause: Backoff,
+    /// The rejected message whose fate depends on the next publish.
+    suspect: Option<u64>,
+    accepted_in_a_row: usize,
+    accepted: Accepted,
+    /// Delivery tags of accepted messages, for the caller to acknowledge.
+    accepted_tags: Vec<u64>,
 }
 
 impl Window {
-    /// Adds a message that has just been published.
+    /// Adds a delivery.
     pub fn push(&mut self, message: ReceivedMessage) {
-        self.publishes += 1;
-        self.last_tag = self.last_tag.max(message.tag);
-        self.unconfirmed_bytes += memory_bytes(&message);
-        self.unconfirmed.insert(self.publishes, message);
+        self.arrivals += 1;
+        let entry = Entry { message, is_held: true };
+        self.bytes += entry.bytes();
+        self.entries.insert(self.arrivals, entry);
+        self.waiting.insert(self.arrivals);
     }
 
-    /// Applies `basic.ack` or `basic.nack` of the destination.
-    pub fn confirm(&mut self, number: u64, multiple: bool, is_accepted: bool) {
-        let mut next = || match self.unconfirmed.first_entry() {
-            Some(first) if multiple && *first.key() <= number => Some(first.remove()),
-            _ => self.unconfirmed.remove(&number),
-        };
-        while let Some(message) = next() {
-            self.unconfirmed_bytes -= memory_bytes(&message);
-            if !is_accepted {
-                self.rejected.insert(message.tag, message);
+    /// Returns whether another delivery fits.
+    #[must_use]
+    pub fn has_capacity(&self) -> bool {
+        if self.bytes < BYTES_MAX {
+            return true;
+        }
+        let set_aside: usize = self.set_aside.values().sum();
+        self.bytes - set_aside < BYTES_MAX && set_aside < SET_ASIDE_BYTES_MAX
+    }
+
+    /// Passes the messages that are due to `publish`. If it returns false, it has sent nothing and the message is set aside.
+    pub fn publish(&mut self, now_ms: u64, mut publish: impl FnMut(&ReceivedMessage) -> bool) {
+        while let Some(position) = self.next(now_ms) {
+            self.waiting.remove(&position);
+            if self.entries.get(&position).is_some_and(|entry| publish(&entry.message)) {
+                self.publishes += 1;
+                self.unconfirmed.insert(self.publishes, position);
+            } else {
+                self.refuse(position, now_ms, false);
             }
         }
     }
 
-    /// Returns whether a new message may be published.
+    fn next(&mut self, now_ms: u64) -> Option<u64> {
+        let is_alone = self.unconfirmed.is_empty();
+        if is_alone && self.suspect.is_some() {
+            let others = self.waiting.iter().copied().filter(|position| Some(*position) != self.suspect);
+            let smallest = others.min_by_key(|position| self.entries.get(position).map(Entry::bytes));
+            if smallest.is_some() {
+                return smallest;
+            }
+            self.suspect = None;
+        }
+        if now_ms < self.pause.until_ms {
+            return None;
+        }
+        if !self.set_aside.is_empty() && self.retry.until_ms <= now_ms {
+            let mut in_turn = self.set_aside.range(self.last_retried + 1..).chain(&self.set_aside);
+            self.last_retried = *in_turn.next().filter(|_| is_alone)?.0;
+            return Some(self.last_retried);
+        }
+        let position = *self.waiting.first()?;
+        let is_usual = |position: &u64| {
+            self.entries.get(position).is_some_and(|entry| self.accepted.covers(&entry.message))
+        };
+        let may_follow = || {
+            self.unconfirmed.len() < self.accepted_in_a_row.saturating_sub(SINGLE_PUBLISHES)
+                && is_usual(&position)
+                && (self.unconfirmed.len() > 1 || self.unconfirmed.values().all(is_usual))
+        };
+        (is_alone || may_follow()).then_some(position)
+    }
+
+    /// Returns the time of the next retry, unless a confirm must come first.
     #[must_use]
-    pub fn has_capacity(&self) -> bool {
-        self.rejected.is_empty() && self.unconfirmed_bytes < BYTES_MAX
+    pub fn retry_at_ms(&self) -> Option<u64> {
+        let at_ms = match (self.waiting.is_empty(), self.set_aside.is_empty()) {
+            (true, true) => return None,
+            (true, false) => self.retry.until_ms.max(self.pause.until_ms),
+            (false, _) => self.pause.until_ms,
+        };
+        self.unconfirmed.is_empty().then_some(at_ms)
     }
 
-    /// Returns whether only rejected messages are left.
+    /// Applies `basic.ack` or `basic.nack` of the destination.
+    pub fn confirm(&mut self, number: u64, multiple: bool, is_accepted: bool, now_ms: u64) {
+        let first = if multiple { 0 } else { number };
+        while let Some((&number, &position)) = self.unconfirmed.range(first..=number).next() {
+            self.unconfirmed.remove(&number);
+            if self.returned.remove(&position) || !is_accepted && self.set_aside.contains_key(&position) {
+                self.refuse(position, now_ms, true);
+            } else if is_accepted {
+                self.accept(position);
+            } else {
+                self.reject(position, now_ms);
+            }
+        }
+    }
+
+    fn accept(&mut self, position: u64) {
+        if self.set_aside.contains_key(&position) {
+            self.retry = Backoff::default();
+        }
+        if let Some(entry) = self.remove(position) {
+            self.accepted.add(&entry.message);
+            self.accepted_tags.extend(entry.is_held.then_some(entry.message.tag));
+        }
+        if let Some(suspect) = self.suspect.take() {
+            self.put_aside(suspect);
+        }
+        self.accepted_in_a_row += 1;
+        self.pause = Backoff::default();
+    }
+
+    fn reject(&mut self, position: u64, now_ms: u64) {
+        self.waiting.insert(position);
+        self.accepted_in_a_row = 0;
+        if self.suspect.take().is_none() && self.unconfirmed.is_empty() {
+            self.pause.fail(now_ms, true);
+            self.suspect = (self.pause.failures >= REJECTIONS_BEFORE_COMPARISON).then_some(position);
+        }
+    }
+
+    fn refuse(&mut self, position: u64, now_ms: u64, may_copy: bool) {
+        if self.set_aside.is_empty() || self.set_aside.contains_key(&position) {
+            self.retry.fail(now_ms, may_copy);
+        }
+        self.put_aside(position);
+    }
+
+    fn put_aside(&mut self, position: u64) {
+        self.waiting.remove(&position);
+        self.set_aside.extend(self.entries.get(&position).map(|entry| (position, entry.bytes())));
+    }
+
+    fn remove(&mut self, position: u64) -> Option<Entry> {
+        self.waiting.remove(&position);
+        self.set_aside.remove(&position);
+        self.entries.remove(&position).inspect(|entry| self.bytes -= entry.bytes())
+    }
+
+    /// Applies `basic.return`. It has no number, so all unconfirmed messages with this body are published again.
+    pub fn mark_returned(&mut self, body: &[u8]) {
+        let has_body = |position: &&u64| self.entries.get(position).is_some_and(|it| it.message.body == body);
+        self.returned.extend(self.unconfirmed.values().filter(has_body));
+    }
+
+    /// Ends the pause after a rejection, because the destination queue has become shorter.
+    pub fn retry_now(&mut self) {
+        self.pause.until_ms = 0;
+    }
+
+    /// The channel to the destination has ended. `is_refusal` tells that a message was the reason. That message is
+    /// known only if it was published alone; otherwise the single publishes that follow find it.
+    pub fn lose_destination(&mut self, is_refusal: bool, now_ms: u64) {
+        let is_known = is_refusal && self.unconfirmed.len() == 1;
+        for position in std::mem::take(&mut self.unconfirmed).into_values() {
+            if is_known || self.set_aside.contains_key(&position) {
+                self.refuse(position, now_ms, false);
+            } else {
+                self.waiting.insert(position);
+                // The destination may have stored it.
+                self.entries.entry(position).and_modify(|entry| entry.message.redelivered = true);
+            }
+        }
+        self.returned.clear();
+        (self.publishes, self.accepted_in_a_row, self.suspect) = (0, 0, None);
+    }
+
+    /// The source has taken all deliveries back, for example after its consumer timeout.
+    ///
+    /// If the shovel consumed again at once, a destination that takes nothing would lead to the next timeout, and so on
+    /// until the source's delivery limit drops the messages. So one message stays here as a copy, and the shovel does not
+    /// consume until the destination has accepted it. The price is one duplicate. A message that is set aside stops the
+    /// shovel in the same way once the source has counted a delivery of it.
+    pub fn lose_source(&mut self, is_stalled: bool) {
+        let counted = self.set_aside.keys().find(|it| self.entries.get(it).is_some_and(Entry::is_counted));
+        let witness = counted.or_else(|| self.waiting.first().filter(|_| is_stalled));
+        let kept: BTreeSet<_> = self.unconfirmed.values().chain(witness).copied().collect();
+        let others: Vec<_> = self.entries.keys().copied().filter(|it| !kept.contains(it)).collect();
+        for position in others {
+            self.remove(position);
+        }
+        self.entries.values_mut().for_each(|entry| entry.is_held = false);
+        self.accepted_tags.clear();
+        self.suspect = None;
+    }
+
+    /// Removes the delivery tags of the messages that were accepted since the last call.
+    pub fn take_accepted(&mut self) -> impl Iterator<Item = u64> {
+        self.accepted_tags.drain(..)
+    }
+
+    /// Returns the lowest delivery tag that must not be acknowledged.
     #[must_use]
-    pub fn needs_retry(&self) -> bool {
-        self.unconfirmed.is_empty() && !self.rejected.is_empty()
+    pub fn oldest_tag(&self) -> Option<u64> {
+        self.entries.values().find(|entry| entry.is_held).map(|entry| entry.message.tag)
     }
 
-    /// Removes the rejected messages, oldest first. The caller must publish and push all of them.
-    pub fn take_rejected(&mut self) -> impl Iterator<Item = ReceivedMessage> + use<> {
-        std::mem::take(&mut self.rejected).into_values()
-    }
-
-    /// Returns the highest delivery tag that was published.
+    /// Returns whether copies of messages are left that the source has taken back.
     #[must_use]
-    pub fn last_tag(&self) -> u64 {
-        self.last_tag
+    pub fn has_copies(&self) -> bool {
+        self.entries.values().next().is_some_and(|entry| !entry.is_held)
     }
 
-    /// Returns the delivery tag up to which the destination has accepted all messages.
     #[must_use]
-    pub fn accepted_tag(&self) -> u64 {
-        let oldest = [&self.unconfirmed, &self.rejected].into_iter().filter_map(|all| all.values().next());
-        oldest.map(|message| message.tag.saturating_sub(1)).min().unwrap_or(self.last_tag)
+    pub fn count(&self) -> u64 {
+        self.entries.len() as u64
     }
-}
 
-fn memory_bytes(message: &ReceivedMessage) -> usize {
-    size_of::<ReceivedMessage>() + message.header.len() + message.body.len()
+    #[must_use]
+    pub fn set_aside_count(&self) -> u64 {
+        self.set_aside.len() as u64
+    }
+
+    /// Returns whether the destination has rejected the last publish.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.pause.failures > 0 && self.count() > self.set_aside_count()
+    }
+
+    /// Returns whether no publish is unconfirmed or could be sent now.
+    #[must_use]
+    pub fn is_quiet(&self) -> bool {
+        self.unconfirmed.is_empty() && (self.waiting.is_empty() || self.is_paused())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn no_acknowledgement_passes_an_unconfirmed_or_rejected_message() {
+    fn window_of(sizes: &[usize]) -> Window {
         let mut window = Window::default();
-        (1..=4).for_each(|tag| window.push(ReceivedMessage { tag, ..ReceivedMessage::default() }));
-        window.confirm(2, false, true);
-        window.confirm(3, false, false);
-        assert_eq!((window.accepted_tag(), window.has_capacity(), window.needs_retry()), (0, false, false));
-        window.confirm(4, true, true);
-        assert_eq!((window.accepted_tag(), window.needs_retry()), (2, true));
-        window.take_rejected().for_each(|message| window.push(message));
-        assert_eq!(window.accepted_tag(), 2);
-        window.confirm(5, false, true);
-        assert_eq!((window.accepted_tag(), window.unconfirmed_bytes), (4, 0));
+        for (tag, size) in (1..).zip(sizes) {
+            window.push(ReceivedMessage { tag, body: vec![0; *size].into(), ..Default::default() });
+        }
+        window
+    }
+
+    /// Answers each publish until `end_ms`. Returns the number of publishes.
+    fn run(window: &mut Window, end_ms: u64, accepts: impl Fn(&ReceivedMessage) -> bool) -> u64 {
+        let mut now_ms = 0;
+        while let Some(at_ms) = window.retry_at_ms().filter(|at_ms| *at_ms <= end_ms) {
+            now_ms = at_ms.max(now_ms);
+            let (first, mut answers) = (window.publishes + 1, Vec::new());
+            window.publish(now_ms, |message| {
+                answers.push(accepts(message));
+                true
+            });
+            (first..).zip(answers).for_each(|(number, is_ack)| window.confirm(number, false, is_ack, now_ms));
+        }
+        window.publishes
+    }
+
+    #[test]
+    fn a_full_destination_gets_few_publishes_in_a_year() {
+        assert!(run(&mut window_of(&[1; 1000]), 365 * 86_400_000, |_| false) < 60);
+    }
+
+    #[test]
+    fn a_message_that_is_always_rejected_lets_the_others_pass() {
+        let mut window = window_of(&[1, 9, 1, 1]);
+        run(&mut window, 60_000, |message| message.body.len() < 9);
+        assert_eq!(window.take_accepted().collect::<Vec<_>>(), [1, 3, 4]);
+        assert_eq!((window.oldest_tag(), window.set_aside_count()), (Some(2), 1));
+    }
+
+    #[test]
+    fn one_copy_stays_when_the_source_takes_the_deliveries_of_a_stalled_shovel_back() {
+        let mut window = window_of(&[1; 5]);
+        run(&mut window, 1000, |_| false);
+        window.lose_source(true);
+        assert_eq!((window.count(), window.has_copies()), (1, true));
+        run(&mut window, 60_000, |_| true);
+        assert_eq!((window.take_accepted().count(), window.has_copies()), (0, false));
     }
 }

@@ -15,7 +15,7 @@ import { wholeList } from '../parts/whole_list.js';
 const COLORS = { starting: 'warn', running: 'good', blocked: 'warn', terminated: 'bad' };
 
 const OPTIONS = [
-    { name: 'ack-mode', type: 'text', options: ['on-confirm', 'on-publish', 'no-ack'], help: 'Only on-confirm loses no messages in a failure' },
+    { name: 'dest-drop-unroutable', type: 'boolean', help: 'Acknowledges messages that match no binding of the destination exchange' },
     { name: 'src-prefetch-count', type: 'number', example: '1000', help: 'Maximum number of messages in transfer' },
     { name: 'src-delete-after', type: 'text', example: 'queue-length', help: 'The shovel deletes itself after this number of messages' },
     { name: 'reconnect-delay', type: 'number', example: '1', help: 'Seconds; 0 never reconnects' },
