@@ -250,6 +250,10 @@ fn delivery_counts_survive_a_restart() {
         ch.nack(poison.tag).requeue().send();
         // A publish may overtake a nack that arrives in the same packet. The last nack exceeds the limit.
         ch.await_ready("q", (expected < 6).into());
+        if expected >= 6 {
+            // The message stays until it is stored among the undeliverable ones.
+            HttpApi::of(&broker).await_queue("q", serde_json::json!({"flow": {"undeliverable": 1}}));
+        }
         // This confirm proves that the earlier requeues are on disk too.
         ch.publish("", "q", "behind").persistent().expiration("0").send();
         ch.confirms(1, 1);

@@ -139,6 +139,9 @@ fn check_cell(way: &str, check: Check) {
         _ => panic!("the queue has {bodies:?}"),
     };
     assert_eq!(outcome, expected);
+    if outcome == "undeliverable" {
+        broker.log_with(&["undeliverable messages are kept", "target_full"]);
+    }
 }
 
 macro_rules! cells {
