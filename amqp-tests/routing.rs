@@ -227,3 +227,23 @@ fn messages_that_are_too_expensive_to_route_are_refused() {
     ch.sync();
     assert_eq!(ch.counts("q").0, 2, "the keys of the last message are all equal");
 }
+
+#[test]
+fn an_exchange_counts_unroutable_publishes_and_remembers_the_last_keys() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.exchange_declare("orders", "direct").ok();
+    ch.queue_bind(&ch.temp_queue(), "orders", "bound").ok();
+    for key in ["a", "b", "c", "d", "e", "f", "c", "c", "bound"] {
+        ch.publish("orders", key, "m").send();
+    }
+    ch.close().ok();
+    let api = HttpApi::of(&broker);
+    let exchange = eventually("the counts", || {
+        let (_, exchange) = api.get("/exchanges/%2F/orders");
+        (exchange["message_stats"]["publish_in"] == 9).then_some(exchange)
+    });
+    assert_eq!(exchange["message_stats"]["unroutable"], 8);
+    assert_eq!(exchange["unroutable_keys"], serde_json::json!(["c", "f", "e", "d", "b"]));
+}

@@ -59,7 +59,9 @@ impl ObjectKind {
             Self::Queues => {
                 "vhost,name,type,state,messages,consumers,messages_ready,messages_unacknowledged,policy"
             }
-            Self::Exchanges => "vhost,name,type,durable,auto_delete,internal,policy",
+            Self::Exchanges => {
+                "vhost,name,type,durable,auto_delete,internal,policy,message_stats.unroutable,unroutable_keys"
+            }
             Self::Bindings => "vhost,source,destination,destination_type,routing_key,arguments",
             Self::Connections => "name,user,vhost,state,channels,protocol,ssl",
             Self::Channels => "name,user,vhost,prefetch_count,messages_unacknowledged,consumer_count,confirm",

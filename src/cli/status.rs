@@ -37,6 +37,8 @@ pub(crate) fn status(access: &Access) -> Result<(), CliError> {
         ("messages unacknowledged", "queue_totals.messages_unacknowledged"),
         ("publish rate", "message_stats.publish_details.rate"),
         ("deliver rate", "message_stats.deliver_get_details.rate"),
+        ("unroutable, dropped", "message_stats.drop_unroutable"),
+        ("unroutable, returned", "message_stats.return_unroutable"),
     ] {
         pairs.push((name, field_text(&overview, path)));
     }

@@ -21,7 +21,7 @@ use crate::management::http::{
     Api, ApiError, ApiResult, Body, Caller, ListQuery, ListScope, ObjectPath, Parameters, reply,
 };
 use crate::management::json::table_from_json;
-use crate::node::statistics::{ExchangeStats, HistoryOf};
+use crate::node::statistics::{ExchangeStats, HistoryOf, RecentKeys};
 use crate::node::{Control, MessageSource, QueueName};
 
 pub(super) fn routes() -> Router<Api> {
@@ -45,6 +45,7 @@ struct Row {
     is_transactional: bool,
     policy: Option<Arc<str>>,
     stats: Option<ExchangeMessageStats>,
+    unroutable_keys: Option<RecentKeys>,
     is_detail: bool,
 }
 
@@ -63,6 +64,7 @@ impl Row {
             is_transactional: entry.half_queue.is_some(),
             policy: policy.map(|policy| Arc::clone(&policy.name)),
             stats: None,
+            unroutable_keys: None,
             is_detail: false,
         }
     }
@@ -80,7 +82,9 @@ impl Row {
 
     fn with_stats(self, all: &StatsByExchange, histories: &Histories) -> Self {
         let stats = all.get(&(self.vhost.to_string(), self.name.to_string()));
-        Self { stats: stats.map(|stats| ExchangeMessageStats::of(stats, histories)), ..self }
+        let unroutable_keys =
+            stats.filter(|stats| stats.counts.unroutable > 0).map(|stats| stats.unroutable_keys.clone());
+        Self { stats: stats.map(|stats| ExchangeMessageStats::of(stats, histories)), unroutable_keys, ..self }
     }
 }
 
@@ -91,16 +95,20 @@ struct ExchangeMessageStats {
     publish_in_details: Rate,
     publish_out: u64,
     publish_out_details: Rate,
+    unroutable: u64,
+    unroutable_details: Rate,
 }
 
 impl ExchangeMessageStats {
     fn of(stats: &ExchangeStats, histories: &Histories) -> Self {
-        let [rate_in, rate_out] = stats.rates.map(rounded);
+        let [rate_in, rate_out, rate_unroutable] = stats.rates.map(rounded);
         Self {
             publish_in: stats.counts.publish_in,
             publish_in_details: histories.rate("publish_in", rate_in),
             publish_out: stats.counts.publish_out,
             publish_out_details: histories.rate("publish_out", rate_out),
+            unroutable: stats.counts.unroutable,
+            unroutable_details: histories.rate("unroutable", rate_unroutable),
         }
     }
 }
@@ -122,6 +130,7 @@ impl Serialize for Row {
         object.optional("policy", self.policy.as_deref())?;
         object.optional("transactional", self.is_transactional.then_some(true))?;
         object.field("type", self.kind)?;
+        object.optional("unroutable_keys", self.unroutable_keys.as_ref())?;
         object.optional("user_who_performed_action", self.is_predeclared.then_some("rmq-internal"))?;
         object.field("vhost", &*self.vhost)?;
         object.end()

@@ -76,6 +76,7 @@ pub(super) fn write_exchanges(text: &mut Text, prefix: &str, exchanges: &[Exchan
     let families = [
         ("exchange_messages_published_in_total", "Messages published to an exchange"),
         ("exchange_messages_published_out_total", "Messages routed by an exchange, counted for each queue"),
+        ("exchange_messages_unroutable_total", "Messages published to an exchange that matched no queue"),
     ];
     for (at, (name, help)) in families.into_iter().enumerate() {
         text.family(prefix, name, Kind::Counter, help);

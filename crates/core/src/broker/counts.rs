@@ -90,6 +90,8 @@ counts! {
         publish_in,
         /// Routed to queues, counted once for each queue.
         publish_out,
+        /// Published, but no queue matched. Includes those that were returned to their publisher.
+        unroutable,
     }
 }
 
@@ -130,7 +132,7 @@ mod tests {
 
     #[test]
     fn zeros_are_not_serialized() {
-        let counts = ExchangeCounts { publish_in: 7, publish_out: 0 };
+        let counts = ExchangeCounts { publish_in: 7, ..ExchangeCounts::default() };
         let written = serde_json::to_string(&counts).unwrap();
         assert_eq!(written, "{\"publish_in\":7}");
         assert_eq!(serde_json::from_str::<ExchangeCounts>(&written).unwrap(), counts);

@@ -321,6 +321,7 @@ impl ClusterStatistics {
                     None => drop(sums.insert(key, exchange)),
                     Some(sum) => {
                         sum.counts.add(&exchange.counts);
+                        sum.unroutable_keys.add_all(&exchange.unroutable_keys);
                         sum.rates.iter_mut().zip(exchange.rates).for_each(|(sum, rate)| *sum += rate);
                     }
                 }

@@ -265,7 +265,8 @@ fn consumer_details(shared: &Shared) -> Vec<ConsumerDetails> {
 pub(crate) fn exchange_stats(shared: &Shared) -> Vec<ExchangeStats> {
     let stats = |(key, counts): (ExchangeKey, _)| {
         let rates = shared.statistics.histories().exchange_rates(&key);
-        ExchangeStats { vhost: key.0.into(), name: key.1.into(), counts, rates }
+        let unroutable_keys = shared.statistics.unroutable_keys(&key);
+        ExchangeStats { vhost: key.0.into(), name: key.1.into(), counts, rates, unroutable_keys }
     };
     shared.statistics.exchanges().into_iter().map(stats).collect()
 }

@@ -8,12 +8,14 @@
 //! - `histories`: the metrics whose history is kept
 //! - `history`: history of metrics in several resolutions, for a limited number of objects
 //! - `model`: statistics as values that nodes exchange
+//! - `recent_keys`: routing keys that matched no queue
 //! - `registry`: connections, consumers and counts reported by clients
 
 pub(crate) mod collector;
 mod histories;
 mod history;
 mod model;
+mod recent_keys;
 mod registry;
 pub(crate) mod sampler;
 
@@ -25,6 +27,7 @@ pub use model::{
     ExchangeStats, GroupStats, MemberStats, NodeStats, QueueConsumers, QueueStats, QueueTotals,
     ResourceStats, SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, VhostStats,
 };
+pub use recent_keys::RecentKeys;
 pub(crate) use registry::{
     ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,
     TotalsByType, type_index,

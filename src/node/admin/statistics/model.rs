@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
 
+use super::RecentKeys;
 use crate::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
 use crate::broker::exit::MessageFlow;
 use crate::broker::ids::{ConnectionId, NodeId};
@@ -507,8 +508,9 @@ pub struct ExchangeStats {
     /// Name; empty for the default exchange.
     pub name: String,
     pub counts: ExchangeCounts,
-    /// Current rates per second: incoming and outgoing messages.
+    /// Current rates per second, in the order of the counts.
     pub rates: [f32; ExchangeCounts::COUNT],
+    pub unroutable_keys: RecentKeys,
 }
 
 /// Network traffic, message counts and rates of the clients of a vhost.

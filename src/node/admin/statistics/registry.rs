@@ -8,6 +8,7 @@ use amq_protocol::types::FieldTable;
 use bytes::Bytes;
 use dashmap::DashMap;
 
+use super::RecentKeys;
 use super::histories::{HISTORIES_MAX, Histories};
 use super::history::{HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{
@@ -282,7 +283,7 @@ pub(super) type ExchangeKey = (Box<str>, Box<str>);
 pub(crate) struct Statistics {
     pub(crate) connections: DashMap<ConnectionId, Arc<ConnectionRecord>>,
     pub(crate) consumers: DashMap<ConsumerId, Arc<ConsumerRecord>>,
-    exchanges: DashMap<ExchangeKey, ExchangeCounts>,
+    exchanges: DashMap<ExchangeKey, (ExchangeCounts, RecentKeys)>,
     vhosts: DashMap<Box<str>, VhostCounts>,
     messages: AtomicCounts<{ MessageCounts::COUNT }>,
     /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
@@ -343,12 +344,24 @@ impl Statistics {
     }
 
     /// Adds messages that a client has published to an exchange.
-    pub(crate) fn add_exchange_counts(&self, vhost: &str, exchange: &str, counts: &ExchangeCounts) {
-        self.exchanges.entry((vhost.into(), exchange.into())).or_default().add(counts);
+    pub(crate) fn add_exchange_counts(
+        &self,
+        vhost: &str,
+        exchange: &str,
+        counts: &ExchangeCounts,
+        unroutable_keys: &RecentKeys,
+    ) {
+        let mut entry = self.exchanges.entry((vhost.into(), exchange.into())).or_default();
+        entry.0.add(counts);
+        entry.1.add_all(unroutable_keys);
+    }
+
+    pub(super) fn unroutable_keys(&self, key: &ExchangeKey) -> RecentKeys {
+        self.exchanges.get(key).map(|entry| entry.1.clone()).unwrap_or_default()
     }
 
     pub(super) fn exchanges(&self) -> Vec<(ExchangeKey, ExchangeCounts)> {
-        self.exchanges.iter().map(|entry| (entry.key().clone(), *entry.value())).collect()
+        self.exchanges.iter().map(|entry| (entry.key().clone(), entry.value().0)).collect()
     }
 
     /// Removes deleted exchanges.

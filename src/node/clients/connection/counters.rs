@@ -11,7 +11,7 @@ use crate::broker::queue::{ConsumerId, ConsumerSpec};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
 use crate::node::admin::statistics::{
     ChannelStats, ClientCounts, ConnectionActivity, ConnectionRecord, ConnectionState, ConnectionStats,
-    ConsumerRecord,
+    ConsumerRecord, RecentKeys,
 };
 use crate::protocol::connection::Connection;
 use crate::protocol::inbound::Publish;
@@ -29,7 +29,7 @@ pub(super) struct SessionCounters {
     /// Time of the next report.
     next_report_ms: u64,
     counts: ClientCounts,
-    exchanges: Vec<(Box<[u8]>, ExchangeCounts)>,
+    exchanges: Vec<(Box<[u8]>, ExchangeCounts, RecentKeys)>,
     /// Position of the exchange used last.
     last_exchange: usize,
     has_new_counts: bool,
@@ -68,7 +68,7 @@ impl SessionCounters {
 
     /// Counts publishes that matched the cache: `count` messages, each to `copies` queues.
     pub(super) fn count_cached(&mut self, channel: &mut Channel, exchange: usize, copies: usize, count: u64) {
-        if let Some((_, exchange)) = self.exchanges.get_mut(exchange) {
+        if let Some((_, exchange, _)) = self.exchanges.get_mut(exchange) {
             exchange.publish_in += count;
             exchange.publish_out += count * copies as u64;
         }
@@ -78,15 +78,16 @@ impl SessionCounters {
         count_on_channel(channel, &mut self.counts, |counts| counts.publish += count);
     }
 
-    fn exchange(&mut self, name: &[u8]) -> &mut ExchangeCounts {
-        if self.exchanges.get(self.last_exchange).is_none_or(|(last, _)| **last != *name) {
-            let found = self.exchanges.iter().position(|(known, _)| **known == *name);
+    fn exchange(&mut self, name: &[u8]) -> (&mut ExchangeCounts, &mut RecentKeys) {
+        if self.exchanges.get(self.last_exchange).is_none_or(|(last, ..)| **last != *name) {
+            let found = self.exchanges.iter().position(|(known, ..)| **known == *name);
             self.last_exchange = found.unwrap_or_else(|| {
-                self.exchanges.push((name.into(), ExchangeCounts::default()));
+                self.exchanges.push((name.into(), ExchangeCounts::default(), RecentKeys::default()));
                 self.exchanges.len() - 1
             });
         }
-        &mut self.exchanges[self.last_exchange].1
+        let (_, counts, unroutable_keys) = &mut self.exchanges[self.last_exchange];
+        (counts, unroutable_keys)
     }
 }
 
@@ -180,7 +181,11 @@ impl Context {
         let Self { channels, counters, .. } = self;
         let Some(channel) = channels.get_mut(publish.channel) else { return };
 
-        let exchange = counters.exchange(publish.exchange);
+        let (exchange, unroutable_keys) = counters.exchange(publish.exchange);
+        if is_unroutable {
+            exchange.unroutable += 1;
+            unroutable_keys.add(&String::from_utf8_lossy(publish.routing_key));
+        }
         exchange.publish_in += 1;
         exchange.publish_out += copies as u64;
         counters.counts.routed += u64::from(copies > 0);
@@ -213,10 +218,15 @@ impl Context {
         let statistics = &self.shared.statistics;
         let counts = std::mem::take(&mut self.counters.counts);
         statistics.add_client_counts(&counts);
-        for (name, counts) in &mut self.counters.exchanges {
+        for (name, counts, keys) in &mut self.counters.exchanges {
             if !counts.is_zero() {
                 let name = std::str::from_utf8(name).unwrap_or_default();
-                statistics.add_exchange_counts(self.access.vhost(), name, &std::mem::take(counts));
+                statistics.add_exchange_counts(
+                    self.access.vhost(),
+                    name,
+                    &std::mem::take(counts),
+                    &std::mem::take(keys),
+                );
             }
         }
         let forgets_exchanges = self.counters.exchanges.len() > EXCHANGES_MAX;

@@ -21,6 +21,7 @@ const FOLLOWED_MAX = 12;
 const RATES = [
     ['publish_in', 'In', 1],
     ['publish_out', 'Out', 3],
+    ['unroutable', 'Unroutable', 6],
 ];
 
 export function open(page) {
@@ -106,6 +107,7 @@ const details = (exchange) =>
         ['Auto-delete', exchange.auto_delete ? 'yes' : 'no'],
         ['Internal', exchange.internal ? 'yes' : 'no'],
         ['Policy', exchange.policy || 'none'],
+        exchange.unroutable_keys && ['Unroutable', `${count(exchange.message_stats.unroutable)} matched no queue. Last routing keys: ${exchange.unroutable_keys.map((key) => `"${key}"`).join(', ')}`],
         exchange.next_deliver_at_ms && ['Next delivery', date(exchange.next_deliver_at_ms)],
         exchange.transactions && ['Check queue', exchange.transactions.check_queue ?? 'none: new half messages are refused'],
     ]);

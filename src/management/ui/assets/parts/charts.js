@@ -26,7 +26,8 @@ const RATE_FIELDS = [
     ['ack', 'Ack', 5],
     ['confirm', 'Confirm', 4],
     ['redeliver', 'Redeliver', 2],
-    ['return_unroutable', 'Unroutable', 6],
+    ['return_unroutable', 'Unroutable, returned', 6],
+    ['drop_unroutable', 'Unroutable, dropped', 6],
 ];
 const ALWAYS = new Set(['publish', 'deliver_get', 'ack', 'publish_in', 'publish_out']);
 
