@@ -357,10 +357,16 @@ impl Queue {
         while max > 0 && self.states.limits().must_drop(self.states.limited_count()) {
             let of_tenant =
                 self.features.tenants().and_then(|tenants| tenants.oldest_of_largest(&mut self.states));
-            let Some((at, seq)) = of_tenant.or_else(|| self.states.next_ready()) else {
+            let next = of_tenant.or_else(|| self.states.next_ready());
+            // A message in a retry delay keeps its place in the queue. If it were spared, a queue full of such
+            // messages would drop each new one right after confirming it.
+            let from = of_tenant.map_or(0, |(_, seq)| self.states.lanes().containing(seq).base);
+            let delayed = self.states.end_first_retry(from..next.map_or(u64::MAX, |(_, seq)| seq), effects);
+            let Some((at, seq)) = delayed.or(next) else {
                 return;
             };
             if self.options.dead_letters
+                || delayed.is_some()
                 || !self.states.requeued().is_empty()
                 || self.options.features.is_some()
             {

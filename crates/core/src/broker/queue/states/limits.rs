@@ -119,9 +119,9 @@ impl MessageStates {
         Some((count + self.claims.len() as u64, bytes))
     }
 
-    /// Whether messages must be dropped now. Messages in a retry delay cannot be dropped before it ends.
+    /// Whether messages must be dropped now.
     pub(in crate::broker::queue) fn has_excess(&self) -> bool {
-        self.ready > 0 && self.limits.must_drop(self.limited_count())
+        self.limited_count() > 0 && self.limits.must_drop(self.limited_count())
     }
 
     /// Removes the longest run from the start of `rest` whose messages either all fit or all exceed a limit.

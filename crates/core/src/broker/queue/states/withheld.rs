@@ -7,9 +7,11 @@
 //! logged. After a crash or a leader change, claimed messages are ready again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::MessageStates;
 use crate::broker::exit::Exit;
+use crate::broker::queue::lanes::SegmentPosition;
 use crate::broker::queue::segment::Segment;
 use crate::broker::queue::{BrowsedMessage, Effect, MessageState};
 
@@ -134,6 +136,19 @@ impl MessageStates {
         while let Some(seq) = self.retries.pop_due(now_ms) {
             self.release_withheld(seq, true, effects);
         }
+    }
+
+    /// Makes the first of these messages that is in a retry delay ready, and returns it.
+    pub(in crate::broker::queue) fn end_first_retry(
+        &mut self,
+        seqs: Range<u64>,
+        effects: &mut Vec<Effect>,
+    ) -> Option<(SegmentPosition, u64)> {
+        let seq = *self.retries.due_by_seq.range(seqs).next()?.0;
+        let at = self.messages.position(seq)?;
+        self.retries.remove(seq);
+        self.release_withheld(seq, true, effects);
+        Some((at, seq))
     }
 
     /// Drops all messages in a retry delay.

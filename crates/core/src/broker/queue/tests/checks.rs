@@ -86,7 +86,10 @@ impl TestQueue {
                     ExpectedState::Delayed(due_at_ms),
                     ExpectedState::Ready | ExpectedState::Settled | ExpectedState::Withheld,
                 ) => {
-                    assert!(due_at_ms <= self.now_ms, "message {seq} is {state:?} too early");
+                    if due_at_ms > self.now_ms {
+                        assert_ne!(state, ExpectedState::Ready, "message {seq} is ready too early");
+                        dropped.push(*seq);
+                    }
                     if state != ExpectedState::Ready {
                         left.push(*seq);
                         assert_eq!(state == ExpectedState::Withheld, dead_letters);

@@ -98,7 +98,7 @@ fn delayed_messages_are_purged_and_count_towards_the_limit() {
     queue.publish_bodies(&[1, 2]);
     get_and_requeue(&mut queue);
     queue.publish_bodies(&[3]);
-    assert_eq!(queue.seqs(ExpectedState::Settled), [1], "delayed messages must count towards the limit");
+    assert_eq!(queue.seqs(ExpectedState::Settled), [0], "the oldest message must go, although it is delayed");
     queue.purge();
     assert_eq!((queue.queue.counts(), queue.queue.next_due_at_ms()), (QueueCounts::default(), None));
     queue.advance(1000);
