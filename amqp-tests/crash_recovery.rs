@@ -388,3 +388,21 @@ fn acked_purged_and_deleted_messages_stay_deleted_after_restarts() {
         assert_eq!(ch.pull_all("acked"), ["last"]);
     }
 }
+
+#[test]
+fn message_bytes_are_exact_in_memory_and_on_disk_after_a_restart() {
+    let Some(mut broker) = Broker::own_with(crate::support::setup::SMALL_NODE) else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().ok();
+    let lengths = (1..=300).map(|number| number * 97);
+    ch.offer("q", lengths.clone().map(|length| ("x".repeat(length), Table::new())));
+    let bytes: usize = lengths.sum();
+    ch.get_soon("q");
+    let expected = serde_json::json!({"message_bytes": bytes, "messages_unacknowledged": 1});
+    HttpApi::of(&broker).await_queue("q", expected);
+    broker.kill();
+    broker.restart();
+    HttpApi::of(&broker)
+        .await_queue("q", serde_json::json!({"message_bytes": bytes, "message_bytes_ready": bytes}));
+}

@@ -34,6 +34,7 @@ struct Descriptor<'s> {
     span: u32,
     persistent: u32,
     first_enqueued_ms: u64,
+    measured: (u32, u64),
     settled: Cow<'s, BitSet>,
     transient: Cow<'s, BitSet>,
     body_lengths: Cow<'s, BodyLengths>,
@@ -194,6 +195,7 @@ impl Segment {
             span: self.span,
             persistent: self.persistent,
             first_enqueued_ms: self.first_enqueued_ms,
+            measured: self.measure(),
             settled: Cow::Borrowed(&self.settled),
             transient: Cow::Borrowed(&self.transient),
             body_lengths: Cow::Borrowed(&self.body_lengths),
@@ -212,7 +214,7 @@ impl Segment {
         let (extent, names) = (descriptor.extent, descriptor.names.as_slice());
         let extras = (extent.is_some() || !names.is_empty())
             .then(|| Box::new(Extras { extent, names: SegmentNames::decode(names) }));
-        let Descriptor { span, persistent, first_enqueued_ms, .. } = descriptor;
+        let Descriptor { span, persistent, first_enqueued_ms, measured, .. } = descriptor;
         first.checked_add(u64::from(span))?;
         let (mut settled, transient) = (descriptor.settled.into_owned(), descriptor.transient.into_owned());
         let body_lengths = descriptor.body_lengths.into_owned();
@@ -233,6 +235,7 @@ impl Segment {
             has_due_times: due_index.is_some(),
             due_index: due_index.map(Box::new),
             first_enqueued_ms,
+            measured,
             persistent,
             settled,
             transient,

@@ -78,6 +78,8 @@ pub(super) struct Segment {
     /// Present if there are due times and the segment was written to the cold store.
     pub(super) due_index: Option<Box<DueIndex>>,
     pub(super) first_enqueued_ms: u64,
+    /// Number and total body size of the unsettled messages when they were last measured. Settling does not update it.
+    pub(super) measured: (u32, u64),
     pub(super) persistent: u32,
     pub(super) settled: BitSet,
     /// Determined when the segment is written to the cold store.
@@ -159,6 +161,8 @@ impl Segment {
             self.offsets.push(to_u32(base + at));
             self.span += 1;
             self.alive += 1;
+            self.measured.0 += 1;
+            self.measured.1 += u64::from(batch::body_length(&records[at..]));
             at += record.length;
         }
     }
@@ -368,6 +372,7 @@ impl Segment {
 
     /// Drops the data, which the cold store has.
     pub(super) fn unload(&mut self) {
+        self.measured = self.measure();
         debug_assert_eq!(self.store_state, StoreState::Stored, "only stored data may be dropped");
         let oldest = self.next_alive(self.first).and_then(|seq| self.message(seq));
         self.first_enqueued_ms = oldest.map_or(self.first_enqueued_ms, |message| message.enqueued_ms);

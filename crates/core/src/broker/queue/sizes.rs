@@ -1,12 +1,12 @@
-//! Size statistics of a queue, estimated from its segments without reading each message.
+//! Size statistics of a queue, summed over its segments without reading chunks.
 
 use super::Options;
 use super::segment::Segment;
 use super::states::MessageStates;
 use crate::protocol::properties::Properties;
 
-/// Size of a queue. Sizes are estimated if a segment contains bodies of different lengths or is only in the
-/// cold store.
+/// Size of a queue. Each segment knows the size of its bodies, also in the cold store. Only if some of its messages
+/// were settled there, the others count with the average size until the chunk is loaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// Total body size.
@@ -29,28 +29,19 @@ impl Sizes {
             return Self::default();
         }
         let mut sizes = Self::default();
-        let (mut measured, mut unmeasured) = (0, Vec::new());
         for segment in states.messages.segments().filter(|segment| segment.alive > 0) {
             let alive = u64::from(segment.alive);
             let persistent = proportion(alive, u64::from(segment.persistent), u64::from(segment.span));
             sizes.persistent.0 += persistent;
-            let Some(bytes) = segment.estimated_bytes() else {
-                unmeasured.push((alive, persistent));
-                continue;
-            };
-            measured += alive;
+            let (measured_count, measured_bytes) = segment.measure();
+            let bytes = proportion(measured_bytes, alive, measured_count.into());
+            sizes.ready_bytes += segment.ready_bytes(states, bytes);
             sizes.bytes += bytes;
             sizes.persistent.1 += proportion(bytes, persistent, alive);
             if segment.is_hot() {
                 sizes.in_memory = (sizes.in_memory.0 + alive, sizes.in_memory.1 + bytes);
             }
         }
-        let estimated = sizes.bytes;
-        for (alive, persistent) in unmeasured {
-            sizes.bytes += proportion(estimated, alive, measured);
-            sizes.persistent.1 += proportion(estimated, persistent, measured);
-        }
-        sizes.ready_bytes = proportion(sizes.bytes, states.ready(), states.messages.alive);
         // Old messages in a stream do not mean that consumers are behind.
         if !options.is_stream() {
             sizes.measure_heads(states);
@@ -69,18 +60,29 @@ impl Sizes {
 }
 
 impl Segment {
-    /// Estimates the body size of unsettled messages from the first of them. Returns `None` if its length is
-    /// unknown.
-    fn estimated_bytes(&self) -> Option<u64> {
-        let first = self.next_alive(self.first)?;
-        let Some(record) = self.record(first).filter(|_| self.is_hot()) else {
-            let bodies = self.has_body_lengths().then(|| self.body_length(first) * u64::from(self.alive));
-            return bodies.or_else(|| Some(self.extras.as_ref()?.extent?.0));
-        };
-        let (record, body) = (record.len() as u64, self.body_length(first));
-        let (records, count) = (self.bytes().len() as u64, self.offsets.len() as u64);
-        let bodies = records.saturating_sub(count * (record - body));
-        Some(proportion(bodies, u64::from(self.alive), count))
+    /// Returns the number and total body size of the unsettled messages, or the last such measurement if their lengths
+    /// are only in the cold store.
+    pub(super) fn measure(&self) -> (u32, u64) {
+        if self.measured.0 != self.alive && self.knows_body_lengths() {
+            (self.alive, self.body_bytes())
+        } else {
+            self.measured
+        }
+    }
+
+    /// Returns the part of `bytes`, the size of all unsettled bodies, that belongs to ready messages.
+    fn ready_bytes(&self, states: &MessageStates, bytes: u64) -> u64 {
+        let are_undelivered = self.first >= states.messages.cursor(self.first)
+            && states.withheld().range(self.first..self.end()).next().is_none();
+        if are_undelivered || states.ready() == states.messages.alive {
+            return bytes;
+        }
+        let ready = self.alive().filter(|seq| states.is_ready(*seq));
+        if self.knows_body_lengths() {
+            ready.map(|seq| self.body_length(seq)).sum()
+        } else {
+            proportion(bytes, ready.count() as u64, self.alive.into())
+        }
     }
 }
 

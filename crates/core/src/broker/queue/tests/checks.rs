@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::test_queue::{ExpectedState, TestQueue};
+use crate::broker::batch::body_length;
 use crate::broker::queue::ConsumerId;
 
 impl TestQueue {
@@ -11,6 +12,7 @@ impl TestQueue {
         self.check_counts();
         self.check_states();
         self.check_requeues();
+        self.check_sizes();
         self.check_order();
         self.check_prefetch();
     }
@@ -114,6 +116,16 @@ impl TestQueue {
             self.model.values().filter(|expected| expected.state != ExpectedState::Settled).count() as u64;
         assert_eq!(alive, queue.states.messages.alive, "the queue contains unknown messages");
         self.check_drops(&left, &dropped);
+    }
+
+    /// Sizes must be exact, unless messages of a segment were settled while it was not in memory.
+    fn check_sizes(&self) {
+        let mut segments = self.queue.states.messages.segments();
+        if segments.all(|segment| segment.is_hot() || segment.measured.0 == segment.alive) {
+            let alive = self.model.values().filter(|expected| expected.state != ExpectedState::Settled);
+            let bytes: u64 = alive.map(|expected| u64::from(body_length(&expected.record))).sum();
+            assert_eq!(self.queue.sizes().bytes, bytes);
+        }
     }
 
     /// Requeue counts must be correct for all unsettled messages, including dead letters, and absent for
