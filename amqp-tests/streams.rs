@@ -454,3 +454,16 @@ fn a_trace_has_an_entry_for_each_event_of_a_message() {
     publish("one").send();
     ch.expect_silence();
 }
+
+#[test]
+fn a_quiet_stream_deletes_old_messages_except_the_newest() {
+    let Some(broker) = Broker::own() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    declare(ch).ok();
+    fill(ch, 0..5, 1);
+    std::thread::sleep(Duration::from_millis(1100));
+    HttpApi::of(&broker).apply_policy(json!({"max-age": "1s"}));
+    ch.await_ready("q", 1);
+    assert_eq!(offsets(consume(ch, 1, from("first")), 1), [4]);
+}

@@ -54,8 +54,11 @@ impl Retention {
     pub(super) fn enforce(&mut self, queue: &mut StreamQueue<'_>, end: u64, now_ms: u64) -> bool {
         let Some(settings) = queue.options.settings().stream else { return false };
         // The command has dropped duplicates if it has settled messages.
-        if now_ms >= self.check_at_ms || !queue.states.messages.settled.is_empty() {
+        let is_check_due = now_ms >= self.check_at_ms;
+        if is_check_due {
             self.check_at_ms = now_ms + CHECK_INTERVAL_MS;
+        }
+        if is_check_due || !queue.states.messages.settled.is_empty() {
             self.bytes = queue.states.messages.segments().map(|segment| segment.extent().0).sum();
         }
         let mut deleted = 0;
@@ -77,7 +80,10 @@ impl Retention {
             deleted += 1;
         }
         self.has_excess = deleted == SEGMENTS_PER_STEP;
-        deleted > 0
+        let age_max_ms = settings.age_max_ms.filter(|_| is_check_due && !self.has_excess);
+        let has_trimmed =
+            age_max_ms.is_some_and(|max_ms| trim_oldest(queue.states, end, now_ms.saturating_sub(max_ms)));
+        deleted > 0 || has_trimmed
     }
 
     /// Notes a chunk that is about to be loaded, and drops earlier ones.
@@ -107,6 +113,23 @@ impl Retention {
         let loaded = self.loaded.iter().filter_map(|first| states.messages.position_of_first(*first));
         states.messages.take_spillable(published.chain(loaded), bytes)
     }
+}
+
+/// Deletes the messages of the oldest segment that arrived before `kept_from_ms`, except the last one before `end`.
+/// Returns whether it has deleted any. A quiet stream may need years to fill a segment, so deleting only whole ones
+/// would never apply its maximum age.
+fn trim_oldest(states: &mut MessageStates, end: u64, kept_from_ms: u64) -> bool {
+    let lane = states.lanes().get(0);
+    let Some(oldest) = lane.segments.front() else { return false };
+    let (_, last_ms) = oldest.extent();
+    let is_old = |seq: u64| oldest.message(seq).map_or(last_ms, |message| message.enqueued_ms) < kept_from_ms;
+    let has_successor = |seq: u64| lane.next_alive(seq + 1).is_some_and(|(_, next)| next < end);
+    let Some(last) = oldest.alive().take_while(|seq| is_old(*seq) && has_successor(*seq)).last() else {
+        return false;
+    };
+    let first = oldest.first;
+    states.drop_ready(first, last + 1, Exit::Retention);
+    true
 }
 
 impl Segment {
