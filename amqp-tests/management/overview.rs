@@ -122,6 +122,7 @@ fn version_feature_flags_and_delivery_limits_are_those_of_rabbitmq_4() {
     let http = Http::of(&broker);
     assert_eq!(http.get("/overview").body["rabbitmq_version"], "4.3.0");
     assert_eq!(http.get("/definitions").body["rabbitmq_version"], "4.3.0");
+    assert_eq!(http.get("/nodes").body[0]["rabbitmq_version"], "4.3.0");
     let flags = http.get("/feature-flags").body;
     assert!(flags.as_array().expect("a list").iter().any(|flag| flag["name"] == "stream_queue"));
     let conn = broker.connect();

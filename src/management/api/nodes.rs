@@ -124,6 +124,12 @@ fn row(api: &Api, node: &NodeStats, is_drained: bool, histories: &Histories) -> 
         ("queue_index_read_count", 0),
     ];
     let mut row = with_rates(&counts, histories);
+    // Clients expect these fields from RabbitMQ 4.2.4 on.
+    row.insert("rabbitmq_version".to_owned(), COMPATIBLE_VERSION.into());
+    row.extend(
+        ["erlang_version", "erlang_full_version", "crypto_lib_version"]
+            .map(|name| (name.to_owned(), "".into())),
+    );
     row.extend(churn(std::slice::from_ref(node), histories));
     if let Value::Object(details) = details {
         row.extend(details);

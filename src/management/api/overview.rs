@@ -73,6 +73,7 @@ impl Serialize for Row {
         object.field("cluster_tags", cluster_tags(control))?;
         object.field("erlang_version", "")?;
         object.field("erlang_full_version", "")?;
+        object.field("crypto_lib_version", "")?;
         object.field("release_series_support_status", "supported")?;
         object.field("disable_stats", false)?;
         object.field("enable_queue_totals", false)?;
