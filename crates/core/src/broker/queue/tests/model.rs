@@ -124,7 +124,7 @@ pub(super) fn options(durable: bool) -> impl Strategy<Value = Options> {
             priorities: max_priority.map(Priorities::up_to),
             ..limits
         };
-        let is_quorum = message_ttl_ms.is_none();
+        let is_quorum = single_active_consumer && message_ttl_ms.is_none();
         Options { dead_letters, single_active_consumer, is_quorum, delivery_limit, ..limits }
     })
 }
@@ -171,7 +171,7 @@ impl TestQueue {
     pub(super) fn step(&mut self, step: Step, checkpoint_start: &mut Option<usize>) {
         match step {
             Step::Publish { count, size, persistent, after_ms, priorities } => {
-                self.publish_random(count, size, persistent, after_ms, priorities);
+                self.publish_random(count, size, self.as_stored(persistent), after_ms, priorities);
             }
             Step::Consume { prefetch, no_ack, priority, shares, window_bytes } => {
                 let id = self.specs.len() as u64 + 1;
@@ -192,7 +192,7 @@ impl TestQueue {
                 self.apply(QueueCommand::Credit(self.pick(pick), bytes));
             }
             Step::Reserve { count, size, persistent, after_ms, priorities } => {
-                self.reserve_random(count, size, persistent, after_ms, priorities);
+                self.reserve_random(count, size, self.as_stored(persistent), after_ms, priorities);
             }
             Step::Commit(pick) => self.commit(pick),
             Step::Fill => drop(self.fill()),
@@ -226,6 +226,12 @@ impl TestQueue {
 
     fn pick(&self, pick: usize) -> u64 {
         (pick % self.specs.len()) as u64 + 1
+    }
+
+    /// Returns the bits of the persistent messages. The model expects records as published, and a quorum queue would
+    /// make transient ones persistent.
+    fn as_stored(&self, persistent: u8) -> u8 {
+        if self.options.is_quorum { u8::MAX } else { persistent }
     }
 
     fn publish_random(
