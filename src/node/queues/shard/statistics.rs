@@ -58,7 +58,7 @@ impl Slot {
             head_timestamp_s: sizes.head_timestamp_s,
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
-            flow: *queue.flow(),
+            flow: queue.flow(),
             rates: None,
             features: queue.feature_stats(now_ms, &|at_ms| clock.to_unix_ms(at_ms)),
         }
@@ -66,7 +66,7 @@ impl Slot {
 
     /// Adds the counters of a queue that was deleted or has moved to another node to this node's totals.
     pub(super) fn retain_counts(&self, shared: &Shared, is_deleted: bool) {
-        let mut flow = *self.queue.flow();
+        let mut flow = self.queue.flow();
         if is_deleted {
             flow.leave(Exit::QueueDeleted, flow.remaining());
         }

@@ -218,7 +218,8 @@ pub(super) fn evicted(slot: &Slot) -> u64 {
     if slot.entry.vhost_queue != Some(VhostQueue::Undeliverable) {
         return 0;
     }
-    slot.queue.flow().count(Exit::Expired) + slot.queue.flow().count(Exit::DropHead)
+    let flow = slot.queue.flow();
+    flow.count(Exit::Expired) + flow.count(Exit::DropHead)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -23,7 +23,9 @@ pub(super) struct Messages {
     pub(super) lanes: Lanes,
     /// Number of unsettled messages.
     pub(super) alive: u64,
-    flow: MessageFlow,
+    entered: u64,
+    /// The exits that have occurred, with their counts. Most queues know only one or two.
+    exits: Vec<(Exit, u64)>,
     hot_bytes: usize,
     /// Chunks and parts of chunks in the cold store whose messages are all settled.
     pub(super) obsolete_chunks: Vec<u64>,
@@ -162,7 +164,7 @@ impl Messages {
 
     #[inline]
     fn count_alive(&mut self, lane: usize, count: u32) {
-        self.flow.enter(count.into());
+        self.entered += u64::from(count);
         self.alive += u64::from(count);
         self.lanes.get_mut(lane).alive += u64::from(count);
     }
@@ -265,23 +267,34 @@ impl Messages {
     #[inline]
     pub(super) fn settle(&mut self, from: u64, to: u64, exit: Exit) -> u64 {
         let count = self.replay_settle(from, to);
-        self.flow.leave(exit, count);
+        self.count_exit(exit, count);
         count
     }
 
-    pub(super) fn flow(&self) -> &MessageFlow {
-        &self.flow
+    fn count_exit(&mut self, exit: Exit, count: u64) {
+        match self.exits.iter_mut().find(|(known, _)| *known == exit) {
+            Some((_, sum)) => *sum += count,
+            None if count > 0 => self.exits.push((exit, count)),
+            None => {}
+        }
+    }
+
+    pub(super) fn flow(&self) -> MessageFlow {
+        let mut flow = MessageFlow::default();
+        flow.enter(self.entered);
+        self.exits.iter().for_each(|(exit, count)| flow.leave(*exit, *count));
+        flow
     }
 
     /// Counts messages that leave without having been stored.
     pub(super) fn pass_through(&mut self, exit: Exit, count: u64) {
-        self.flow.pass_through(exit, count);
+        self.entered += count;
+        self.count_exit(exit, count);
     }
 
     /// Starts the counters after a replay, with the messages that it has restored.
     pub(super) fn restart_flow(&mut self) {
-        self.flow = MessageFlow::default();
-        self.flow.enter(self.alive);
+        (self.entered, self.exits) = (self.alive, Vec::new());
     }
 
     /// Repeats a [`Self::settle`] from the log. The leader that wrote the record has counted it.

@@ -291,7 +291,7 @@ impl Queue {
 
     /// Returns how many messages have entered the queue since it was created or recovered, and why they have left.
     #[must_use]
-    pub fn flow(&self) -> &MessageFlow {
+    pub fn flow(&self) -> MessageFlow {
         self.states.messages.flow()
     }
 

@@ -68,7 +68,7 @@ impl WaitingStats {
             in_doubt,
             next_due_at_ms: next.map(|(at_ms, _)| to_unix_ms(at_ms)),
             failed_resolutions: failed.map_or(0, FailedResolutions::count),
-            flow: *states.messages.flow(),
+            flow: states.messages.flow(),
         }
     }
 }

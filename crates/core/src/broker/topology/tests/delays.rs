@@ -122,7 +122,15 @@ fn delay_queues_are_hidden_and_share_the_lifetime_of_their_exchange() {
     assert!(!delay_queue.durable);
     fixture.apply(bind("auto", to_queue("x"), "k"));
     let unbound = fixture.apply(unbind("auto", to_queue("x"), "k"));
-    assert_eq!(unbound.deleted_queues, [delay_queue]);
+    assert!(unbound.deleted_queues.is_empty(), "its messages must become undeliverable first");
+    assert_eq!(
+        (unbound.changed_queues[0].id, unbound.changed_queues[0].settings.message_ttl_ms),
+        (delay_queue.id, Some(0))
+    );
+    assert_eq!(
+        fixture.apply(Command::DeleteQueueById { id: delay_queue.id }).deleted_queues,
+        unbound.changed_queues
+    );
 
     let in_vhost = fixture.apply(delayed_exchange("y", string("direct"))).queue.unwrap();
     let deleted = fixture.apply(Command::DeleteVhost { name: "/".to_owned() });

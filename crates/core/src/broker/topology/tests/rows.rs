@@ -299,6 +299,8 @@ fn any_command() -> impl Strategy<Value = Command> {
         6 => binding().prop_map(|(vhost, source, destination, routing_key, arguments)| Command::Unbind {
             vhost, source, destination, routing_key, arguments, owner: 0,
         }),
+        1 => (vhost(), any::<bool>())
+            .prop_map(|(vhost, is_at_least_once)| Command::CreateUndeliverableQueue { vhost, is_at_least_once }),
         1 => (0..3u64).prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
         3 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
     ]
@@ -336,7 +338,11 @@ proptest! {
         };
         let count = |vhost: &str| restored.queues(vhost).len() + internal_queues(vhost);
         let listed: usize = restored.vhosts().iter().map(|vhost| count(vhost)).sum();
-        prop_assert_eq!(restored.all_queues().len(), listed);
+        let of_vhosts = |topology: &Topology| -> Vec<_> {
+            topology.all_queues().into_iter().filter(|queue| queue.durable && queue.vhost_queue.is_some()).collect()
+        };
+        prop_assert_eq!(of_vhosts(&restored), of_vhosts(&topology));
+        prop_assert_eq!(restored.all_queues().len(), listed + of_vhosts(&topology).len());
     }
 
     #[test]
