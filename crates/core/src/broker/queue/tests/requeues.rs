@@ -94,10 +94,10 @@ fn dropping_a_message_frees_the_prefetch() {
     queue.publish_bodies(&[1, 2]);
     queue.consume(7, |spec| spec.prefetch = 1);
     queue.settle(Settlement::Requeue, 7, &[0]);
-    queue.complete_dead_letters(1);
     queue.settle(Settlement::Requeue, 7, &[0]);
     assert_eq!(queue.last_delivered, [1], "the next message must be delivered");
     queue.settle(Settlement::Ack, 7, &[1]);
+    queue.complete_dead_letters(1);
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 1]);
 }
 
