@@ -244,8 +244,8 @@ fn a_redrive_to_the_exchange_finds_the_queue_of_a_cc_or_bcc_key() {
             .ok();
         ch.queue_bind(queue, "amq.direct", queue).ok();
     }
-    for list in ["CC", "BCC"] {
-        ch.publish("amq.direct", "first", list).header(list, Value::Array(vec!["second".into()])).send();
+    for (exchange, list) in [("amq.direct", "CC"), ("amq.direct", "BCC"), ("", "CC"), ("", "BCC")] {
+        ch.publish(exchange, "first", list).header(list, Value::Array(vec!["second".into()])).send();
         ch.reject(ch.get_soon("second").tag).send();
         ch.await_ready("dead", 1);
         api.job("/queues/%2F/dead/messages/redrive", &json!({"filter": {}, "to": "exchange"}));

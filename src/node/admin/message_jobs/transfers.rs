@@ -111,8 +111,8 @@ fn route_to_former_queue(
         return by_first_key;
     };
     let reaches_former = |targets: &Vec<TargetQueue>| targets.iter().any(|target| target.id == former.id);
-    let is_usable =
-        shared.topology().exchange(vhost, &death.exchange).is_some_and(|exchange| !exchange.internal);
+    let is_usable = death.exchange.is_empty()
+        || shared.topology().exchange(vhost, &death.exchange).is_some_and(|exchange| !exchange.internal);
     if !is_usable || by_first_key.as_ref().is_ok_and(reaches_former) {
         return by_first_key;
     }
