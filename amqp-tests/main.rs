@@ -75,6 +75,7 @@ mod log_exchange;
 mod management;
 mod message_jobs;
 mod metrics;
+mod undeliverable_tools;
 
 // Messages between brokers
 mod migration;

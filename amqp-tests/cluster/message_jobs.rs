@@ -92,6 +92,57 @@ fn messages_are_browsed_and_redriven_through_a_follower() {
 }
 
 #[test]
+fn undeliverable_messages_are_listed_and_retried_through_every_node() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    let runtime = Runtime::new().expect("a runtime");
+    let (_connection, channel) = runtime.block_on(open(&nodes.addresses()[0]));
+    nodes.await_healthy();
+    for strategy in ["at-most-once", "at-least-once"] {
+        let mut arguments = FieldTable::default();
+        for (name, value) in [
+            ("x-queue-type", "quorum"),
+            ("x-overflow", "reject-publish"),
+            ("x-dead-letter-strategy", strategy),
+            ("x-dead-letter-exchange", ""),
+            ("x-dead-letter-routing-key", "dead"),
+        ] {
+            arguments.insert(name.into(), AMQPValue::LongString(value.into()));
+        }
+        let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        runtime.block_on(channel.queue_declare(strategy.into(), options, arguments)).expect("a queue");
+        runtime.block_on(publish(
+            &channel,
+            strategy,
+            3,
+            BasicProperties::default().with_expiration("1".into()),
+        ));
+    }
+    let apis: Vec<_> = nodes.management().iter().map(|address| HttpApi::at(address)).collect();
+    for api in &apis {
+        eventually("both groups", || {
+            let (_, groups) = api.get("/undeliverable");
+            (groups[0]["count"] == 3 && groups[1]["count"] == 3).then_some(())
+        });
+    }
+    runtime.block_on(declare(&channel, "dead"));
+    let await_dead = |api: &HttpApi, count: usize| {
+        eventually("the dead letters", || {
+            let (_, page) = api.get("/queues/%2F/dead/messages");
+            (page["messages"].as_array().map(Vec::len) == Some(count)).then_some(())
+        });
+    };
+    apis.iter().for_each(|api| await_dead(api, 3));
+    for api in &apis {
+        let (status, job) =
+            api.request("POST", "/undeliverable/%2F/messages/retry", &json!({"filter": {}, "limit": 1}));
+        assert_eq!(status, 201, "{job}");
+        assert_eq!(await_job(api, &job)["done"], 1);
+    }
+    await_dead(&apis[0], 6);
+}
+
+#[test]
 fn moving_messages_loses_none_when_the_leader_is_killed() {
     let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 25] = [
+const PATHS: [(&str, &str); 26] = [
     ("PUT", "/queues/%2F/s/offsets/f"),
     ("POST", "/queues/%2F/s/messages/search"),
     ("PUT", "/queues/%2F/f"),
@@ -28,6 +28,7 @@ const PATHS: [(&str, &str); 25] = [
     ("POST", "/queues/%2F/f/get"),
     ("POST", "/queues/%2F/f/actions"),
     ("POST", "/messages/search"),
+    ("POST", "/undeliverable/%2F/messages/retry"),
     ("PATCH", "/exchanges/%2F/later/delayed/f"),
     ("POST", "/exchanges/%2F/later/delayed/search"),
     ("POST", "/exchanges/%2F/later/delayed/move"),

@@ -33,6 +33,12 @@ impl HttpApi {
         Self { authorization: format!("Bearer {token}"), ..self }
     }
 
+    pub(crate) fn with_login(self, name: &str, password: &str) -> Self {
+        use base64::Engine as _;
+        let login = base64::engine::general_purpose::STANDARD.encode(format!("{name}:{password}"));
+        Self { authorization: format!("Basic {login}"), ..self }
+    }
+
     /// Returns status and body.
     pub(crate) fn get(&self, path: &str) -> (u16, Value) {
         let request = self.agent.get(format!("{}{path}", self.base));

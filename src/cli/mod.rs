@@ -3,8 +3,8 @@
 //! - `access`: options that all of them share; `error`: errors and exit codes
 //! - `http`: the API client; `control_socket`: its transport to a node on this machine
 //! - `output`: tables, JSON and tab-separated lines
-//! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `definitions`, `migrate`, `status`,
-//!   `log_level`: the subcommands
+//! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
+//!   `status`, `log_level`: the subcommands
 //! - `cluster`, `cluster_table`: `warren cluster`
 
 mod access;
@@ -23,6 +23,7 @@ mod migrate;
 mod output;
 mod positions;
 mod status;
+mod undeliverable;
 mod waiting;
 
 use clap::{Command, Subcommand};
@@ -134,6 +135,12 @@ pub(crate) enum ClientCommand {
     #[command(after_help = "Examples:\n  warren transactions list shop --state in_doubt\n  \
         warren transactions check shop order-7\n  warren transactions commit shop order-7")]
     Transactions(VhostCommand<waiting::TransactionCommand>),
+    /// Lists, retries, moves and deletes messages that the broker could not place
+    #[command(
+        after_help = "Examples:\n  warren undeliverable list\n  warren undeliverable list --messages --source orders\n  \
+        warren undeliverable retry --source orders\n  warren undeliverable move parked --reason delivery_limit"
+    )]
+    Undeliverable(VhostCommand<undeliverable::UndeliverableCommand>),
     /// Shows or changes the log filter of a running node until it restarts
     #[command(after_help = "Examples:\n  warren log-level\n  warren log-level debug\n  \
         warren log-level info,warren::node::clients=debug\n  warren log-level --exchange warn")]
@@ -187,6 +194,7 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Producers(args) => positions::producers(&args),
         ClientCommand::Delayed(args) => waiting::delayed(&args),
         ClientCommand::Transactions(args) => waiting::transactions(&args),
+        ClientCommand::Undeliverable(args) => undeliverable::run(&args),
         ClientCommand::LogLevel(args) => log_level::run(&args),
         ClientCommand::Export(args) => definitions::export(&args),
         ClientCommand::Import(args) => definitions::import(&args),

@@ -126,7 +126,12 @@ fn fetch_page(scope: &VhostAccess, page: &PageArgs, subject: &str, query: &str) 
     let PageArgs { exchange, count, offset } = page;
     let path =
         format!("{}/{subject}?count={count}&offset={offset}{query}", scope.path("exchanges", exchange));
-    let response = scope.access.client()?.get(&path)?;
+    fetch_messages(scope, &path)
+}
+
+/// Returns a page of messages, and warns if there are more.
+pub(super) fn fetch_messages(scope: &VhostAccess, path: &str) -> Result<Value, CliError> {
+    let response = scope.access.client()?.get(path)?;
     if field(&response, "timed_out") == true {
         print_warning("the list is incomplete: the search has reached its time limit");
     } else if scope.access.output == Output::Text && !field(&response, "next").is_null() {

@@ -52,10 +52,11 @@ pub use admin::message_jobs::job_request::{
     JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,
     TransferDestination,
 };
+pub use admin::message_jobs::undeliverable::UndeliverableGroup;
 pub use admin::statistics;
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
 pub use clients::auth::{
-    Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, rabbitmq_hash,
+    Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Requester, rabbitmq_hash,
 };
 pub use clients::connection_slots::ConnectionSlot;
 pub use clients::control_socket::control_socket_path;

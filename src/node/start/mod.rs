@@ -28,6 +28,7 @@ use crate::config::Config;
 use crate::node::admin::control::Control;
 use crate::node::admin::events::log_exchange;
 use crate::node::admin::logging::Logging;
+use crate::node::admin::message_jobs::at_least_once;
 use crate::node::clients::bound_socket::BoundSocket;
 use crate::node::clients::tls::Tls;
 use crate::node::clients::{certificates, listener};
@@ -255,7 +256,8 @@ impl Node {
         }
     }
 
-    /// Opens the ports for AMQP clients and starts the shovels. Until then, connections are refused.
+    /// Opens the ports for AMQP clients and starts the tasks that move messages. Until then, connections are
+    /// refused.
     ///
     /// # Errors
     /// If another process listens on one of the addresses.
@@ -267,6 +269,7 @@ impl Node {
             let tls = self.tls.clone().filter(|_| is_tls);
             tokio::spawn(listener::run(Arc::clone(&self.shared), listener, tls));
         }
+        self.supervise("at-least-once", at_least_once::run(Arc::clone(&self.shared)));
         self.supervise("shovels", supervisor::run(Arc::clone(&self.shared)));
         Ok(())
     }

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::payload::{Encoding, JsonMessages, as_whole_number, number, properties_to_json};
 use super::source::Source;
 use crate::broker::topology::QueueEntry;
+use crate::broker::undeliverable::Reason;
 use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
 use crate::node::{FoundMessage, MessageFilter, MessageSearch, MessageSource, QueueName};
 
@@ -35,6 +36,8 @@ pub(super) struct SearchParameters {
     encoding: Option<String>,
     tenant: Option<String>,
     state: Option<HalfMessageState>,
+    source: Option<String>,
+    reason: Option<Reason>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -51,7 +54,13 @@ pub(super) async fn browse(
     let Query(query) = query.map_err(|problem| ApiError::bad_request(problem.body_text()))?;
     let encoding = Encoding::of(query.encoding.as_deref())?;
     let in_doubt = query.state.map(|state| state == HalfMessageState::InDoubt);
-    let filter = MessageFilter { tenant: query.tenant.clone(), in_doubt, ..MessageFilter::default() };
+    let filter = MessageFilter {
+        tenant: query.tenant.clone(),
+        in_doubt,
+        source: query.source.clone(),
+        reason: query.reason,
+        ..MessageFilter::default()
+    };
     show(&source, query.search(filter), encoding).await
 }
 
@@ -167,6 +176,11 @@ fn show_in(source: MessageSource, message: &FoundMessage, encoding: Encoding, no
     let mut shown = show_one(message, encoding);
     match source {
         MessageSource::Queue => {}
+        MessageSource::Undeliverable | MessageSource::AtLeastOnce => {
+            // The time to live starts when the message arrives in a queue.
+            shown["expires_ms"] = Value::Null;
+            shown["undeliverable"] = json!(message.undeliverable);
+        }
         MessageSource::Delayed => {
             shown["deliver_at_ms"] = shown["expires_ms"].take();
             shown["remaining_ms"] = json!(message.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now_ms)));

@@ -8,7 +8,7 @@ use super::browse::read_filter;
 use super::payload::number;
 use super::source::Source;
 use crate::management::http::{ApiError, ApiResult, Body, Caller, reply};
-use crate::node::{JobAction, JobSpec, JobStatus, MessageSource, TransferDestination};
+use crate::node::{JobAction, JobSpec, JobStatus, MessageFilter, MessageSource, TransferDestination};
 
 pub(super) async fn delete(source: Source, body: Body) -> ApiResult {
     start_job(&source, &body, JobAction::Delete).await
@@ -16,6 +16,10 @@ pub(super) async fn delete(source: Source, body: Body) -> ApiResult {
 
 pub(super) async fn release(source: Source, body: Body) -> ApiResult {
     start_job(&source, &body, JobAction::Release).await
+}
+
+pub(super) async fn retry(source: Source, body: Body) -> ApiResult {
+    start_job(&source, &body, JobAction::Retry).await
 }
 
 pub(super) async fn move_to(source: Source, body: Body) -> ApiResult {
@@ -53,8 +57,10 @@ pub(super) async fn cancel(caller: Caller, Path(id): Path<String>) -> ApiResult 
     Ok(reply::json(&show_job(&caller.control.messages().cancel_job(&id).await?)))
 }
 
+/// A job for undeliverable messages shows sources and counts that depend on the permissions of its user.
 fn is_visible(caller: &Caller, job: &JobStatus) -> bool {
     caller.require_visible(&job.spec.name.vhost).is_ok()
+        && (!job.spec.name.source.is_undeliverable() || caller.require_user(&job.spec.user).is_ok())
 }
 
 async fn start_job(source: &Source, body: &Body, action: JobAction) -> ApiResult {
@@ -98,15 +104,19 @@ fn show_job(job: &JobStatus) -> Value {
         TransferDestination::FirstDeathQueue => json!("first-death-queue"),
         TransferDestination::FirstDeathExchange => json!("first-death-exchange"),
     });
+    let filter = MessageFilter { requester: None, ..spec.filter.clone() };
+    // The length of a queue of undeliverable messages includes those that the user may not read.
+    let total = if spec.name.source.is_undeliverable() { job.scanned } else { job.total };
     json!({
         "id": job.id,
         "node": job.node,
         "vhost": spec.name.vhost,
         "queue": (spec.name.source == MessageSource::Queue).then_some(&spec.name.queue),
         "delayed_exchange": (spec.name.source == MessageSource::Delayed).then_some(&spec.name.queue),
+        "undeliverable": spec.name.source.is_undeliverable(),
         "action": spec.action.name(),
         "destination": destination,
-        "filter": spec.filter,
+        "filter": filter,
         "limit": spec.limit,
         "rate": spec.rate,
         "dry_run": spec.dry_run,
@@ -116,7 +126,7 @@ fn show_job(job: &JobStatus) -> Value {
         "matched": job.matched,
         "done": job.done,
         "failed": job.failed,
-        "total": job.total,
+        "total": total,
         "started_ms": job.started_ms,
         "ended_ms": job.ended_ms,
         "reason": job.reason,

@@ -5,6 +5,7 @@
 //! - `browse`: browse and search
 //! - `jobs`: delete, move, copy, redrive, release
 //! - `operations`: offsets, groups, tenants, producers, and waiting messages by their ID
+//! - `undeliverable`: the routes for undeliverable messages, and their groups
 //! - `source`: the queue or exchange in the path
 
 mod browse;
@@ -13,6 +14,7 @@ mod operations;
 mod payload;
 mod publish_get;
 mod source;
+mod undeliverable;
 
 use axum::Router;
 use axum::routing::{get, post};
@@ -23,7 +25,7 @@ use super::super::http::Api;
 pub(super) fn routes() -> Router<Api> {
     let delayed = "/api/exchanges/{vhost}/{name}/delayed";
     let queue = "/api/queues/{vhost}/{name}/messages";
-    let mut router = operations::routes();
+    let mut router = operations::routes().merge(undeliverable::routes());
     for (last, handler) in [
         ("search", post(browse::search)),
         ("delete", post(jobs::delete)),

@@ -9,7 +9,8 @@ use crate::management::api::queues::require_queue;
 use crate::management::http::{Api, ApiError, Caller};
 use crate::node::{ControlError, MessageSource, QueueName};
 
-/// Reads `/api/{queues or exchanges}/{vhost}/{name}/{subject}/{item}` for a user with access to the vhost.
+/// Reads `/api/{queues or exchanges}/{vhost}/{name}/{subject}/{item}` or `/api/undeliverable/{vhost}/{subject}`, for
+/// a user with access to the vhost.
 pub(super) struct Source {
     pub(super) caller: Caller,
     pub(super) name: QueueName,
@@ -29,6 +30,12 @@ impl FromRequestParts<Api> for Source {
             .skip(3)
             .map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
         let [vhost, queue, subject, item] = std::array::from_fn(|_| path.next().unwrap_or_default());
+        if parts.uri.path().starts_with("/api/undeliverable/") {
+            caller.require_access(&vhost)?;
+            let source =
+                if queue == "messages" { MessageSource::Undeliverable } else { MessageSource::AtLeastOnce };
+            return Ok(Self { caller, name: QueueName::of_vhost(&vhost, source), item });
+        }
         let source = match subject.as_str() {
             "delayed" => MessageSource::Delayed,
             "transactions" => MessageSource::Transactions,

@@ -14,6 +14,7 @@ export const PAGES = [
     { at: ['queues', ':vhost', ':name'], under: 'queues', load: () => import('./pages/queue.js') },
     { at: ['delayed'], name: 'delayed', title: 'Delayed', menu: 'Broker', load: () => import('./pages/delayed.js') },
     { at: ['transactions'], name: 'transactions', title: 'Transactions', menu: 'Broker', load: () => import('./pages/transactions.js') },
+    { at: ['undeliverable'], name: 'undeliverable', title: 'Undeliverable', menu: 'Broker', load: () => import('./pages/undeliverable.js') },
     { at: ['map'], name: 'map', title: 'Map', menu: 'Broker', load: () => import('./pages/map.js') },
     { at: ['find'], name: 'find', title: 'Find a message', menu: 'Broker', load: () => import('./pages/find.js') },
     { at: ['jobs'], name: 'jobs', title: 'Jobs', menu: 'Broker', load: () => import('./pages/jobs.js') },

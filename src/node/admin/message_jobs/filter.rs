@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::MessageKey;
 use crate::broker::batch::{Message, Role};
+use crate::broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use crate::node::clients::auth::Requester;
 use crate::protocol::properties::Properties;
 use crate::protocol::table;
 
@@ -58,6 +60,18 @@ pub struct MessageFilter {
     /// Whether a half message is in doubt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_doubt: Option<bool>,
+    /// The queue or exchange that an undeliverable message came from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_kind: Option<SourceKind>,
+    /// Why a message is undeliverable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Reason>,
+    /// Limits undeliverable messages to those whose source this user may read. The node that receives a request
+    /// always overwrites it, so a client cannot choose it. `None` for the broker's own retries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requester: Option<Requester>,
     /// Set by the leader of the queue.
     #[serde(skip)]
     pub tenant_key: Option<MessageKey>,
@@ -94,7 +108,7 @@ impl MessageFilter {
     }
 
     fn text_bytes(&self) -> usize {
-        let single = [&self.exchange, &self.routing_key, &self.text, &self.tenant]
+        let single = [&self.exchange, &self.routing_key, &self.text, &self.tenant, &self.source]
             .into_iter()
             .flatten()
             .map(String::len);
@@ -115,6 +129,18 @@ impl MessageFilter {
             })
             && self.matches_header(message.header)
             && self.text.as_ref().is_none_or(|text| find(message.body, text.as_bytes()).is_some())
+    }
+
+    /// Returns whether the filter has criteria that only undeliverable messages can meet.
+    pub(super) fn is_for_undeliverable(&self) -> bool {
+        self.source.is_some() || self.source_kind.is_some() || self.reason.is_some()
+    }
+
+    /// Returns whether the filter selects the source and the reason of an undeliverable message.
+    pub(super) fn matches_description(&self, description: &Undeliverable) -> bool {
+        self.source.as_ref().is_none_or(|source| *source == description.source)
+            && self.source_kind.is_none_or(|kind| kind == description.source_kind)
+            && self.reason.is_none_or(|reason| reason == description.reason)
     }
 
     fn matches_header(&self, header: &[u8]) -> bool {

@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::broker::undeliverable::Undeliverable;
 use crate::protocol::properties::Properties;
 
 /// A message in a queue.
@@ -37,6 +38,9 @@ pub struct FoundMessage {
     /// Number of checks, if this is a half message.
     #[serde(default)]
     pub checks: Option<u32>,
+    /// The description of an undeliverable message, with all times in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undeliverable: Option<Box<Undeliverable>>,
 }
 
 impl FoundMessage {

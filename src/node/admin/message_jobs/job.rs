@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::handover::follow_leader;
 use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
 use super::queue_access::{AccessError, QueueAccess};
+use super::retry::Retries;
 use super::transfers::prepare_transfer;
 use super::{Yielding, read_message};
 use crate::broker::exit::Exit;
@@ -38,7 +39,7 @@ const RATE_STEPS_PER_SECOND: u64 = 20;
 /// How often a job that is stopped by a resource alarm checks whether the alarm is over.
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an interrupted job waits for its targets. A message without their response may be in both queues.
-const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
+pub(super) const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Runs the job and records its result.
 pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJob, position: JobPosition) {
@@ -99,6 +100,15 @@ pub(super) async fn run(shared: &Arc<Shared>, queue: QueueAccess, job: &MessageJ
     );
 }
 
+/// Runs a job of the broker itself. It is not logged, and ends if its queue gets another leader.
+pub(super) async fn run_quietly(shared: &Arc<Shared>, queue: QueueAccess, spec: JobSpec) {
+    let job = MessageJob::new(String::new(), spec.clone(), shared.clock.now_ms());
+    let position = JobPosition::start_of(queue.entry.id);
+    let mut job_run = JobRun { shared, queue, job: &job, spec: &spec, position };
+    // The messages that are left wait for the next run.
+    let _ = job_run.run().await;
+}
+
 struct JobRun<'a> {
     shared: &'a Arc<Shared>,
     queue: QueueAccess,
@@ -142,7 +152,7 @@ impl JobRun<'_> {
             BrowseRequest { from: self.position.next_seq, messages_max: self.page_messages(), ..FIRST_PAGE };
         let mut pages =
             MessagePages::new(self.queue.clone(), request).with_end_seqs(self.position.end_seqs.clone());
-        pages.narrow(&self.spec.filter, &self.shared.clock).await?;
+        pages.narrow(&self.spec.filter, self.shared).await?;
         let (started, processed_before) = (Instant::now(), self.processed());
         while self.remaining() > 0
             && self.may_continue().await
@@ -205,7 +215,7 @@ impl JobRun<'_> {
     /// Whether the job should continue. Jobs that publish wait for resource alarms like publishers; deleting
     /// frees resources and does not wait.
     async fn may_continue(&self) -> bool {
-        let publishes = self.spec.action.destination().is_some() && !self.spec.dry_run;
+        let publishes = self.spec.action.publishes() && !self.spec.dry_run;
         let is_ending = || self.job.is_cancelled() || self.shared.is_stopping();
         while publishes && self.shared.resources.alarms.any_active() && !is_ending() {
             let _ = timeout(ALARM_CHECK_INTERVAL, self.interrupted()).await;
@@ -281,6 +291,7 @@ impl JobRun<'_> {
             JobAction::Release => self.release(&selected).await,
             JobAction::Move(to) => self.move_to(selected, to).await,
             JobAction::Copy(to) => self.copy_to(&selected, to).await,
+            JobAction::Retry | JobAction::AutomaticRetry => self.retry(&selected).await,
         }
     }
 
@@ -324,6 +335,26 @@ impl JobRun<'_> {
         self.position.removed.extend(&stored);
         claimed.settle_some(&stored);
         self.count(stored.len(), seqs.len() - stored.len())
+    }
+
+    /// Failures are expected here and never end the job: messages behind them may have a way by now.
+    async fn retry(&mut self, selected: &[PageMessage]) -> Result<(), Interruption> {
+        let mut retries = Retries::plan(self.shared, self.spec, selected).await;
+        let seqs = retries.seqs();
+        let (mut done, mut failed) = (0, selected.len() - seqs.len());
+        // Messages without a way are not claimed, so that automatic retries do not hide them from other jobs.
+        if !seqs.is_empty() {
+            let mut claimed = self.claim(seqs).await?;
+            let sent = retries.send(&claimed.seqs, self.queue.entry.target(), || self.interrupted()).await;
+            (done, failed) = (sent.delivered, failed + claimed.seqs.len() - sent.delivered);
+            self.position.removed.extend(&sent.removable);
+            claimed.settle_some(&sent.removable);
+        }
+        let mut progress = self.job.status();
+        progress.done += done as u64;
+        progress.failed += failed as u64;
+        progress.reason = retries.into_failure().or_else(|| progress.reason.take());
+        Ok(())
     }
 
     /// Sends the messages with these numbers. Returns those that all their targets have stored.

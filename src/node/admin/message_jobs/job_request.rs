@@ -6,14 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
+use super::undeliverable::UndeliverableGroup;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{Operation, OperationResult};
-use crate::broker::topology::{QueueEntry, Topology};
+use crate::broker::topology::{QueueEntry, Topology, VhostQueue};
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct QueueName {
     pub vhost: String,
-    /// The name of the queue or exchange.
+    /// The name of the queue or exchange; empty for undeliverable messages.
     pub queue: String,
     #[serde(default)]
     pub source: MessageSource,
@@ -28,9 +29,26 @@ pub enum MessageSource {
     Delayed,
     /// The half messages of an exchange.
     Transactions,
+    /// The undeliverable messages of a vhost.
+    Undeliverable,
+    /// The undeliverable dead letters of a vhost that are retried automatically.
+    AtLeastOnce,
+}
+
+impl MessageSource {
+    #[must_use]
+    pub fn is_undeliverable(self) -> bool {
+        matches!(self, Self::Undeliverable | Self::AtLeastOnce)
+    }
 }
 
 impl QueueName {
+    #[must_use]
+    pub fn of_vhost(vhost: &str, source: MessageSource) -> Self {
+        Self { vhost: vhost.to_owned(), queue: String::new(), source }
+    }
+
+    /// Returns the name of a queue, or of the exchange that it belongs to.
     #[must_use]
     pub fn of(entry: &QueueEntry) -> Self {
         let source = match (&entry.delay_queue_of, &entry.settings.features().transactions) {
@@ -52,6 +70,12 @@ impl QueueName {
             }
             MessageSource::Transactions => {
                 (exchange.and_then(|exchange| exchange.half_queue.as_ref()), "transactional exchange")
+            }
+            MessageSource::Undeliverable | MessageSource::AtLeastOnce => {
+                let is_limited = *source == MessageSource::Undeliverable;
+                let purpose = if is_limited { VhostQueue::Undeliverable } else { VhostQueue::AtLeastOnce };
+                let entry = topology.vhost_queue(vhost, purpose).cloned();
+                return entry.ok_or_else(|| format!("no undeliverable messages in vhost '{vhost}'"));
             }
         };
         entry.cloned().ok_or_else(|| format!("no {kind} '{name}' in vhost '{vhost}'"))
@@ -125,6 +149,10 @@ pub enum JobAction {
     Copy(TransferDestination),
     /// Ends delays and retry delays.
     Release,
+    /// Sends undeliverable messages the way that has failed.
+    Retry,
+    /// The broker's own retry of at-least-once dead letters, which leaves out those that would circulate.
+    AutomaticRetry,
 }
 
 impl JobAction {
@@ -133,6 +161,7 @@ impl JobAction {
         match self {
             Self::Delete => "delete",
             Self::Release => "release",
+            Self::Retry | Self::AutomaticRetry => "retry",
             Self::Move(TransferDestination::FirstDeathQueue | TransferDestination::FirstDeathExchange) => {
                 "redrive"
             }
@@ -141,10 +170,15 @@ impl JobAction {
         }
     }
 
+    /// Returns whether the job adds messages to queues.
+    pub(super) fn publishes(&self) -> bool {
+        !matches!(self, Self::Delete | Self::Release)
+    }
+
     #[must_use]
     pub fn destination(&self) -> Option<&TransferDestination> {
         match self {
-            Self::Delete | Self::Release => None,
+            Self::Delete | Self::Release | Self::Retry | Self::AutomaticRetry => None,
             Self::Move(to) | Self::Copy(to) => Some(to),
         }
     }
@@ -233,6 +267,8 @@ pub(crate) enum JobRequest {
     Continue(Box<JobStatus>, JobPosition),
     Jobs,
     Cancel(String),
+    /// Counts undeliverable messages for a short time, from this message ID on.
+    Groups(QueueName, MessageFilter, u64),
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -243,4 +279,6 @@ pub(crate) enum JobResponse {
     Jobs(Vec<JobStatus>),
     NotFound(String),
     Rejected(String),
+    /// With the ID at which to continue; `None` at the end of the queue.
+    Groups(Vec<UndeliverableGroup>, Option<u64>),
 }

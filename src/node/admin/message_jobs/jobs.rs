@@ -47,22 +47,7 @@ impl MessageJobs {
             return Err(format!("{running} jobs are already running: wait until one ends, or cancel it"));
         }
         let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
-        let status = JobStatus {
-            id: format!("{node}-{now_ms}-{number}"),
-            node: String::new(),
-            handovers: 0,
-            spec,
-            state: JobState::Running,
-            scanned: 0,
-            matched: 0,
-            done: 0,
-            failed: 0,
-            total: 0,
-            started_ms: now_ms,
-            ended_ms: None,
-            reason: None,
-        };
-        let job = Arc::new(MessageJob { status: Mutex::new(status), cancelled: SetOnce::new() });
+        let job = Arc::new(MessageJob::new(format!("{node}-{now_ms}-{number}"), spec, now_ms));
         Ok(insert(&mut all, job))
     }
 
@@ -111,6 +96,26 @@ fn insert(all: &mut VecDeque<Arc<MessageJob>>, job: Arc<MessageJob>) -> Arc<Mess
 }
 
 impl MessageJob {
+    /// Creates a running job that is in no list.
+    pub(super) fn new(id: String, spec: JobSpec, now_ms: u64) -> Self {
+        let status = JobStatus {
+            id,
+            node: String::new(),
+            handovers: 0,
+            spec,
+            state: JobState::Running,
+            scanned: 0,
+            matched: 0,
+            done: 0,
+            failed: 0,
+            total: 0,
+            started_ms: now_ms,
+            ended_ms: None,
+            reason: None,
+        };
+        Self { status: Mutex::new(status), cancelled: SetOnce::new() }
+    }
+
     /// Locks the status, which has times of the node's clock and no name of the node. Hold the lock only for a
     /// short time.
     pub(crate) fn status(&self) -> MutexGuard<'_, JobStatus> {

@@ -7,7 +7,10 @@
 //! - `operations`: requests for the features of a queue
 //! - `job`: runs a job; `handover`: passes it to the next leader of its queue
 //! - `transfers`: prepares messages for their destination
+//! - `undeliverable`: selects and counts undeliverable messages; `retry`: sends them the way that has failed;
+//!   `at_least_once`: does so automatically for dead letters
 
+pub(crate) mod at_least_once;
 pub(crate) mod filter;
 pub(crate) mod found_message;
 pub(crate) mod handle;
@@ -18,9 +21,11 @@ pub(crate) mod jobs;
 mod operations;
 mod pages;
 pub(crate) mod queue_access;
+mod retry;
 #[cfg(test)]
 mod tests;
 mod transfers;
+pub(crate) mod undeliverable;
 
 use std::sync::Arc;
 
@@ -31,7 +36,8 @@ use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
 use crate::node::admin::message_jobs::found_message::FoundMessage;
 use crate::node::admin::message_jobs::job_request::{
-    JobPosition, JobRequest, JobResponse, JobSpec, JobStatus, MessageSearch, QueueName, SearchResult,
+    JobPosition, JobRequest, JobResponse, JobSpec, JobState, JobStatus, MessageSearch, QueueName,
+    SearchResult,
 };
 use crate::node::admin::message_jobs::jobs::MessageJob;
 use crate::node::clock::Clock;
@@ -62,6 +68,11 @@ async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobRes
         JobRequest::Continue(status, position) => {
             continue_job(shared, own_queue(shared, &status.spec.name).await?, *status, position)
         }
+        JobRequest::Groups(name, filter, from) => {
+            let counted = undeliverable::count(shared, own_queue(shared, &name).await?, &filter, from).await;
+            let (groups, next) = counted.map_err(|error| JobResponse::Rejected(error.into()))?;
+            Ok(JobResponse::Groups(groups, next))
+        }
         JobRequest::Jobs => {
             Ok(JobResponse::Jobs(jobs.list().iter().map(|job| status(shared, job)).collect()))
         }
@@ -87,6 +98,9 @@ async fn own_queue(shared: &Arc<Shared>, name: &QueueName) -> Result<QueueAccess
 }
 
 fn prepare_filter(filter: &mut filter::MessageFilter, queue: &QueueAccess) -> Result<(), String> {
+    if filter.is_for_undeliverable() && !undeliverable::is_queue_for_them(&queue.entry) {
+        return Err("only undeliverable messages have a source and a reason".to_owned());
+    }
     filter.tenant_key = queue.entry.settings.features().tenants.as_ref().map(|tenants| tenants.key.clone());
     filter.prepare()
 }
@@ -131,9 +145,13 @@ async fn search_messages(
     let mut yielding = Yielding::new(&shared.clock);
     let request = BrowseRequest { from: search.from, skip: search.offset, ..FIRST_PAGE };
     let mut pages = MessagePages::new(queue, request);
-    pages.narrow(&search.filter, &shared.clock).await?;
+    pages.narrow(&search.filter, shared).await?;
     let (mut result, mut bytes) = (SearchResult::default(), 0);
     while let Some(page) = pages.next(search.filter.ids.as_deref()).await? {
+        // Pages of undeliverable messages are empty if all belong to other sources.
+        if page.is_empty() && pages.position() < u64::MAX && shared.clock.now_ms() >= until_ms {
+            return Ok(SearchResult { next: Some(pages.position()), timed_out: true, ..result });
+        }
         for found in page {
             result.next = Some(found.seq);
             if result.messages.len() >= search.limit || bytes >= search.result_bytes_max {
@@ -150,7 +168,7 @@ async fn search_messages(
             if search.filter.matches(found.seq, &message) {
                 let body_bytes = search.body_bytes_max.min(message.body.len());
                 bytes += body_bytes + message.header.len();
-                result.messages.push(found_message(&found, &message, body_bytes, is_exchange));
+                result.messages.push(found_message(shared, &found, &message, body_bytes, is_exchange));
             }
         }
     }
@@ -176,6 +194,7 @@ fn read_message<'r>(shared: &Shared, record: &'r [u8]) -> Option<batch::Message<
 }
 
 fn found_message(
+    shared: &Shared,
     found: &pages::PageMessage,
     message: &batch::Message<'_>,
     shown_bytes: usize,
@@ -204,6 +223,10 @@ fn found_message(
         header: message.header.to_vec(),
         body: message.body.get(..shown_bytes).unwrap_or_default().to_vec(),
         body_bytes: message.body.len() as u64,
+        undeliverable: found.undeliverable.clone().map(|mut description| {
+            description.due_at_ms = description.due_at_ms.map(|due_at_ms| shared.clock.to_unix_ms(due_at_ms));
+            description
+        }),
     }
 }
 
@@ -218,6 +241,17 @@ fn start_job(
     let job = job.map_err(JobResponse::Rejected)?;
     let position = JobPosition::start_of(queue.entry.id);
     Ok(spawn_job(shared, queue, job, position))
+}
+
+/// Records a job for undeliverable messages in a vhost that has never had any, and so has no queue for them.
+fn finish_empty_job(shared: &Shared, mut spec: JobSpec) -> Result<JobStatus, JobResponse> {
+    spec.filter.prepare().map_err(JobResponse::Rejected)?;
+    transfers::check_destination(shared, &spec).map_err(JobResponse::NotFound)?;
+    let now_ms = shared.clock.now_ms();
+    let job =
+        shared.admin.message_jobs.begin(shared.own_node(), spec, now_ms).map_err(JobResponse::Rejected)?;
+    job.end(JobState::Finished, now_ms);
+    Ok(status(shared, &job))
 }
 
 fn continue_job(

@@ -1,5 +1,8 @@
 //! Reads the messages of a queue page by page. Messages in the cold store are read without loading them into
 //! the queue, so its memory and the next deliveries do not change.
+//!
+//! Undeliverable messages are unwrapped here, so that searches and jobs treat them like all others. Those that the
+//! requester may not read never leave this module.
 
 use std::collections::VecDeque;
 
@@ -7,10 +10,12 @@ use bytes::Bytes;
 
 use super::filter::MessageFilter;
 use super::queue_access::{AccessError, QueueAccess};
+use super::undeliverable::Selection;
 use crate::broker::queue::{
     BrowseRequest, BrowsedMessage, MessageState, Operation, OperationResult, RecordLocation, records_in_chunk,
 };
-use crate::node::clock::Clock;
+use crate::broker::undeliverable::Undeliverable;
+use crate::node::shared::Shared;
 
 /// A full page from the beginning of a queue. A shard returns one in well under a millisecond.
 pub(super) const FIRST_PAGE: BrowseRequest =
@@ -23,6 +28,7 @@ pub(super) struct PageMessage {
     pub(super) redelivered: bool,
     pub(super) requeues: u32,
     pub(super) record: Bytes,
+    pub(super) undeliverable: Option<Box<Undeliverable>>,
 }
 
 /// Iterates over all messages of a queue.
@@ -40,6 +46,8 @@ pub(super) struct MessagePages {
     bytes: usize,
     /// Remaining IDs, if only certain messages are requested.
     remaining_ids: Option<VecDeque<u64>>,
+    /// Present in a queue of undeliverable messages.
+    selection: Option<Box<Selection>>,
 }
 
 impl MessagePages {
@@ -53,6 +61,7 @@ impl MessagePages {
             chunk: None,
             bytes: 0,
             remaining_ids: None,
+            selection: None,
         }
     }
 
@@ -66,12 +75,18 @@ impl MessagePages {
         if self.is_over { u64::MAX } else { self.request.from }
     }
 
-    /// Skips the messages that cannot match because of their position.
-    pub(super) async fn narrow(&mut self, filter: &MessageFilter, clock: &Clock) -> Result<(), AccessError> {
+    /// Skips the messages that cannot match because of their position, or their source and reason if they are
+    /// undeliverable.
+    pub(super) async fn narrow(
+        &mut self,
+        filter: &MessageFilter,
+        shared: &Shared,
+    ) -> Result<(), AccessError> {
+        self.selection = Selection::of(shared, &self.queue.entry, filter).map(Box::new);
         let since_ms = filter
             .since_ms
             .filter(|_| self.queue.entry.settings.is_stream())
-            .map(|at_ms| clock.node_ms_of(at_ms));
+            .map(|at_ms| shared.clock.node_ms_of(at_ms));
         let mut range = filter.from_offset.unwrap_or(0)..filter.before_offset.unwrap_or(u64::MAX);
         let locate = Operation::Locate { since_ms, tenant: filter.tenant.clone() };
         if (since_ms.is_some() || filter.tenant.is_some())
@@ -110,13 +125,22 @@ impl MessagePages {
         while self.bytes < self.request.bytes_max
             && let Some(message) = browsed.next()
         {
-            if let Some(record) = self.record(&message).await? {
+            if let Some((undeliverable, record)) =
+                self.record(&message).await?.and_then(|record| self.open(record))
+            {
                 let BrowsedMessage { seq, state, redelivered, requeues, .. } = message;
-                page.push(PageMessage { seq, state, redelivered, requeues, record });
+                page.push(PageMessage { seq, state, redelivered, requeues, record, undeliverable });
             }
         }
         self.rewind_to(browsed.map(|message| message.seq));
         Ok(Some(page))
+    }
+
+    /// Unwraps an undeliverable message. Returns `None` if it is not selected.
+    fn open(&self, record: Bytes) -> Option<(Option<Box<Undeliverable>>, Bytes)> {
+        let Some(selection) = &self.selection else { return Some((None, record)) };
+        let (description, record) = Undeliverable::open(&record)?;
+        selection.contains(&description).then(|| (Some(Box::new(description)), record))
     }
 
     /// Makes the next page begin with these messages. They must be the last ones of the current page.

@@ -90,7 +90,7 @@ fn no_death_header() -> String {
     "a message has no headers about its first death (x-first-death-queue, x-death)".to_owned()
 }
 
-fn queue(shared: &Shared, vhost: &str, name: &str) -> Result<Vec<TargetQueue>, String> {
+pub(super) fn queue(shared: &Shared, vhost: &str, name: &str) -> Result<Vec<TargetQueue>, String> {
     let topology = shared.topology();
     let entry = topology.queue(vhost, name);
     entry.map(|entry| vec![entry.target()]).ok_or_else(|| format!("no queue '{name}' in vhost '{vhost}'"))

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::broker::rights::Scopes;
 use crate::broker::topology::User;
 
@@ -64,6 +66,29 @@ impl Identity {
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
+    }
+}
+
+/// The part of an identity that another node needs to check its permissions.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Requester {
+    name: String,
+    /// Present if the user logged in with a token.
+    scopes: Option<Scopes>,
+}
+
+impl Requester {
+    pub(crate) fn of(identity: &Identity) -> Self {
+        Self {
+            name: identity.name.to_string(),
+            scopes: identity.token.as_ref().map(|token| token.scopes.clone()),
+        }
+    }
+
+    /// Returns an identity with the same permissions, but without tags.
+    pub(crate) fn identity(&self) -> Identity {
+        let token = |scopes| Arc::new(Token { scopes, expires_ms: u64::MAX, is_unrestricted: false });
+        Identity { token: self.scopes.clone().map(token), ..Identity::named(&self.name) }
     }
 }
 

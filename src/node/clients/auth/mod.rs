@@ -28,7 +28,7 @@ pub use attempts::{LoginAttempts, LoginProtocol};
 pub(crate) use attempts::{LoginThrottle, shorten_user_name};
 pub use hashes::rabbitmq_hash;
 pub(crate) use hashes::{HashingAlgorithm, StoredHash};
-pub use identity::{Identity, LoginError};
+pub use identity::{Identity, LoginError, Requester};
 pub use login::LoginSource;
 pub(crate) use login::{authenticate, authenticate_token};
 pub(crate) use mechanisms::{additional_mechanisms, authenticate_client};

@@ -13,6 +13,8 @@ mod topic;
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 pub use permission::{Permission, PermissionSpec};
 pub use scope::Scopes;
 pub use topic::{TopicPermission, TopicPermissionSpec};
@@ -21,7 +23,7 @@ pub use topic::{TopicPermission, TopicPermissionSpec};
 pub const DEFAULT_EXCHANGE: &str = "amq.default";
 
 /// An operation on a queue or exchange.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Right {
     /// Declare and delete.
     Configure,

@@ -2,6 +2,7 @@
 //! `tag:administrator`, with the wildcard `*` (RabbitMQ: OAuth 2, Scope-to-Permission Translation).
 
 use memchr::memmem;
+use serde::{Deserialize, Serialize};
 
 use super::Right;
 
@@ -9,14 +10,14 @@ use super::Right;
 const SCOPES_MAX: usize = 2048;
 
 /// Permissions and tags of a token.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scopes {
     grants: Vec<Grant>,
     /// User tags, such as `administrator`.
     pub tags: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Grant {
     right: Right,
     vhost: WildcardPattern,
@@ -80,7 +81,7 @@ impl Grant {
 }
 
 /// A name with the wildcard `*`. Other characters can be percent-encoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct WildcardPattern(Vec<Vec<u8>>);
 
 impl WildcardPattern {

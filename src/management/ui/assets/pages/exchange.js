@@ -9,6 +9,7 @@ import { button, card, definitionList, heading, loading, rangePicker } from '../
 import { bindingPage, pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
 import { messageRates } from '../parts/charts.js';
+import { flowCard } from '../parts/flow.js';
 import { graph } from '../parts/graph.js';
 import { halfMessages, transactionWarnings } from '../parts/half_messages.js';
 import { messages } from '../parts/messages.js';
@@ -88,6 +89,7 @@ export function open(page) {
 
     const content = () => [
         h('div', { class: 'columns' }, h('div', { class: 'card' }, messageRates(exchange.message_stats ?? {}, `exchange.${vhost}.${name}`, 'Message rates', RATES)), card('Details', {}, h('div', { class: 'body' }, details(exchange)))),
+        flowCard(exchange),
         name === ''
             ? card('Bindings', {}, h('div', { class: 'empty' }, 'Every queue is bound to the default exchange with its name as the routing key.'))
             : [

@@ -10,6 +10,7 @@ import { pagedBindings } from '../parts/binding_pages.js';
 import { bindingTable } from '../parts/bindings.js';
 import { messageRates, queuedMessages } from '../parts/charts.js';
 import { consumerTable } from '../parts/consumers.js';
+import { flowCard } from '../parts/flow.js';
 import { messages } from '../parts/messages.js';
 import { featureTabs, featureWarnings } from '../parts/queue_features.js';
 import { deleteQueues, purgeQueues } from '../parts/queue_forms.js';
@@ -93,6 +94,7 @@ function overview(queue) {
         isStream(queue) && retentionCard(queue),
         h('div', { class: 'columns' }, h('div', { class: 'card' }, queuedMessages(queue, key)), h('div', { class: 'card' }, messageRates(stats, key))),
         h('div', { class: 'columns' }, card('Details', {}, h('div', { class: 'body' }, details(queue))), card('Arguments and policy', {}, h('div', { class: 'body' }, settingsOf(queue)))),
+        flowCard(queue),
     ];
 }
 

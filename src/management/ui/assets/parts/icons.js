@@ -8,6 +8,7 @@ const PATHS = {
     exchanges: 'M4 8h13M13 4l4 4-4 4M20 16H7M11 12l-4 4 4 4',
     delayed: 'M6 3h12M6 21h12M7 3v4l10 10v4M17 3v4L7 17v4',
     transactions: 'M4 4h16v16H4zM8 12l3 3 5-6',
+    undeliverable: 'M12 4l9 16H3zM12 10v5M12 17v1',
     connections: 'M9 3v5M15 3v5M6 8h12v3a6 6 0 0 1-12 0zM12 17v4',
     channels: 'M3 7c4 0 4 3 9 3s5-3 9-3M3 12c4 0 4 3 9 3s5-3 9-3M3 17c4 0 4 3 9 3s5-3 9-3',
     cluster: 'M12 3a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM5 16a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM19 16a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM11 8l-4.5 8M13 8l4.5 8M7.5 18.5h9',

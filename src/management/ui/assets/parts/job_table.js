@@ -21,7 +21,7 @@ export function jobTable(jobs, { isOfQueue = false, changed }) {
     const cancelButton = (job) => button('Cancel', () => cancel(job), { kind: 'small danger', 'aria-label': `Cancel job ${job.id}` });
     const columns = [
         { label: 'Result', isHead: true, class: 'clip', cell: (job) => [jobResult(job), ' ', job.dry_run && tag('dry run'), job.reason && hint(job.reason), h('div', { class: 'hint least' }, `Job ${job.id}`)] },
-        !isOfQueue && { label: 'Source', class: 'clip narrow', cell: (job) => [source(job), job.vhost !== '/' && hint(job.vhost)] },
+        !isOfQueue && { label: 'Source', class: 'clip narrow', cell: (job) => [job.undeliverable ? h('a', { href: link(['undeliverable']) }, 'Undeliverable messages') : source(job), job.vhost !== '/' && hint(job.vhost)] },
         { label: 'Scanned', rank: 'least', class: 'nowrap', cell: (job) => [`${count(job.scanned)} of ${count(job.total)}`, hint(`${count(job.matched)} matched`), job.state === 'running' && meter(job.scanned, job.total)] },
         { label: 'Started', rank: 'less', class: 'clip', cell: (job) => [h('span', { class: 'nowrap' }, date(job.started_ms)), hint(`by ${job.user}`)] },
         { label: 'State', class: 'nowrap', cell: (job) => [state(job.state, KINDS[job.state]), hint(job.state === 'running' ? cancelButton(job) : `took ${duration(job.ended_ms - job.started_ms)}`)] },

@@ -1,4 +1,4 @@
-// Starts message jobs and reports their results: delete, move, copy, release, or redrive dead-lettered messages.
+// Starts message jobs and reports their results: delete, move, copy, release, retry, or redrive dead-lettered messages.
 
 import { get, path, post } from '../core/api.js';
 import { count, plural } from '../core/format.js';
@@ -9,10 +9,11 @@ const FIRST_POLL_MS = 50;
 const POLL_MS_MAX = 1000;
 
 const TEXTS = {
-    delete: { title: 'Delete messages', submit: 'Delete', text: 'Unacknowledged messages stay.', ifDelayed: 'They are never delivered.' },
+    delete: { title: 'Delete messages', submit: 'Delete', text: 'Unacknowledged messages stay.', ifDelayed: 'They are never delivered.', ifUndeliverable: 'They are never delivered.' },
     move: { title: 'Move messages', submit: 'Move', text: 'They are published to another queue or exchange, and removed from this queue once they are stored there.', ifDelayed: 'They are published to a queue or exchange now, without the rest of their delay.' },
     copy: { title: 'Copy messages', submit: 'Copy', text: 'They are published again, and also stay here.' },
     release: { title: 'Release messages', submit: 'Release', text: 'Those that wait for a retry become ready now.', ifDelayed: 'Their delay ends now, and the exchange routes them.' },
+    retry: { title: 'Retry messages', submit: 'Retry', text: 'They take the way that has failed again, and stay here if it still fails.' },
     redrive: { title: 'Redrive messages', submit: 'Redrive', text: 'Dead-lettered messages return to the queue or exchange they came from. Other messages stay.' },
 };
 
@@ -33,14 +34,14 @@ const COMMON = [
 ];
 
 /** Shows the form of a job and starts it, for the messages in `ids`, or for all that match `filter` if there are none. Returns the job. */
-export function startJob({ vhost, name, endpoint, isDelayed, action, ids, filter }) {
+export function startJob({ vhost, name, endpoint, isDelayed, isUndeliverable, action, ids, filter }) {
     const texts = TEXTS[action];
     const all = isDelayed ? 'All delayed messages' : action === 'release' ? 'All messages' : 'All ready messages';
     const selection = ids.length > 0 ? `${plural(ids.length, 'selected message')}.` : Object.keys(filter).length > 0 ? 'All matching messages.' : `${all} of ${name}.`;
     const destinationFields = { move: DESTINATION_FIELDS, copy: DESTINATION_FIELDS, redrive: REDRIVE_FIELDS }[action] ?? [];
     return openDialog({
         title: texts.title,
-        text: `${selection} ${(isDelayed && texts.ifDelayed) || texts.text}`,
+        text: `${selection} ${(isDelayed && texts.ifDelayed) || (isUndeliverable && texts.ifUndeliverable) || texts.text}`,
         fields: [...destinationFields.map((field) => ({ ...field, vhost })), ...COMMON],
         submit: texts.submit,
         isDanger: action === 'delete',
@@ -74,7 +75,7 @@ function destinationText(destination) {
 /** Describes the work of a job so far, such as "50 messages moved to mail". */
 export function jobResult(job) {
     const subject = job.dry_run ? `${plural(job.matched, 'message')} would be` : plural(job.done, 'message');
-    const action = job.destination ? `${job.action === 'copy' ? 'copied' : 'moved'} to ${destinationText(job.destination)}` : job.action === 'release' ? 'released' : 'deleted';
+    const action = job.destination ? `${job.action === 'copy' ? 'copied' : 'moved'} to ${destinationText(job.destination)}` : ({ release: 'released', retry: 'retried' }[job.action] ?? 'deleted');
     return `${subject} ${action}${job.failed > 0 ? `, ${count(job.failed)} failed` : ''}`;
 }
 

@@ -18,9 +18,15 @@ impl Messages {
     /// # Errors
     /// Fails if the queue or the destination does not exist, the filter is invalid, or too many jobs are
     /// running.
-    pub async fn start_job(&self, spec: JobSpec) -> Result<JobStatus, ControlError> {
+    pub async fn start_job(&self, mut spec: JobSpec) -> Result<JobStatus, ControlError> {
         self.check_job(&spec)?;
-        let entry = self.source_of_messages(&spec.name)?;
+        self.restrict(&spec.name, &mut spec.filter);
+        let entry = match self.source_of_messages(&spec.name) {
+            Err(_) if spec.name.source.is_undeliverable() => {
+                return message_jobs::finish_empty_job(&self.shared, spec).map_err(job_error);
+            }
+            entry => entry?,
+        };
         if !matches!(spec.action, JobAction::Copy(_)) {
             entry.check_not_stream(spec.action.name())?;
         }

@@ -106,11 +106,14 @@ impl Messages {
         check.map_err(|error| control_error(&error))?.queue.ok_or_else(|| no_queue(vhost, queue))
     }
 
-    /// Returns a queue, or the internal queue of an exchange.
+    /// Returns a queue, or the internal queue of an exchange or vhost.
     fn source_of_messages(&self, name: &QueueName) -> Result<Arc<QueueEntry>, ControlError> {
         match name.source {
             MessageSource::Queue => self.queue_for_messages(&name.vhost, &name.queue),
-            MessageSource::Delayed | MessageSource::Transactions => {
+            MessageSource::Delayed
+            | MessageSource::Transactions
+            | MessageSource::Undeliverable
+            | MessageSource::AtLeastOnce => {
                 name.find(&self.shared.topology()).map_err(ControlError::NotFound)
             }
         }

@@ -2,32 +2,45 @@
 
 use super::{ControlError, Messages};
 use crate::broker::rights::Right;
+use crate::node::admin::message_jobs::filter::MessageFilter;
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobSpec, MessageSource, QueueName, TransferDestination,
 };
-use crate::node::clients::auth::{ObjectKind, VhostAccess};
+use crate::node::clients::auth::{ObjectKind, Requester, VhostAccess};
 
 /// Users with this tag can grant themselves all permissions, so they pass the stricter checks.
 const ADMINISTRATOR_TAG: &str = "administrator";
 
 impl Messages {
-    /// Checks a right for the queue or exchange that has the messages.
+    /// Checks a right for the queue or exchange that has the messages. Undeliverable messages are checked one by one,
+    /// see [`Self::restrict`].
     pub(super) fn check_source(&self, name: &QueueName, right: Right) -> Result<(), ControlError> {
+        if name.source.is_undeliverable() {
+            return Ok(());
+        }
         let kind = if name.source == MessageSource::Queue { ObjectKind::Queue } else { ObjectKind::Exchange };
         self.control.authorize(right, kind, &name.vhost, &name.queue)
+    }
+
+    /// Limits a filter for undeliverable messages to those that this user may read.
+    pub(super) fn restrict(&self, name: &QueueName, filter: &mut MessageFilter) {
+        filter.requester = name.source.is_undeliverable().then(|| Requester::of(&self.identity));
     }
 
     /// Checks that the user may read the job's queue and publish to its destination.
     pub(super) fn check_job(&self, spec: &JobSpec) -> Result<(), ControlError> {
         let vhost = &spec.name.vhost;
         match spec.name.source {
-            MessageSource::Queue => self.check_source(&spec.name, Right::Read)?,
+            MessageSource::Queue | MessageSource::Undeliverable | MessageSource::AtLeastOnce => {
+                self.check_source(&spec.name, Right::Read)?
+            }
             MessageSource::Delayed | MessageSource::Transactions => {
                 self.check_source(&spec.name, Right::Write)?;
             }
         }
         match &spec.action {
-            JobAction::Delete | JobAction::Release => Ok(()),
+            // Each message of a retry has its own destination, which the job checks.
+            JobAction::Delete | JobAction::Release | JobAction::Retry | JobAction::AutomaticRetry => Ok(()),
             JobAction::Move(destination) | JobAction::Copy(destination) => {
                 // The user could read the messages at their destination.
                 self.check_source(&spec.name, Right::Read)?;

@@ -6,16 +6,20 @@ use super::jobs::job_error;
 use super::{ControlError, Messages};
 use crate::broker::rights::Right;
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::message_jobs::filter::MessageFilter;
 use crate::node::admin::message_jobs::found_message::FoundMessage;
 use crate::node::admin::message_jobs::job_request::{
     JobRequest, JobResponse, MessageSearch, QueueName, SearchResult,
 };
+use crate::node::admin::message_jobs::undeliverable::{Groups, UndeliverableGroup};
 use crate::node::clients::auth::ObjectKind;
 
 /// Maximum duration of a search.
 const SEARCH_TIME_MAX_MS: u64 = 60_000;
 /// A search is sent to the queue's node in steps of this duration, so that it ends soon after its client has left.
 const SEARCH_STEP_MS: u64 = 500;
+/// Counting the undeliverable messages of a queue stops after this time.
+const COUNT_TIME_MAX_MS: u64 = 8000;
 
 /// Result of a search in all queues of a vhost.
 #[derive(Debug, Default)]
@@ -40,8 +44,38 @@ impl Messages {
         search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
         self.check_source(name, Right::Read)?;
-        let entry = self.source_of_messages(name)?;
-        self.search_queue(&entry, search).await
+        match self.source_of_messages(name) {
+            Err(_) if name.source.is_undeliverable() => Ok(SearchResult::default()),
+            entry => self.search_queue(name, &*entry?, search).await,
+        }
+    }
+
+    /// Counts the undeliverable messages that the user may read, by source and reason.
+    ///
+    /// # Errors
+    /// Fails if their queue has no leader.
+    pub async fn undeliverable_groups(
+        &self,
+        name: &QueueName,
+    ) -> Result<Vec<UndeliverableGroup>, ControlError> {
+        let Ok(entry) = self.source_of_messages(name) else { return Ok(Vec::new()) };
+        let mut filter = MessageFilter::default();
+        self.restrict(name, &mut filter);
+        let until_ms = self.shared.clock.now_ms() + COUNT_TIME_MAX_MS;
+        let (mut groups, mut next) = (Groups::default(), Some(0));
+        while let Some(from) = next
+            && self.shared.clock.now_ms() < until_ms
+            && !groups.is_full()
+        {
+            match self.send_to_leader(&entry, JobRequest::Groups(name.clone(), filter.clone(), from)).await? {
+                JobResponse::Groups(step, step_next) => {
+                    step.into_iter().for_each(|group| groups.add(group));
+                    next = step_next;
+                }
+                other => return Err(job_error(other)),
+            }
+        }
+        Ok(groups.into_list(next.is_none()))
     }
 
     /// Searches all queues and delayed messages of a vhost that the user may read. The limits of `search` apply to
@@ -61,7 +95,7 @@ impl Messages {
             search.timeout_ms = until_ms.saturating_sub(self.shared.clock.now_ms());
             let found = match search.timeout_ms {
                 0 => Ok(SearchResult { timed_out: true, ..SearchResult::default() }),
-                _ => self.search_queue(&entry, search.clone()).await,
+                _ => self.search_queue(&QueueName::of(&entry), &entry, search.clone()).await,
             };
             match found {
                 Ok(found) => {
@@ -97,10 +131,11 @@ impl Messages {
 
     async fn search_queue(
         &self,
+        name: &QueueName,
         entry: &QueueEntry,
         mut search: MessageSearch,
     ) -> Result<SearchResult, ControlError> {
-        let name = QueueName::of(entry);
+        self.restrict(name, &mut search.filter);
         let until_ms = self.shared.clock.now_ms() + search.timeout_ms.min(SEARCH_TIME_MAX_MS);
         let mut result = SearchResult::default();
         loop {
