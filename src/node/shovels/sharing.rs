@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::client::{AmqpClient, CHANNEL, Tuning};
 use super::end::Side;
 use crate::node::clients::connection::ByteStream;
 use crate::node::lock;
-use crate::protocol::server_frames::{RawFrame, closing_frame};
+use crate::protocol::server_frames::{RawFrame, close_ok_frame, closing_frame, is_channel_close};
 use crate::protocol::uri::AmqpUri;
 
 const PIPE_BYTES: usize = 64 * 1024;
@@ -108,10 +109,12 @@ impl Connection {
         mut frames: mpsc::Receiver<BytesMut>,
     ) {
         let (mut reader, mut writer) = tokio::io::split(pipe);
+        let is_closed_by_broker = &AtomicBool::new(false);
         let to_shovel = async move {
-            while let Some(frame) = frames.recv().await
-                && writer.write_all(&frame).await.is_ok()
-            {}
+            while let Some(frame) = frames.recv().await {
+                is_closed_by_broker.store(is_channel_close(&frame), Ordering::Relaxed);
+                writer.write_all(&frame).await?;
+            }
             writer.shutdown().await
         };
         let to_broker = async {
@@ -127,7 +130,12 @@ impl Connection {
                 }
             }
             if is_open {
-                let _ = self.output.send(closing_frame(number)).await;
+                // RabbitMQ keeps a channel that it has closed until the client confirms that.
+                let is_reply = is_closed_by_broker.load(Ordering::Relaxed);
+                let _ = self
+                    .output
+                    .send(if is_reply { close_ok_frame(number) } else { closing_frame(number) })
+                    .await;
             }
             if let Some(members) = lock(&self.members).as_mut() {
                 members.remove(&number);

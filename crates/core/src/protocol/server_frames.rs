@@ -202,6 +202,21 @@ pub fn closing_frame(number: u16) -> BytesMut {
     BytesMut::from(&out.buf[..])
 }
 
+/// Returns the frame by which a client confirms that the broker has closed a channel.
+#[must_use]
+pub fn close_ok_frame(number: u16) -> BytesMut {
+    let mut out = Outbound::new(FRAME_MAX);
+    out.method(number, &AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})));
+    BytesMut::from(&out.buf[..])
+}
+
+/// Returns whether the bytes of a frame contain `channel.close`.
+#[must_use]
+pub fn is_channel_close(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&frame::METHOD)
+        && matches!(bytes.get(frame::HEAD_LENGTH..).and_then(method::split), Some((CHANNEL_CLOSE, _)))
+}
+
 /// `fields` must be a part of `payload`.
 fn parse_deliver(payload: &Bytes, fields: &[u8]) -> Option<ReceivedMessage> {
     let mut reader = Reader::new(fields);
