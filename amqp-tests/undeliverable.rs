@@ -100,7 +100,8 @@ fn transient_messages_and_those_that_users_drop_on_purpose_are_only_counted() {
     broker.await_metric(DROPPED, 1);
     HttpApi::of(&broker).apply_policy(json!({"keep-undeliverable": false}));
     reject_one(ch, "q");
-    broker.await_metric(DROPPED, 2);
+    HttpApi::of(&broker).await_queue("q", json!({"flow": {"undeliverable": 2}}));
+    assert_eq!([UNDELIVERABLE, DROPPED].map(|name| broker.metric(name)), [1, 1], "no alert for the second");
     assert_eq!(broker.log_with(&["were dropped"]).matches("no_route").count(), 1, "one line per minute");
 }
 
@@ -212,10 +213,10 @@ fn run_random_steps(broker: &Broker, ch: Channel<'_>, dice: &mut Dice, passes_on
             }
             7 if number % 2 == 0 => drop(ch.queue_purge(&queue).ok()),
             7 => {
-                drop(api.job(
+                api.job(
                     "/queues/%2F/inbox/messages/move",
                     &json!({"filter": {}, "destination_queue": queue}),
-                ))
+                );
             }
             8 => drop(ch.pull(&queue)),
             _ => match (ch.get(&queue), dice.below(3)) {

@@ -205,7 +205,8 @@ impl JobRun<'_> {
     /// removals. Their messages are ready again although their targets have them, so they are removed once more.
     async fn complete_removals(&mut self) -> Result<(), Interruption> {
         if !self.position.removed.is_empty() {
-            self.claim(self.position.removed.clone()).await?.settle();
+            let exit = if self.spec.action == JobAction::Delete { Exit::Purged } else { Exit::Moved };
+            self.claim(self.position.removed.clone()).await?.settle(exit);
         }
         self.queue.sync().await?;
         self.position.removed.clear();
@@ -299,7 +300,7 @@ impl JobRun<'_> {
         let claimed = self.claim(selected.iter().map(|message| message.seq).collect()).await?;
         self.job.status().done += claimed.seqs.len() as u64;
         self.position.removed.extend(&claimed.seqs);
-        claimed.settle();
+        claimed.settle(Exit::Purged);
         Ok(())
     }
 
@@ -422,9 +423,9 @@ struct ClaimedMessages {
 }
 
 impl ClaimedMessages {
-    fn settle(mut self) {
+    fn settle(mut self, exit: Exit) {
         let seqs = std::mem::take(&mut self.seqs);
-        self.queue.send(OperatorRequest::SettleClaimed(seqs, Exit::Purged), ReplyTo::None);
+        self.queue.send(OperatorRequest::SettleClaimed(seqs, exit), ReplyTo::None);
     }
 
     fn settle_some(&mut self, seqs: &[u64]) {

@@ -276,7 +276,11 @@ impl Shard {
             // A policy has removed the dead-letter exchange since the message died.
             match (seq, ticket) {
                 (Some(seq), _) => {
-                    drop(self.apply(source.id, QueueCommand::DeadLettered(vec![*seq], reason.exit()), now_ms))
+                    drop(self.apply(
+                        source.id,
+                        QueueCommand::DeadLettered(vec![*seq], reason.exit()),
+                        now_ms,
+                    ));
                 }
                 (None, Some(ticket)) => Arc::clone(ticket).refuse(source.id, record.clone()),
                 (None, None) => {}

@@ -100,7 +100,7 @@ impl Shard {
             ShardInput::Request(id, request, reply_to) => self.execute(id, request, reply_to, now_ms),
             ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
             ShardInput::Refused(refusal) => {
-                self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms)
+                self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
             }
             ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
             ShardInput::Reserve(reserve) => self.reserve(&reserve, now_ms),

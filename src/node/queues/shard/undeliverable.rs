@@ -64,12 +64,17 @@ impl UndeliverableMessages {
                 .unsent
                 .get(&source.id)
                 .is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
+        let is_on_purpose =
+            !source.settings.is_at_least_once && !shared.topology().keeps_undeliverable(source);
         // Exchanges store their waiting messages whatever the delivery mode.
         let is_wanted = (message.persistent || source.delay_queue_of.is_some())
             && shared.live_config.load().undeliverable.is_kept
-            && shared.topology().keeps_undeliverable(source);
+            && !is_on_purpose;
         let is_kept = (is_wanted || source.settings.is_at_least_once) && !is_excess;
-        shared.statistics.count_undeliverable(1, (!is_kept).into());
+        // Alerts watch the counters of the node. Drops on purpose appear only in those of their source.
+        if !is_on_purpose {
+            shared.statistics.count_undeliverable(1, (!is_kept).into());
+        }
         self.reports.add(source, Event::Undeliverable { reason: description.reason, is_kept }, 1);
         if !is_kept {
             return ticket.target_done();

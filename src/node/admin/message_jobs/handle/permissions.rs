@@ -32,7 +32,7 @@ impl Messages {
         let vhost = &spec.name.vhost;
         match spec.name.source {
             MessageSource::Queue | MessageSource::Undeliverable | MessageSource::AtLeastOnce => {
-                self.check_source(&spec.name, Right::Read)?
+                self.check_source(&spec.name, Right::Read)?;
             }
             MessageSource::Delayed | MessageSource::Transactions => {
                 self.check_source(&spec.name, Right::Write)?;

@@ -84,9 +84,9 @@ impl NamedMessages<'_> {
                     Change::Outcome(hash.entry(resolution), now_ms),
                 );
                 if resolution == Role::Commit {
-                    self.release(seq)
+                    self.release(seq);
                 } else {
-                    self.remove_waiting(seq, Exit::RolledBack)
+                    self.remove_waiting(seq, Exit::RolledBack);
                 }
             }
         }
