@@ -67,6 +67,20 @@ fn the_copy_for_a_full_queue_is_kept_although_others_have_theirs() {
 }
 
 #[test]
+fn a_full_queue_that_cannot_pass_a_dead_letter_on_returns_it_to_its_source() {
+    let Some(broker) = Broker::own_with("[undeliverable]\nkeep = false\n") else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    dead_lettering(ch, "full", "missing").arg("x-max-length", 1).arg("x-overflow", "reject-publish-dlx").ok();
+    let source = dead_lettering(ch, "source", "full").arg("x-queue-type", "quorum");
+    source.arg("x-dead-letter-strategy", "at-least-once").ok();
+    ch.put("full", "first");
+    reject_one(ch, "source");
+    await_kept(&broker, "source", "target_full");
+    assert_eq!([(); 2].map(|()| ch.pull_soon("full").text()), ["first", "source"]);
+}
+
+#[test]
 fn waiting_messages_outlive_an_exchange_that_is_deleted_automatically() {
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();

@@ -316,6 +316,9 @@ impl Shard {
                 ticket.split_target(count);
                 transfer.add_to(&mut self.transfers, &targets, copies, Some(&ticket), now_ms);
             }
+            // The full queue cannot pass the dead letter on, so it refuses it after all. Its source decides whether the
+            // message is kept, and may have promised at-least-once.
+            Err(_) if pending.ticket.is_some() => ticket.refuse(source.id, record.clone()),
             Err(failure) => {
                 if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
                     slot.queue.count_undeliverable(failure);
