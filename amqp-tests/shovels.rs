@@ -298,6 +298,21 @@ fn a_message_that_is_unroutable_or_comes_back_stays_in_the_source() {
 }
 
 #[test]
+fn an_unroutable_message_with_a_delay_header_stays_in_the_source() {
+    let (Some(here), Some(there)) = (Broker::own(), Broker::own()) else { return };
+    let conn = here.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("from").durable().ok();
+    [-5, 5].into_iter().for_each(|delay_ms| ch.publish("", "from", "m").header("x-delay", delay_ms).send());
+    for destination in ["amqp://".to_owned(), uri(&there)] {
+        shovel(&here, &json!({"dest-uri": destination, "dest-queue": null, "dest-exchange": "amq.fanout"}));
+        assert_eq!(await_status(&here, "refused", 2)["forwarded"], 0);
+        HttpApi::of(&here).delete("/parameters/shovel/%2F/s");
+        ch.await_ready("from", 2);
+    }
+}
+
+#[test]
 fn without_reconnects_a_failed_shovel_waits_for_a_restart() {
     let Some(broker) = Broker::own() else { return };
     shovel(&broker, &json!({"src-predeclared": true, "reconnect-delay": 0}));

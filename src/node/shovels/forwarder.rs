@@ -31,6 +31,8 @@ const CONSUMER_TIMEOUT_MS: i32 = i32::MAX;
 const REJECTED: &str = "the destination rejects messages: make room in its queues";
 const BLOCKED: &str = "the destination blocks publishers: end its memory or disk alarm";
 const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
+const DELAYED: &str =
+    "they have x-delay, so another broker does not tell if they were routed: set dest-drop-unroutable";
 const LOOP: &str = "the destination routes them back to the source: remove that binding";
 
 /// The state of the consumer at the source.
@@ -381,12 +383,15 @@ fn publish(
     if editor.has_looped(message) {
         return Err(LOOP.to_owned());
     }
+    if editor.has_unclear_return(message) {
+        return Err(DELAYED.to_owned());
+    }
     let header = editor.edit(message, unix_ms).map_err(|error| error.to_string())?;
     if !client.fits_one_frame(&header) {
         return Err("their headers exceed the destination's frame_max: raise it".to_owned());
     }
     let (exchange, routing_key) = editor.route(message);
-    let mandatory = editor.is_mandatory(message);
+    let mandatory = editor.is_mandatory();
     client.output().publish(CHANNEL, exchange, routing_key, mandatory, &header, &message.body);
     Ok(())
 }

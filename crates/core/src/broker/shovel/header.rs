@@ -6,6 +6,7 @@ use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use serde_json::Value;
 
 use super::{Shovel, ShovelSettings};
+use crate::broker::delay::delay_ms;
 use crate::protocol::properties::{self, Properties, PropertiesError, encode_header};
 use crate::protocol::server_frames::ReceivedMessage;
 use crate::protocol::table;
@@ -70,12 +71,22 @@ impl<'a> HeaderEditor<'a> {
         }
     }
 
-    /// Returns whether the destination must return the message if it has no queue for it. RabbitMQ's delayed
-    /// exchange returns all messages that it stores, so those are exempt.
+    /// Returns whether the destination must return messages for which it has no queue.
     #[must_use]
-    pub fn is_mandatory(&self, message: &ReceivedMessage) -> bool {
-        let is_delayed = || table::find(properties::headers(&message.header), b"x-delay").is_some();
-        self.settings.destination.queue.is_some() || !self.settings.drops_unroutable && !is_delayed()
+    pub fn is_mandatory(&self) -> bool {
+        self.settings.destination.queue.is_some() || !self.settings.drops_unroutable
+    }
+
+    /// Returns whether a return would not tell if the message was stored. RabbitMQ's delayed exchange returns all
+    /// mandatory messages that it stores, and AMQP does not tell the type of an exchange. Repeating such a message
+    /// could make copies without end, and acknowledging it could lose it.
+    #[must_use]
+    pub fn has_unclear_return(&self, message: &ReceivedMessage) -> bool {
+        let destination = &self.settings.destination;
+        destination.queue.is_none()
+            && self.is_mandatory()
+            && destination.uris.iter().any(|uri| uri.address().is_some())
+            && delay_ms(properties::headers(&message.header)).is_some()
     }
 
     /// Returns whether this shovel has forwarded the message before, and only shovels have moved it since.
