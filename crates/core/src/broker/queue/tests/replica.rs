@@ -107,7 +107,14 @@ impl Follower {
         {
             let is_delayed =
                 matches!(expected.state, ExpectedState::Delayed(due_at_ms) if due_at_ms > queue.now_ms);
-            let state = if is_delayed { expected.state } else { ExpectedState::Ready };
+            // A message that drop-head has removed from its retry delay is in that delay again, like all dead letters
+            // that had not left.
+            let restored_ms = queue.queue.states.retries().due_at_ms(*seq);
+            let state = match restored_ms.filter(|_| expected.state == ExpectedState::Withheld) {
+                Some(due_at_ms) => ExpectedState::Delayed(due_at_ms),
+                None if is_delayed => expected.state,
+                None => ExpectedState::Ready,
+            };
             // The last requeue of a message that exceeded the delivery limit is not counted.
             let requeues = if expected.state == ExpectedState::Withheld {
                 queue.queue.states.messages.requeues(*seq)
