@@ -142,12 +142,30 @@ impl Shard {
         for record in records {
             // A dead letter stays in its source until the next targets have stored it.
             let ticket = tickets.next().flatten().inspect(|ticket| ticket.mark_passed_on());
+            // Routing each of many copies that will fail anyway would delay all other queues of the shard.
+            let is_excess = batch::copies(&record) > 1
+                && self.transfers.pending.refused_bytes() + size_of::<PendingTransfer>() + record.len()
+                    > self.shared.config.limits.mailbox_bytes;
+            if let Some(ticket) = ticket.clone().filter(|_| is_excess) {
+                self.fail_refused(&queue, record, Reason::TooManyCopies, ticket);
+                continue;
+            }
             let (source, reason) = (Arc::clone(&queue), DeathReason::MaxLength);
             self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
             // No queue has these messages, so their memory is limited. Above the limit they are transferred now.
             while self.has_too_many_refused() {
                 self.transfer_next(now_ms);
             }
+        }
+    }
+
+    /// Ends a dead letter that a full queue cannot pass on. A persistent one returns to its source, which decides
+    /// whether it is kept and may have promised at-least-once. A transient one is never kept, and need not return.
+    fn fail_refused(&mut self, queue: &Arc<QueueEntry>, record: Bytes, reason: Reason, ticket: Arc<Ticket>) {
+        if batch::summarize(&record).is_some_and(|summary| summary.persistent) {
+            ticket.refuse(queue.id, record);
+        } else {
+            self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
         }
     }
 
@@ -316,9 +334,9 @@ impl Shard {
                 ticket.split_target(count);
                 transfer.add_to(&mut self.transfers, &targets, copies, Some(&ticket), now_ms);
             }
-            // The full queue cannot pass the dead letter on, so it refuses it after all. Its source decides whether the
-            // message is kept, and may have promised at-least-once.
-            Err(_) if pending.ticket.is_some() => ticket.refuse(source.id, record.clone()),
+            Err(failure) if pending.ticket.is_some() => {
+                self.fail_refused(source, record.clone(), failure, ticket)
+            }
             Err(failure) => {
                 if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
                     slot.queue.count_undeliverable(failure);

@@ -46,6 +46,23 @@ struct Unsent {
 }
 
 impl UndeliverableMessages {
+    /// Counts and logs a message that is not kept, and ends its pending target on the ticket.
+    pub(super) fn give_up(
+        &mut self,
+        shared: &Shared,
+        source: &Arc<QueueEntry>,
+        reason: Reason,
+        ticket: &Ticket,
+    ) {
+        ticket.mark_undeliverable(reason);
+        // Alerts watch the counters of the node. Drops on purpose appear only in those of their source.
+        if shared.topology().keeps_undeliverable(source) {
+            shared.statistics.count_undeliverable(1, 1);
+        }
+        self.reports.add(source, Event::Undeliverable { reason, is_kept: false }, 1);
+        ticket.target_done();
+    }
+
     /// Takes over a pending target of the ticket. The message is counted and logged, and kept unless it is transient or
     /// its user drops such messages on purpose.
     pub(super) fn add(
@@ -57,28 +74,23 @@ impl UndeliverableMessages {
         ticket: Arc<Ticket>,
         now_ms: u64,
     ) {
-        ticket.mark_undeliverable(description.reason);
         // No queue holds back refused publishes, and their publishers have got a nack.
         let is_excess = ticket.origin() == Origin::RefusedPublish
             && self
                 .unsent
                 .get(&source.id)
                 .is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
-        let is_on_purpose =
-            !source.settings.is_at_least_once && !shared.topology().keeps_undeliverable(source);
         // Exchanges store their waiting messages whatever the delivery mode.
         let is_wanted = (message.persistent || source.delay_queue_of.is_some())
             && shared.live_config.load().undeliverable.is_kept
-            && !is_on_purpose;
-        let is_kept = (is_wanted || source.settings.is_at_least_once) && !is_excess;
-        // Alerts watch the counters of the node. Drops on purpose appear only in those of their source.
-        if !is_on_purpose {
-            shared.statistics.count_undeliverable(1, (!is_kept).into());
+            && shared.topology().keeps_undeliverable(source);
+        let reason = description.reason;
+        if is_excess || !is_wanted && !source.settings.is_at_least_once {
+            return self.give_up(shared, source, reason, &ticket);
         }
-        self.reports.add(source, Event::Undeliverable { reason: description.reason, is_kept }, 1);
-        if !is_kept {
-            return ticket.target_done();
-        }
+        ticket.mark_undeliverable(reason);
+        shared.statistics.count_undeliverable(1, 0);
+        self.reports.add(source, Event::Undeliverable { reason, is_kept: true }, 1);
         let unsent = self.unsent.entry(source.id).or_insert_with(|| Unsent {
             source: Arc::clone(source),
             messages: Vec::new(),
