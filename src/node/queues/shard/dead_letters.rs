@@ -335,7 +335,7 @@ impl Shard {
                 transfer.add_to(&mut self.transfers, &targets, copies, Some(&ticket), now_ms);
             }
             Err(failure) if pending.ticket.is_some() => {
-                self.fail_refused(source, record.clone(), failure, ticket)
+                self.fail_refused(source, record.clone(), failure, ticket);
             }
             Err(failure) => {
                 if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
