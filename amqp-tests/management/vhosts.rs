@@ -188,7 +188,7 @@ fn policies_that_take_too_long_are_refused() {
         http.put("/policies/%2F/p", body.to_string())
     };
     channel.queue_declare("Shop.Ordering.Contracts.Events:OrderSubmitted").ok();
-    let refused = put(r"^((?!dlq)[\w.]+)*$");
+    let refused = put(r"(.*)(.*)(.*)\1\2\3#");
     assert_eq!(refused.status, 400);
     assert!(refused.reason().contains("takes too long to match the name 'Shop."), "{}", refused.reason());
     for number in 0..3000 {

@@ -3,8 +3,8 @@
 use std::cmp::Ordering;
 
 use clap::{Args, ValueEnum};
-use fancy_regex::Regex;
 use serde_json::{Value, json};
+use warren::broker::policy::Pattern;
 
 use super::access::Access;
 use super::error::CliError;
@@ -142,12 +142,12 @@ fn row_filter(filter: &str) -> Result<RowFilter, CliError> {
         let (column, expected) = (column.to_owned(), expected.to_owned());
         return Ok(Box::new(move |row| field_text(row, &column) == expected));
     }
-    let regex =
-        Regex::new(filter).map_err(|error| CliError::usage(format!("--filter '{filter}': {error}")))?;
+    let regex = Pattern::new(filter.to_owned())
+        .map_err(|error| CliError::usage(format!("--filter '{filter}': {error}")))?;
     let names = ["name", "user", "source", "consumer_tag"];
     Ok(Box::new(move |row| {
         let name = names.iter().find_map(|name| field(row, name).as_str()).unwrap_or_default();
-        regex.is_match(name).unwrap_or(false)
+        regex.matches(name)
     }))
 }
 

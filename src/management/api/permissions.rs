@@ -3,10 +3,10 @@
 use axum::Router;
 use axum::extract::Path;
 use axum::routing::get;
-use fancy_regex::Regex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::broker::policy::Pattern;
 use crate::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
 use crate::broker::topology::{Command, Topology};
 use crate::management::http::{
@@ -135,7 +135,7 @@ async fn put(caller: Administrator, Path((vhost, user)): ObjectPath, body: Body)
 fn pattern(body: &Body, field: &str) -> Result<String, ApiError> {
     let pattern = body.text(field)?.unwrap_or_default();
     let invalid = |reason: String| ApiError::bad_request(json!(["invalid_regexp", pattern, reason]));
-    Regex::new(pattern).map(|_| pattern.to_owned()).map_err(|error| invalid(error.to_string()))
+    Pattern::new(pattern.to_owned()).map(|_| pattern.to_owned()).map_err(invalid)
 }
 
 async fn delete(caller: Administrator, Path((vhost, user)): ObjectPath) -> ApiResult {

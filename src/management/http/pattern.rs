@@ -4,14 +4,11 @@ use std::borrow::Cow;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use fancy_regex::{Regex, RegexBuilder};
 use tokio::time::Instant;
 
 use super::error::ApiError;
 use crate::broker::policy::Pattern;
 
-/// A name counts as no match when the regular expression needs more steps than this for it.
-const BACKTRACKS_MAX: usize = 2000;
 /// Limit for all names together, because other filters wait.
 const FILTER_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -20,7 +17,7 @@ static FILTER_TURN: Mutex<()> = Mutex::new(());
 
 /// A regular expression that can match anywhere in a name.
 #[derive(Debug)]
-pub struct NamePattern(Regex);
+pub struct NamePattern(Pattern);
 
 impl NamePattern {
     /// Compiles the expression.
@@ -28,7 +25,7 @@ impl NamePattern {
     /// # Errors
     /// 400 if the expression is invalid or too large.
     pub fn new(text: &str) -> Result<Self, ApiError> {
-        Self::build(text, false)
+        Pattern::new(text.to_owned()).map(Self).map_err(ApiError::bad_request)
     }
 
     /// Like [`new`](Self::new), but ignores case.
@@ -36,14 +33,7 @@ impl NamePattern {
     /// # Errors
     /// As [`new`](Self::new).
     pub fn case_insensitive(text: &str) -> Result<Self, ApiError> {
-        Self::build(text, true)
-    }
-
-    fn build(text: &str, ignores_case: bool) -> Result<Self, ApiError> {
-        Pattern::check_size(text).map_err(ApiError::bad_request)?;
-        let regex =
-            RegexBuilder::new(text).case_insensitive(ignores_case).backtrack_limit(BACKTRACKS_MAX).build();
-        regex.map(Self).map_err(|error| ApiError::bad_request(error.to_string()))
+        Self::new(&format!("(?i){text}"))
     }
 
     /// Keeps the items whose names match. Other requests continue on another thread meanwhile. The caller must
@@ -60,7 +50,7 @@ impl NamePattern {
             let _turn = FILTER_TURN.lock().unwrap_or_else(PoisonError::into_inner);
             let started = Instant::now();
             let is_timed_out = || started.elapsed() > FILTER_TIMEOUT;
-            let matches = |name: Cow<'_, str>| self.0.is_match(&*name).unwrap_or(false);
+            let matches = |name: Cow<'_, str>| self.0.matches(&name);
             items.retain(|item| !is_timed_out() && name(item).is_some_and(matches));
             if is_timed_out() {
                 return Err(ApiError::bad_request(
@@ -94,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_pattern_that_needs_much_memory_is_refused() {
-        let error = keep(r"(?=\w{50})(?=\w{51})(?=\w{52})", Vec::new()).unwrap_err();
+        let error = keep(r"(\w{100}){100}", Vec::new()).unwrap_err();
         assert!(error.reason.to_string().contains("too much memory"));
     }
 

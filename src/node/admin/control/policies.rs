@@ -5,7 +5,7 @@ use std::time::Duration;
 use amq_protocol::types::{AMQPValue, FieldTable};
 
 use super::{ControlError, QueueSpec};
-use crate::broker::policy::{Pattern, Policy};
+use crate::broker::policy::Policy;
 use crate::broker::topology::{Command, MatchedObject, Topology};
 use crate::broker::trace;
 use crate::node::clock::thread_cpu_time;
@@ -43,7 +43,6 @@ pub(super) fn check_match_time(shared: &Shared, command: &Command) -> Result<(),
     let (mut policies, objects) = shared.topology().policy_matches(vhost, *scope);
     policies.remove(name);
     if let Command::SetPolicy { spec, .. } = command {
-        Pattern::check_size(&spec.pattern).map_err(ControlError::Invalid)?;
         // The faults of the policy are reported when the command is applied.
         let Ok(policy) = Policy::new(name, *scope, spec.clone()) else { return Ok(()) };
         // Also the names that other policies hide for now.

@@ -163,10 +163,7 @@ impl ValueCheck {
             Self::MaxAge => text(value).is_some_and(|age| age_ms(age.as_bytes()).is_some()),
             Self::Identifier => text(value).is_some_and(|text| (1..=255).contains(&text.len())),
             Self::Bool => matches!(value, AMQPValue::Boolean(_)),
-            // The value is never matched, so a large one is not compiled to validate it.
-            Self::Regex => text(value).is_some_and(|text| {
-                Pattern::check_size(text).is_err() || Pattern::new(text.to_owned()).is_ok()
-            }),
+            Self::Regex => text(value).is_some_and(|text| Pattern::new(text.to_owned()).is_ok()),
         }
     }
 }

@@ -117,20 +117,6 @@ fn patterns_and_apply_to_are_validated() {
     }
 }
 
-#[test]
-fn patterns_that_need_much_memory_are_refused() {
-    let lookaheads = (20..40).map(|count| format!(r"(?=[\w.]{{0,{count}}}\d)")).collect::<Vec<_>>().join("|");
-    for pattern in [&lookaheads, r"(\w{1,50}\d){3}", r"\pL{150,}", "(a{400}){400}", r"(a)(\g<1>\g<1>)\g<2>"] {
-        let error = Pattern::check_size(pattern).unwrap_err();
-        assert!(error.starts_with("pattern needs too much memory"), "{pattern}: {error}");
-    }
-    let names = (0..400).map(|number| format!("queue{number}")).collect::<Vec<_>>().join("|");
-    for pattern in [&names, r"^[\w.-]{1,100}$", "^[a-z0-9._-]{1,255}$", "^.{0,255}$", r"^((?!dlq).)*$"] {
-        Pattern::check_size(pattern).unwrap();
-        Pattern::new(pattern.to_owned()).unwrap();
-    }
-}
-
 fn ranked(specs: &[(&str, PolicySpec)]) -> RankedPolicies {
     let mut ranked = RankedPolicies::default();
     for (name, spec) in specs {
@@ -174,7 +160,10 @@ fn patterns_are_unanchored_and_support_lookahead() {
     assert!(!found(r"^(?!amq\.).*", "amq.gen-x"));
     assert!(found("", "anything"));
     assert!(found("^((?!dlq).)*$", &"a.b-c_d:".repeat(31)), "the longest names are matched");
-    assert!(!found("^(a+)+(?=b)$", &"a".repeat(200)), "patterns that take too long must not match");
+    assert!(
+        !found(r"^(.*)(.*)(.*)\1\2\3b|a", &"a".repeat(200)),
+        "patterns that take too long must not match"
+    );
 }
 
 #[test]

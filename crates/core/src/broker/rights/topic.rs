@@ -16,7 +16,7 @@ pub struct TopicPermissionSpec {
 
 impl TopicPermissionSpec {
     /// Returns the patterns for writing and reading that apply to a user in a vhost.
-    pub(in crate::broker) fn patterns(&self, user: &str, vhost: &str) -> [String; 2] {
+    fn patterns(&self, user: &str, vhost: &str) -> [String; 2] {
         [&self.write, &self.read].map(|pattern| substitute(pattern, user, vhost))
     }
 }

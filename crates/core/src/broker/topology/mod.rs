@@ -43,7 +43,6 @@ use std::sync::Arc;
 use crate::broker::arguments::text;
 use crate::broker::ids::MailboxLayout;
 use crate::broker::maps::Map;
-use crate::broker::policy::Pattern;
 use crate::broker::rights::{Permission, TopicPermission};
 use crate::broker::versions::{self, ClusterVersion};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
@@ -360,10 +359,9 @@ impl Topology {
     /// checked again.
     ///
     /// # Errors
-    /// 406 if a name or pattern is too large, or if a new object does not fit into `vhost_bytes_max`.
+    /// 406 if a name is too long, or if a new object does not fit into `vhost_bytes_max`.
     pub fn check_request(&self, command: &Command, vhost_bytes_max: usize) -> Result<(), AmqpError> {
         check_name_lengths(command)?;
-        check_pattern_sizes(command).map_err(precondition_failed)?;
         memory::check(self, command, vhost_bytes_max)
     }
 
@@ -384,19 +382,6 @@ impl Topology {
 
     fn vhost_mut(&mut self, name: &str) -> Result<&mut Vhost, AmqpError> {
         self.vhosts.get_mut(name).ok_or_else(|| errors::no_vhost(name))
-    }
-}
-
-fn check_pattern_sizes(command: &Command) -> Result<(), String> {
-    match command {
-        Command::SetPolicy { spec, .. } => Pattern::check_size(&spec.pattern),
-        Command::SetPermissions { spec, .. } => [&spec.configure, &spec.write, &spec.read]
-            .into_iter()
-            .try_for_each(|text| Pattern::check_size(text)),
-        Command::SetTopicPermissions { user, vhost, spec, .. } => {
-            spec.patterns(user, vhost).iter().try_for_each(|text| Pattern::check_size(text))
-        }
-        _ => Ok(()),
     }
 }
 

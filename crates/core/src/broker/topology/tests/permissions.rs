@@ -112,15 +112,11 @@ fn topic_permissions_restrict_routing_keys() {
 }
 
 #[test]
-fn large_patterns_are_refused_but_stored_ones_are_restored() {
+fn large_patterns_are_refused() {
     let mut fixture = TestTopology::new();
     fixture.apply(user("u"));
-    let large = r"^(a)\g<1>$";
+    let large = "(a{400}){400}";
     for command in [set("u", "/", ["", "", large]), topic("amq.topic", large)] {
-        assert!(fixture.error_of(command.clone()).contains("pattern needs too much memory"));
-        fixture.apply(command);
+        assert!(fixture.error_of(command).contains("pattern needs too much memory"));
     }
-    let topology = restored(&fixture.topology);
-    assert!(allows(&topology, Right::Read, "aa") && !allows(&topology, Right::Read, "a"));
-    assert!(allows_key(&topology, "aa") && !allows_key(&topology, "a"));
 }

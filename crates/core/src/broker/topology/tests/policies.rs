@@ -302,14 +302,14 @@ fn the_memory_for_policies_is_limited() {
         assert!(error.contains("name and definition of a policy must not exceed"), "{error}");
     }
     // Each counts as 7.3 MiB.
-    let large = |name: &str| set(name, "[a-z]{3000}", 0, &key(255));
+    let large = |name: &str| set(name, "[a-z]{7500}", 0, &key(255));
     for number in 0..8 {
         fixture.apply(large(&format!("p{number}")));
     }
     let error = fixture.error_of(large("p8"));
     assert!(error.contains("the policies in vhost '/' need more than"), "{error}");
     fixture.apply(large("p0"));
-    fixture.apply(operator(set("p8", "[a-z]{3000}", 0, &[("max-length", int(1))])));
+    fixture.apply(operator(set("p8", "[a-z]{7500}", 0, &[("max-length", int(1))])));
     fixture.apply(clear("p0"));
     fixture.apply(large("p8"));
 }
@@ -328,18 +328,9 @@ fn policies_for_100_000_queues_are_fast() {
 }
 
 #[test]
-fn a_large_pattern_is_refused_but_a_stored_one_is_restored() {
-    let mut fixture = TestTopology::new();
-    fixture.apply(with_flag(queue("aa"), "durable"));
-    let large = r"^(a)\g<1>$";
-    let command =
-        set("p", large, 0, &[("max-length", int(5)), ("federation-upstream-pattern", string(large))]);
-    assert!(fixture.error_of(command.clone()).contains("pattern needs too much memory"));
-    fixture.apply(command);
-    let rows = fixture.topology.rows().into_iter();
-    let mut topology = Topology::restore(MailboxLayout::single_node(4), rows).unwrap();
-    assert_eq!(topology.queue("/", "aa").unwrap().settings.max_length, Some(5));
-    topology.apply(set("other", "^b", 0, &[("max-length", int(1))])).unwrap();
+fn a_large_pattern_is_refused() {
+    let command = set("p", "(a{400}){400}", 0, &[("max-length", int(5))]);
+    assert!(TestTopology::new().error_of(command).contains("pattern needs too much memory"));
 }
 
 #[test]
