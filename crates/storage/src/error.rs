@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::unreadable::is_lost_data;
+
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -18,7 +20,7 @@ pub enum StorageError {
     /// This release does not support the cluster version of the data directory.
     #[error("'{path}': {reason}")]
     UnsupportedVersion { path: PathBuf, reason: String },
-    /// Synced data cannot be read back.
+    /// Synced data cannot be read back: it does not match its checksum, or the disk cannot return it.
     #[error("'{path}' is damaged at offset {offset}: {reason}")]
     Corrupt { path: PathBuf, offset: u64, reason: String },
     /// A required log segment is missing.
@@ -57,6 +59,30 @@ pub enum StorageError {
 impl StorageError {
     pub(super) fn io(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.into(), source }
+    }
+
+    /// Converts the error of a read at `offset`. An unreadable sector is damage, like a wrong checksum.
+    pub(super) fn read(path: &Path, offset: u64) -> impl FnOnce(io::Error) -> Self {
+        move |error| {
+            if is_lost_data(&error) {
+                Self::corrupt(path, offset, format!("the disk cannot read it: {error}"))
+            } else {
+                Self::io("read", path)(error)
+            }
+        }
+    }
+
+    /// Whether stored data is lost or wrong. Other errors, such as missing rights or a full disk, say nothing about
+    /// the data.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Corrupt { .. }
+                | Self::DamagedStore { .. }
+                | Self::MissingSegment { .. }
+                | Self::MissingPart { .. }
+        )
     }
 
     pub(super) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> Self {

@@ -40,7 +40,7 @@ impl FormatFile {
         let version = match fs::read(&path) {
             Ok(text) => parse(String::from_utf8_lossy(&text).trim_end(), newest),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(StorageError::io("read", path)(error));
+                return Err(StorageError::read(&path, 0)(error));
             }
             Err(_) if dir.join("log").exists() || dir.join("cold").exists() => {
                 Err("the file is missing although the directory contains data; restore it from a backup"

@@ -4,6 +4,7 @@
 //! - `directory`: the data directory and its lock; `format_file`: its version
 //! - `shared_buffers`: large messages of several queues, which are written once
 //! - `state_file`: a small file with facts about other files
+//! - `unreadable`: reads around sectors that the disk cannot return
 //! - `log`: the append-only log that receives all durable changes first
 //! - `cold`: RocksDB, for data that outlives its log segment
 
@@ -18,6 +19,7 @@ mod golden;
 pub mod log;
 pub mod shared_buffers;
 mod state_file;
+mod unreadable;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -358,7 +358,7 @@ impl LargeChunks {
         let bytes = match fs::read(&path) {
             // The chunk was deleted after the lookup.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(StorageError::io("read", &path))?,
+            read => read.map_err(StorageError::read(&path, 0))?,
         };
         let parts = bytes.split_first_chunk();
         if !parts.is_some_and(|(header, chunk)| header_matches(header, crc32c(chunk))) {

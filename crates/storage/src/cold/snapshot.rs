@@ -141,7 +141,7 @@ impl ColdSnapshot<'_> {
             if !piece.is_empty() && piece.len() + len > SNAPSHOT_PIECE_BYTES {
                 break;
             }
-            row.write_to(&mut piece, len).map_err(StorageError::io("read a chunk of", &store.dir))?;
+            row.write_to(&mut piece, len).map_err(StorageError::read(&store.dir, 0))?;
             if row.at == row.total {
                 self.rows.pop_front();
             }

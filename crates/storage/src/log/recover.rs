@@ -19,7 +19,7 @@ use super::{
     segment_table::{ClosedSegment, SegmentTable},
     state::{KnownState, LogState},
 };
-use crate::{directory::create_dir, error::StorageError, shared_buffers::share};
+use crate::{directory::create_dir, error::StorageError, shared_buffers::share, unreadable::read_around};
 
 /// Number of segments that are read from disk ahead of the replay.
 const PREFETCHED_SEGMENTS: usize = 3;
@@ -299,7 +299,7 @@ impl Recovery<'_> {
 
     /// Returns the offset of the next valid record after the damage at `at`.
     fn skip_damage(&self, path: &Path, scan: &mut Scan<'_>, at: u64) -> Result<u64, StorageError> {
-        let reason = "a synced record does not match its checksum";
+        let reason = "a synced record is unreadable or does not match its checksum";
         self.salvage_or_fail(StorageError::corrupt(path, at, reason))?;
         let next = scan.next_record(at).map_err(StorageError::io("read", path))?;
         tracing::warn!("'{}': skipped offsets {at} to {next}", path.display());
@@ -364,7 +364,7 @@ fn finish_last_segment(file: &File, scanned: &ScannedSegment) -> io::Result<()> 
         let len = usize::try_from(scanned.end - offset)
             .map_or(buffer.len(), |bytes_left| bytes_left.min(buffer.len()));
         let block = &mut buffer[..len];
-        file.read_exact_at(block, offset)?;
+        read_around(file, block, offset)?;
         file.write_all_at(block, offset)?;
         offset += len as u64;
     }

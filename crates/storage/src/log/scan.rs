@@ -1,8 +1,10 @@
-//! Reads a segment that may be torn or damaged, through a window.
+//! Reads a segment that may be torn or damaged, through a window. A record in an unreadable sector is invalid, like one
+//! with a wrong checksum.
 
-use std::{fs::File, io, os::unix::fs::FileExt};
+use std::{fs::File, io};
 
 use super::record::{RECORD_ALIGNMENT, RECORD_HEADER_LEN, RecordHeader};
+use crate::unreadable::read_around;
 
 /// Window size for reading all records, in bytes.
 const WINDOW_BYTES: u64 = 1 << 20;
@@ -86,7 +88,7 @@ impl<'f> Scan<'f> {
     fn fill(&mut self, start: u64, len: u64) -> io::Result<()> {
         self.window.resize(usize_of(len)?, 0);
         self.start = start;
-        self.file.read_exact_at(&mut self.window, start)
+        read_around(self.file, &mut self.window, start)
     }
 }
 

@@ -64,7 +64,7 @@ impl SegmentHeader {
         let file = File::open(path).map_err(StorageError::io("open", path))?;
         match file.read_exact_at(&mut bytes, 0) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged(path, "is cut short")),
-            Err(error) => Err(StorageError::io("read", path)(error)),
+            Err(error) => Err(StorageError::read(path, 0)(error)),
             Ok(()) => Self::decode(&bytes, path, number),
         }
     }

@@ -8,30 +8,32 @@
 //!          key | value
 //! ```
 
-use std::{fs, path::Path};
+use std::{fs::File, path::Path};
 
 use crc32c::crc32c;
 
-use crate::error::StorageError;
+use crate::{error::StorageError, unreadable::read_all_around};
 
-const MAGIC: u32 = 0x0024_8f37;
 const HEADER_BYTES: usize = 30;
-const COMPRESSION_OFFSET: usize = 13;
 const RECORD_HEADER_BYTES: usize = 32;
-const NO_COMPRESSION: u8 = 0;
+/// Length of the key of a chunk.
+const KEY_BYTES: u64 = 16;
 
 /// Receives the key and value of a record.
 type RecordHandler<'h> = &'h mut dyn FnMut(&[u8], &[u8]) -> Result<(), StorageError>;
 
 /// Passes the key and value of each undamaged record to `handle`, in the order of writing.
 pub(super) fn read_records(path: &Path, handle: RecordHandler<'_>) -> Result<(), StorageError> {
-    let file = fs::read(path).map_err(StorageError::io("read", path))?;
-    let Some((header, mut rest)) = file.split_at_checked(HEADER_BYTES) else { return Ok(()) };
-    if u32_at(header, 0) != Some(MAGIC) || header[COMPRESSION_OFFSET] != NO_COMPRESSION {
-        return Ok(());
-    }
-    // The file ends with a footer, which is not a valid record.
-    while let Some((record, next)) = Record::next(rest) {
+    let file = File::open(path).and_then(|file| read_all_around(&file));
+    let file = file.map_err(StorageError::io("read", path))?;
+    // The header of the file says nothing that differs between our files, so damage to it costs no record.
+    let mut rest = file.get(HEADER_BYTES..).unwrap_or_default();
+    while let Some((_, after_first_byte)) = rest.split_first() {
+        // After a damaged record header the next record can begin anywhere. The footer is no record either.
+        let Some((record, next)) = Record::next(rest) else {
+            rest = after_first_byte;
+            continue;
+        };
         rest = next;
         if record.is_intact {
             handle(record.key, record.value)?;
@@ -50,7 +52,7 @@ struct Record<'f> {
 impl<'f> Record<'f> {
     fn next(file: &'f [u8]) -> Option<(Self, &'f [u8])> {
         let (header, rest) = file.split_at_checked(RECORD_HEADER_BYTES)?;
-        if u32_at(header, 24)? != masked_crc(&header[..24]) {
+        if !header.starts_with(&KEY_BYTES.to_le_bytes()) || u32_at(header, 24)? != masked_crc(&header[..24]) {
             return None;
         }
         let length_at =
@@ -72,6 +74,8 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::cold::{ColdBatch, ColdOptions, ColdStore, compression::decompress, rocks::Rocks};
 
@@ -99,18 +103,23 @@ mod tests {
         let mut read = |path: &Path| {
             found.clear();
             read_records(path, &mut |key, value| {
-                assert_eq!(key, crate::cold::keys::chunk(1, found.len() as u64));
-                found.push(decompress(value.to_vec()).unwrap());
+                let (chunk, first) = (decompress(value.to_vec()).unwrap(), key[15]);
+                assert!(chunk == chunks[usize::from(first)]);
+                found.push(first);
                 Ok(())
             })
             .unwrap();
             found.clone()
         };
-        assert!(read(&path) == chunks);
+        assert_eq!(read(&path), [0, 1, 2, 3]);
         let mut damaged = fs::read(&path).unwrap();
         let last = damaged.len() - 100;
         damaged[last] ^= 1;
+        fs::write(&path, &damaged).unwrap();
+        assert_eq!(read(&path), [0, 1, 2]);
+        // The headers of the file and of its first record.
+        damaged[..512].fill(0);
         fs::write(&path, damaged).unwrap();
-        assert!(read(&path) == chunks[..3]);
+        assert_eq!(read(&path), [1, 2]);
     }
 }

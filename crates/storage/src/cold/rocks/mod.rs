@@ -21,7 +21,9 @@ use rocksdb::{
 use super::batch::{BatchOperation, Family};
 use super::engine::{ColdRows, Engine, KeyRange, View};
 use super::{ColdBatch, ColdOptions, ColdStore};
-use crate::{directory::create_dir, error::StorageError, state_file::StateFile};
+use crate::{
+    directory::create_dir, error::StorageError, state_file::StateFile, unreadable::LOST_DATA_ERRORS,
+};
 use compaction::DeletedChunks;
 
 pub(super) const FORMAT_KEY: &[u8] = b"format";
@@ -125,12 +127,12 @@ impl View for Rocks {
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        self.db.get_cf(self.family(family)?, key).map_err(|error| match error.kind() {
+        self.db.get_cf(self.family(family)?, key).map_err(|error| match rocksdb_error("read")(error) {
             // A damaged chunk affects only its queue.
-            ErrorKind::Corruption if family == Family::Data => {
-                StorageError::corrupt(&self.dir, 0, error.into_string())
+            StorageError::DamagedStore { reason } if family == Family::Data => {
+                StorageError::corrupt(&self.dir, 0, reason)
             }
-            _ => rocksdb_error("read")(error),
+            error => error,
         })
     }
 
@@ -210,11 +212,23 @@ fn locations(family: Family) -> &'static [(Family, &'static [u8])] {
 fn rocksdb_error(action: &'static str) -> impl FnOnce(rocksdb::Error) -> StorageError {
     move |error| {
         let (kind, reason) = (error.kind(), error.into_string());
-        let is_file_missing = kind == ErrorKind::IOError && reason.contains("No such file");
-        if kind == ErrorKind::Corruption || is_file_missing {
+        let is_lost =
+            kind == ErrorKind::IOError && (reason.contains("No such file") || is_failed_read(&reason));
+        if kind == ErrorKind::Corruption || is_lost {
             StorageError::DamagedStore { reason }
         } else {
             StorageError::Cold { action, reason }
         }
     }
+}
+
+/// Whether the text of an I/O error of RocksDB describes a read of lost data. RocksDB passes no error number on. A
+/// failed write has the same number, but is no damage: it must stop the node.
+fn is_failed_read(reason: &str) -> bool {
+    let names_error = |errno: &rustix::io::Errno| {
+        let text = std::io::Error::from(*errno).to_string();
+        text.split(" (os error").next().is_some_and(|text| reason.contains(text))
+    };
+    (reason.contains("While pread") || reason.contains("While reading"))
+        && LOST_DATA_ERRORS.iter().any(names_error)
 }

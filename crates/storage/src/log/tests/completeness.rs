@@ -52,7 +52,7 @@ fn damage_to_the_newest_synced_record_is_not_a_torn_tail() {
     segment[at + last.len() / 2] ^= 1;
     damaged.restore(&dir);
     let text = recover(&dir, &options(1 << 16), false).unwrap_err().to_string();
-    assert!(text.contains("a synced record does not match its checksum"), "{text}");
+    assert!(text.contains("a synced record is unreadable or does not match"), "{text}");
     assert_eq!(recover(&dir, &options(1 << 16), true).unwrap().0, all[..all.len() - 1]);
 
     let mut truncated = image;
