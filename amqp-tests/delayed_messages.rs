@@ -211,6 +211,29 @@ fn jobs_copy_move_release_and_delete_delayed_messages() {
 }
 
 #[test]
+fn a_release_leaves_messages_waiting_that_have_no_route_or_no_room() {
+    let Some(broker) = Broker::own() else { return };
+    let (conn, api) = (broker.connect(), HttpApi::of(&broker));
+    let ch = confirming(&conn, 1);
+    ch.exchange_declare("later", "x-delayed-message").arg("x-delayed-type", "direct").ok();
+    ch.queue_declare("short").arg("x-max-length", 2).ok();
+    acked(ch, ch.publish("", "short", "old"));
+    for body in ["first", "second"] {
+        let hidden = vec![Value::from("hidden")];
+        acked(ch, ch.publish("later", "none", body).header("x-delay", HOUR_MS).header("BCC", hidden));
+    }
+    let release = || {
+        let job = api.job(&format!("{DELAYED}/release"), &json!({"filter": {}}));
+        [job["done"].clone(), job["failed"].clone()]
+    };
+    assert_eq!(release(), [0, 2]);
+    ch.queue_bind("short", "later", "hidden").ok();
+    assert_eq!(release(), [1, 1]);
+    assert_eq!(ch.pull_all("short"), ["old", "first"]);
+    assert_eq!(payloads(api.get(DELAYED)), ["second"]);
+}
+
+#[test]
 fn a_message_whose_delay_ends_during_a_job_is_handled_once() {
     let Some((_broker, conn, api)) = start() else { return };
     for action in ["move", "release", "delete"] {

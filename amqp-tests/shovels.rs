@@ -298,6 +298,24 @@ fn a_message_that_is_unroutable_or_comes_back_stays_in_the_source() {
 }
 
 #[test]
+fn a_shovel_that_would_close_a_circle_of_queues_is_refused() {
+    let Some(broker) = Broker::own() else { return };
+    let put = |name: &str, from: &str, to: &str, delete_after: &str| {
+        let value = json!({
+            "src-uri": "amqp://", "src-queue": from, "dest-uri": "amqp://", "dest-queue": to,
+            "src-delete-after": delete_after,
+        });
+        HttpApi::of(&broker).put(&format!("/parameters/shovel/%2F/{name}"), &json!({"value": value}))
+    };
+    assert_eq!([put("one", "a", "b", "never").0, put("two", "b", "c", "never").0], [201, 201]);
+    for (from, to) in [("a", "a"), ("b", "a"), ("c", "a")] {
+        let (status, body) = put("three", from, to, "never");
+        assert!(status == 400 && body.to_string().contains("in a circle"), "{from} to {to}: {body}");
+    }
+    assert_eq!([put("three", "d", "d", "queue-length").0, put("one", "b", "a", "never").0], [201, 204]);
+}
+
+#[test]
 fn an_unroutable_message_with_a_delay_header_stays_in_the_source() {
     let (Some(here), Some(there)) = (Broker::own(), Broker::own()) else { return };
     let conn = here.connect();

@@ -146,6 +146,23 @@ def test_a_range_of_a_stream_is_copied(channel, vhost, screen, bodies):
     screen.until(lambda: bodies("out") == ["b", "c"])
 
 
+def test_undeliverable_messages_show_their_remedy_and_are_retried(channel, vhost, screen, bodies):
+    channel.queue_declare("q", durable=True, arguments={"x-message-ttl": 0, "x-dead-letter-exchange": "misspelled"})
+    channel.basic_publish("", "q", b"precious", pika.BasicProperties(delivery_mode=2))
+    screen.open("undeliverable")
+    screen.wait_for("the exchange does not exist")
+    check_layout(screen)
+    own_row = f"//tr[contains(., '{vhost}')]"
+    screen.click("Show", own_row)
+    screen.wait_for("precious")
+    channel.exchange_declare("misspelled", "fanout")
+    channel.queue_bind("out", "misspelled")
+    screen.click("Retry", own_row)
+    screen.click("Retry", "//dialog")
+    screen.until(lambda: bodies("out") == ["precious"])
+    screen.wait_without("precious")
+
+
 def test_delayed_messages_are_rescheduled_released_and_deleted(channel, vhost, screen, api, bodies):
     channel.exchange_declare("later", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"})
     channel.queue_bind("out", "later")

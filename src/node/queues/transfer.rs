@@ -108,6 +108,10 @@ impl Ticket {
         }
     }
 
+    pub(crate) fn sender(&self) -> Option<&QueueEntry> {
+        self.sender.as_deref()
+    }
+
     /// Replaces one pending target by this number of targets, at least one.
     pub(crate) fn split_target(&self, targets: usize) {
         let more = u32::try_from(targets.saturating_sub(1)).unwrap_or(u32::MAX);

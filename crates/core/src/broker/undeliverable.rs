@@ -91,8 +91,8 @@ impl Reason {
                  exchange"
             }
             Self::SourceDeleted => {
-                "the queue or exchange was deleted while the message waited in it: declare it again, or move \
-                 the message"
+                "the queue or exchange was deleted while the message waited in it: move the message, or \
+                 declare the source again and retry once the message is due"
             }
             Self::InvalidHeaders => "the headers of the message cannot be read: move or delete it",
         }

@@ -142,9 +142,15 @@ impl SearchParameters {
 
 /// Parses `filter` and `ids`; `None` if the request contains neither.
 pub(super) fn read_filter(body: &Body) -> Result<Option<MessageFilter>, ApiError> {
-    let filter = body.get("filter").cloned().map(serde_json::from_value::<MessageFilter>).transpose();
+    let mut filter = body.get("filter").cloned();
+    // IDs are shown as strings, because JavaScript would round them.
+    let inner_ids =
+        filter.as_mut().and_then(|filter| filter.as_object_mut()?.remove("ids")).filter(|ids| !ids.is_null());
+    let filter = filter.map(serde_json::from_value::<MessageFilter>).transpose();
     let filter = filter.map_err(|problem| ApiError::bad_request(format!("invalid filter: {problem}")))?;
-    let Some(ids) = body.get("ids") else { return Ok(filter) };
+    let Some(ids) = body.get("ids").or(inner_ids.as_ref()) else {
+        return Ok(filter);
+    };
     Ok(Some(MessageFilter { ids: Some(read_ids(ids)?), ..filter.unwrap_or_default() }))
 }
 
@@ -233,6 +239,7 @@ mod tests {
         let (one, next) = (17_869_479_463_395_328_000, 17_869_479_463_395_328_001);
         let body = r#"{"ids": ["17869479463395328000", 17869479463395328001]}"#;
         assert_eq!(ids(body), Ok(Some(vec![one, next])));
+        assert_eq!(ids(r#"{"filter": {"ids": ["7", 8]}}"#), Ok(Some(vec![7, 8])));
         assert_eq!(ids("{}"), Ok(None));
         for bad in [r#"{"ids": "1"}"#, r#"{"ids": [-1]}"#, r#"{"ids": ["x"]}"#, r#"{"ids": [1.5]}"#] {
             assert!(ids(bad).is_err(), "{bad}");

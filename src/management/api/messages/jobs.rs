@@ -103,6 +103,7 @@ fn show_job(job: &JobStatus) -> Value {
         TransferDestination::Exchange(name, key) => json!({ "exchange": name, "routing_key": key }),
         TransferDestination::FirstDeathQueue => json!("first-death-queue"),
         TransferDestination::FirstDeathExchange => json!("first-death-exchange"),
+        TransferDestination::DelayOver(name) => json!({ "exchange": name }),
     });
     let filter = MessageFilter { requester: None, ..spec.filter.clone() };
     // The length of a queue of undeliverable messages includes those that the user may not read.

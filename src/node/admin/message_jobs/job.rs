@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::handover::follow_leader;
 use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
@@ -15,9 +15,9 @@ use super::queue_access::{AccessError, QueueAccess};
 use super::retry::Retries;
 use super::transfers::prepare_transfer;
 use super::{Yielding, read_message};
+use crate::broker::batch;
 use crate::broker::exit::Exit;
 use crate::broker::queue::{BrowseRequest, MessageState, Operation, OperationResult, is_before_ends};
-use crate::broker::{batch, delay};
 use crate::node::admin::message_jobs::job_request::{
     JobAction, JobPosition, JobSpec, JobState, JobStatus, TransferDestination,
 };
@@ -28,8 +28,6 @@ use crate::node::shared::Shared;
 
 /// The job is aborted after this number of messages that could not be moved.
 const FAILED_MAX: u64 = 1000;
-/// Maximum number of released messages in flight.
-const RELEASED_MAX: u64 = 32 * 1024;
 
 /// A job makes sure of its removals when it has made this number of them.
 const REMOVED_MAX: usize = 8 * 1024;
@@ -289,7 +287,13 @@ impl JobRun<'_> {
     async fn process(&mut self, selected: Vec<PageMessage>) -> Result<(), Interruption> {
         match &self.spec.action {
             JobAction::Delete => self.delete(&selected).await,
-            JobAction::Release => self.release(&selected).await,
+            JobAction::Release => match self.queue.entry.delay_queue_of.as_deref() {
+                // As a move, because a job must not push other messages out of a full queue.
+                Some(exchange) => {
+                    self.move_to(selected, &TransferDestination::DelayOver(exchange.into())).await
+                }
+                None => self.release_retries(&selected).await,
+            },
             JobAction::Move(to) => self.move_to(selected, to).await,
             JobAction::Copy(to) => self.copy_to(&selected, to).await,
             JobAction::Retry | JobAction::AutomaticRetry => self.retry(&selected).await,
@@ -304,14 +308,10 @@ impl JobRun<'_> {
         Ok(())
     }
 
-    async fn release(&self, selected: &[PageMessage]) -> Result<(), Interruption> {
-        let operation = Operation::Release(selected.iter().map(|message| message.seq).collect());
+    async fn release_retries(&self, selected: &[PageMessage]) -> Result<(), Interruption> {
+        let operation = Operation::ReleaseRetries(selected.iter().map(|message| message.seq).collect());
         if let OperationResult::Done(count) = self.queue.operate(operation, Vec::new()).await? {
             self.job.status().done += count;
-        }
-        // Released messages need memory until their targets have them.
-        while self.queue.counts().await?.dead_lettering > RELEASED_MAX && self.may_continue().await {
-            sleep(ALARM_CHECK_INTERVAL).await;
         }
         Ok(())
     }
@@ -371,17 +371,11 @@ impl JobRun<'_> {
         to: &TransferDestination,
     ) -> Result<(Vec<u64>, TaskTransfers), Interruption> {
         let now_ms = self.shared.clock.now_ms();
-        let vhost = &self.spec.name.vhost;
         let (mut seqs, mut transfers) = (Vec::new(), TaskTransfers::new(PublishSource::Transfer));
         let mut failure_reason = None;
         for message in selected {
             let Some((content, _)) = batch::read(&message.record) else { continue };
-            // A delayed message arrives as if its delay had ended.
-            let header =
-                self.queue.entry.delay_queue_of.as_ref().and_then(|_| delay::released_header(content.header));
-            let content =
-                header.as_ref().map_or(content, |header| delay::release_message(&content, header, now_ms));
-            match prepare_transfer(self.shared, vhost, to, &content, now_ms, &mut transfers) {
+            match prepare_transfer(self.shared, &self.queue.entry, to, &content, now_ms, &mut transfers) {
                 Ok(()) => seqs.push(message.seq),
                 Err(reason) => failure_reason = Some(reason),
             }

@@ -139,6 +139,8 @@ pub enum TransferDestination {
     FirstDeathQueue,
     /// The exchange and routing key that the message had before it was dead-lettered first.
     FirstDeathExchange,
+    /// The queues that this delayed exchange would route the message to at the end of its delay.
+    DelayOver(String),
 }
 
 /// The operation that a job performs on the messages.

@@ -3,9 +3,11 @@
 use amq_protocol::types::AMQPValue;
 
 use crate::broker::batch::Message;
+use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
-use crate::broker::topology::{RouteError, RouteQuery};
+use crate::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery};
 use crate::node::admin::message_jobs::job_request::{JobSpec, TransferDestination};
+use crate::node::queues::shard;
 use crate::node::queues::transfer::TaskTransfers;
 use crate::node::shared::Shared;
 use crate::protocol::properties::Properties;
@@ -39,12 +41,16 @@ pub(super) fn check_destination(shared: &Shared, spec: &JobSpec) -> Result<(), S
 /// The reason why the message cannot be transferred.
 pub(super) fn prepare_transfer(
     shared: &Shared,
-    vhost: &str,
+    source: &QueueEntry,
     to: &TransferDestination,
-    original: &Message<'_>,
+    stored: &Message<'_>,
     now_ms: u64,
     transfers: &mut TaskTransfers,
 ) -> Result<(), String> {
+    let vhost = &*source.vhost;
+    // A delayed message arrives as if its delay had ended.
+    let header = source.delay_queue_of.as_ref().and_then(|_| delay::released_header(stored.header));
+    let original = &header.as_ref().map_or(*stored, |header| delay::release_message(stored, header, now_ms));
     let properties = Properties::parse(original.header).unwrap_or_default();
     let (mut exchange, mut key) = (text(original.exchange), text(original.routing_key));
     let targets = match to {
@@ -64,6 +70,12 @@ pub(super) fn prepare_transfer(
             let targets = route_to_former_queue(shared, vhost, &death, &properties)?;
             (exchange, key) = (death.exchange, death.key);
             targets
+        }
+        // Keys in `BCC` are used for routing, but are only in the stored header.
+        TransferDestination::DelayOver(name) => {
+            let mut targets = Vec::new();
+            let routed = shard::route(shared, vhost, name, stored, true, &mut targets);
+            found_targets(shared, vhost, name, &key, routed, targets)?
         }
     };
     // A client can forge `x-death` with names of any length.
@@ -139,6 +151,18 @@ fn route(
         RouteQuery { properties: Some(properties), is_delay_over: true, allow_internal: false, ..query };
     let mut targets = Vec::new();
     let routed = shared.topology().route(&query, &mut targets);
+    found_targets(shared, vhost, exchange, key, routed, targets)
+}
+
+/// Returns the targets of a routed message, or the reason why it must stay where it is.
+fn found_targets(
+    shared: &Shared,
+    vhost: &str,
+    exchange: &str,
+    key: &str,
+    routed: Result<RouteInfo, RouteError>,
+    targets: Vec<TargetQueue>,
+) -> Result<Vec<TargetQueue>, String> {
     let routed = routed.map_err(|error| match error {
         RouteError::NoExchange => format!("no exchange '{exchange}' in vhost '{vhost}'"),
         RouteError::InternalExchange => internal_exchange(vhost, exchange),

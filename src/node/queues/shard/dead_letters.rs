@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
-use super::undeliverable::UndeliverableMessages;
+use super::undeliverable::{self, UndeliverableMessages};
 use super::{Shard, Slot, half_messages};
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Message};
@@ -159,10 +159,11 @@ impl Shard {
         }
     }
 
-    /// Ends a dead letter that a full queue cannot pass on. A persistent one returns to its source, which decides
-    /// whether it is kept and may have promised at-least-once. A transient one is never kept, and need not return.
+    /// Ends a dead letter that a full queue cannot pass on. It returns to its source if that keeps it, for example
+    /// because it has promised at-least-once. Others end here, because returning many copies would delay the shard.
     fn fail_refused(&mut self, queue: &Arc<QueueEntry>, record: Bytes, reason: Reason, ticket: Arc<Ticket>) {
-        if batch::summarize(&record).is_some_and(|summary| summary.persistent) {
+        let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
+        if ticket.sender().is_some_and(|sender| undeliverable::is_kept(&self.shared, sender, is_persistent)) {
             ticket.refuse(queue.id, record);
         } else {
             self.transfers.undeliverable.give_up(&self.shared, queue, reason, &ticket);
@@ -266,7 +267,8 @@ impl Shard {
         let (source, count) = (&slot.entry, slot.queue.dead_letter_count());
         self.transfers.blocked.remove(&source.id);
         self.transfers.sent_while_full.remove(&source.id);
-        if count > 0 && source.settings.dead_letter_exchange.is_some() {
+        // The queue of an exchange is deleted on request, with all messages that wait in it.
+        if count > 0 && source.delay_queue_of.is_none() {
             self.shared.statistics.count_undeliverable(0, count);
             tracing::warn!(
                 vhost = &*source.vhost,

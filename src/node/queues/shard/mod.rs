@@ -42,6 +42,7 @@ use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
+pub(crate) use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
 use crate::broker::ids::QueueId;

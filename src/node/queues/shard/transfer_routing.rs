@@ -269,7 +269,7 @@ fn has_more_keys(message: &Message<'_>) -> bool {
 }
 
 /// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
-pub(super) fn route(
+pub(crate) fn route(
     shared: &Shared,
     vhost: &str,
     exchange: &str,

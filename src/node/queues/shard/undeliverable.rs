@@ -80,12 +80,8 @@ impl UndeliverableMessages {
                 .unsent
                 .get(&source.id)
                 .is_some_and(|unsent| unsent.bytes > shared.config.limits.mailbox_bytes);
-        // Exchanges store their waiting messages whatever the delivery mode.
-        let is_wanted = (message.persistent || source.delay_queue_of.is_some())
-            && shared.live_config.load().undeliverable.is_kept
-            && shared.topology().keeps_undeliverable(source);
         let reason = description.reason;
-        if is_excess || !is_wanted && !source.settings.is_at_least_once {
+        if is_excess || !is_kept(shared, source, message.persistent) {
             return self.give_up(shared, source, reason, &ticket);
         }
         ticket.mark_undeliverable(reason);
@@ -192,6 +188,15 @@ impl Unsent {
         }
         true
     }
+}
+
+/// Whether an undeliverable message from this source is kept, and not only counted and logged.
+pub(super) fn is_kept(shared: &Shared, source: &QueueEntry, is_persistent: bool) -> bool {
+    // Exchanges store their waiting messages whatever the delivery mode.
+    source.settings.is_at_least_once
+        || (is_persistent || source.delay_queue_of.is_some())
+            && shared.live_config.load().undeliverable.is_kept
+            && shared.topology().keeps_undeliverable(source)
 }
 
 /// Describes a message that was to take the exchange and the routing keys that it has.

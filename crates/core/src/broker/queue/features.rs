@@ -266,10 +266,7 @@ impl Queue {
             Operation::ForgetProducer(name) => {
                 self.sequences().forget_producer(name.into()).then_some(Result::Done(1))
             }
-            Operation::Release(seqs) if self.options.is_delay_queue => {
-                Some(Result::Done(self.named().release_now(&seqs)))
-            }
-            Operation::Release(seqs) => {
+            Operation::ReleaseRetries(seqs) => {
                 Some(Result::Done(self.settling().release_retries(&seqs, now_ms, effects)))
             }
             Operation::Cancel(id) => {

@@ -24,8 +24,8 @@ pub enum Operation {
     Producers(usize),
     Producer(String),
     ForgetProducer(String),
-    /// End the delays or retry delays of the messages with these numbers.
-    Release(Vec<u64>),
+    /// End the retry delays of the messages with these numbers.
+    ReleaseRetries(Vec<u64>),
     /// Remove the delayed messages with this ID.
     Cancel(String),
     Commit(String),

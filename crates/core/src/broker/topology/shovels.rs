@@ -1,10 +1,10 @@
 //! The shovels of all vhosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Change, Outcome, Row};
-use crate::broker::shovel::{Shovel, ShovelSpec};
+use crate::broker::shovel::{DeleteAfter, Shovel, ShovelSpec};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 
 /// Shovels by vhost and name.
@@ -39,7 +39,29 @@ impl Shovels {
             return Ok(Outcome::of_deleted([row(&deleted)]));
         };
         let shovel = Arc::new(Shovel::new(vhost, name, spec, previous).map_err(precondition_failed)?);
+        self.refuse_circle(&shovel)?;
         Ok(Outcome::of_put(row(&shovel), self.0.insert(key, shovel).is_none()))
+    }
+
+    /// Refuses a shovel that would close a circle of queues, in which messages would move at full speed for ever.
+    fn refuse_circle(&self, new: &Shovel) -> Result<(), AmqpError> {
+        let Some((source, destination)) = endless_link(new) else { return Ok(()) };
+        let others = self.iter().filter(|other| (other.vhost(), other.name()) != (new.vhost(), new.name()));
+        let links: BTreeSet<_> = others.filter_map(|other| endless_link(other)).collect();
+        let (mut reached, mut open) = (BTreeSet::from([destination]), vec![destination]);
+        while let Some(queue) = open.pop() {
+            let onward = links.range((queue, ("", ""))..).take_while(|(from, _)| *from == queue);
+            open.extend(onward.map(|(_, to)| *to).filter(|to| reached.insert(*to)));
+        }
+        if !reached.contains(&source) {
+            return Ok(());
+        }
+        Err(precondition_failed(format!(
+            "shovel '{}' would move the messages of queue '{}' in a circle without end: choose another \
+             destination, delete a shovel that leads back, or set src-delete-after",
+            new.name(),
+            source.1
+        )))
     }
 
     /// Deletes the shovels of a vhost.
@@ -49,6 +71,15 @@ impl Shovels {
         self.0.retain(|_, shovel| shovel.vhost() != vhost);
         changes
     }
+}
+
+type VhostAndName<'a> = (&'a str, &'a str);
+
+/// Returns the two queues of a shovel that never ends, if both are on this broker.
+fn endless_link(shovel: &Shovel) -> Option<(VhostAndName<'_>, VhostAndName<'_>)> {
+    let settings = shovel.settings();
+    let ends = settings.source.local_queue().zip(settings.destination.local_queue());
+    ends.filter(|_| settings.delete_after == DeleteAfter::Never)
 }
 
 pub(super) fn row(shovel: &Arc<Shovel>) -> Row {

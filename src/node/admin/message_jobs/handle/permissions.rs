@@ -59,7 +59,7 @@ impl Messages {
                 may_write(exchange)?;
                 self.control.authorize_key(Right::Write, vhost, exchange, key)
             }
-            TransferDestination::Exchange(exchange, None) => {
+            TransferDestination::Exchange(exchange, None) | TransferDestination::DelayOver(exchange) => {
                 may_write(exchange)?;
                 self.check_write_all_keys(vhost, exchange)
             }

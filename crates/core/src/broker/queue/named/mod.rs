@@ -264,18 +264,6 @@ impl NamedMessages<'_> {
         Some(self.copy_waiting(seq, &Message { due_at_ms, ..message }, batch::copies(record)))
     }
 
-    /// Ends delays. Returns how many of the messages were still waiting.
-    pub(super) fn release_now(&mut self, seqs: &[u64]) -> u64 {
-        let mut count = 0;
-        for seq in seqs.iter().copied() {
-            if self.states.is_ready(seq) {
-                self.release(seq);
-                count += 1;
-            }
-        }
-        count
-    }
-
     /// Routes a ready message of an exchange at the end of the command, and again after a failure.
     pub(super) fn release(&mut self, seq: u64) {
         self.tables.change(self.states, self.options, Change::Release(seq));

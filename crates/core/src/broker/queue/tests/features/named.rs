@@ -256,7 +256,7 @@ fn a_released_retry_stays_released_after_a_crash() {
         let seq = stored.received[0].seq;
         stored.apply(QueueCommand::Settle(Settlement::Fail, 7, vec![(seq, 2)]));
         stored.undergo(Incident::Checkpoint);
-        assert_eq!(stored.inspect(Operation::Release(vec![seq])), OperationResult::Done(1));
+        assert_eq!(stored.inspect(Operation::ReleaseRetries(vec![seq])), OperationResult::Done(1));
         (0..checkpoints).for_each(|_| stored.undergo(Incident::Checkpoint));
         stored.undergo(Incident::Crash);
         let counts = stored.queue.counts();
