@@ -406,3 +406,23 @@ fn message_bytes_are_exact_in_memory_and_on_disk_after_a_restart() {
     HttpApi::of(&broker)
         .await_queue("q", serde_json::json!({"message_bytes": bytes, "message_bytes_ready": bytes}));
 }
+
+/// Together the queues exceed the memory for messages, but each is too small to be spilled.
+#[test]
+fn many_small_queues_are_recovered_in_linear_time() {
+    const QUEUES: u64 = 10_000;
+    let Some(mut broker) = Broker::own_with("[memory]\nmessages_bytes = 1048576\n") else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    (0..QUEUES).for_each(|number| ch.queue_declare(&format!("q{number}")).durable().nowait().send());
+    ch.confirm_select().ok();
+    for round in 0..4 {
+        (0..QUEUES)
+            .for_each(|number| ch.publish("", &format!("q{number}"), "x".repeat(50)).persistent().send());
+        assert!(!ch.confirms(1 + round * QUEUES, (round + 1) * QUEUES).contains(&false));
+    }
+    broker.kill();
+    broker.restart();
+    assert!(broker.cpu_ticks() < 1000, "the start took {} ticks", broker.cpu_ticks());
+    assert_eq!(broker.connect().channel(1).pull_all("q9999").len(), 4);
+}

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use lapin::BasicProperties;
-use lapin::options::BasicPublishOptions;
+use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueBindOptions, QueuePurgeOptions};
+use lapin::types::FieldTable;
+use lapin::{BasicProperties, Channel};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
@@ -173,4 +174,82 @@ fn a_disk_alarm_blocks_the_publishers_of_all_nodes() {
         disk.make_room();
         timeout(TIMEOUT, waiting).await.expect("a confirm after the alarm").expect("a confirm");
     });
+}
+
+/// Returns a persistent message's confirm, or the error that has closed its channel.
+async fn publish_to_all(channel: &Channel, body: &[u8]) -> Result<bool, String> {
+    let (options, properties) =
+        (BasicPublishOptions::default(), BasicProperties::default().with_delivery_mode(2));
+    let publish = async {
+        channel.basic_publish("amq.fanout".into(), "".into(), options, body, properties).await?.await
+    };
+    let confirm = timeout(TIMEOUT, publish).await.expect("an answer in time");
+    confirm.map(|confirm| confirm.is_ack()).map_err(|error| error.to_string())
+}
+
+/// Returns bytes that cannot be compressed.
+fn noise(length: usize) -> Vec<u8> {
+    let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    std::iter::successors(Some(1), next).map(|state| state.to_be_bytes()[0]).take(length).collect()
+}
+
+#[test]
+fn a_message_whose_copies_do_not_fit_is_refused() {
+    let _alone = alone();
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(3, 1, disk.path(), 40 << 20);
+    nodes.await_healthy();
+    Runtime::new().expect("a runtime").block_on(async {
+        // The small disk is that of another node.
+        let (_connection, channel) = declarations::open(&nodes.addresses()[0]).await;
+        for number in 0..48 {
+            let name = format!("q{number}");
+            declarations::declare(&channel, &name).await;
+            let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+            let bound = channel.queue_bind(name.into(), "amq.fanout".into(), "".into(), options, arguments);
+            bound.await.expect("a binding");
+        }
+        // Each node reports its disk once per second.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let error = publish_to_all(&channel, &noise(10 << 20)).await.expect_err("480 MiB do not fit");
+        assert!(error.contains("for 48 queues needs") && error.contains("of disk space"), "{error}");
+
+        let (_connection, channel) = declarations::open(&nodes.addresses()[1]).await;
+        assert_eq!(publish_to_all(&channel, &noise(100_000)).await, Ok(true));
+        assert_eq!(declarations::declare(&channel, "q47").await, 1);
+    });
+    nodes.await_healthy();
+}
+
+#[test]
+fn a_node_starts_on_a_disk_that_another_program_has_filled() {
+    let _alone = alone();
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(1, 0, disk.path(), 40 << 20);
+    let runtime = Runtime::new().expect("a runtime");
+    runtime.block_on(async {
+        let (_connection, channel) = declarations::open(&nodes.addresses()[0]).await;
+        declarations::declare(&channel, "q").await;
+        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+        let bound = channel.queue_bind("q".into(), "amq.fanout".into(), "".into(), options, arguments);
+        bound.await.expect("a binding");
+        let body = noise(500_000);
+        for _ in 0..140 {
+            assert_eq!(publish_to_all(&channel, &body).await, Ok(true));
+        }
+    });
+    nodes.kill(0);
+    disk.fill();
+    nodes.start_node(0);
+    runtime.block_on(async {
+        let (_connection, channel) = declarations::open(&nodes.addresses()[0]).await;
+        let message = channel.basic_get("q".into(), BasicGetOptions { no_ack: true }).await;
+        assert_eq!(message.expect("an answer").expect("a message").data.len(), 500_000);
+        assert_eq!(
+            channel.queue_purge("q".into(), QueuePurgeOptions::default()).await.expect("a purge"),
+            139
+        );
+        assert_eq!(publish_to_all(&channel, b"after the alarm").await, Ok(true));
+    });
+    assert!(nodes.log_of(0).contains("starting with the space of the file RESERVE"));
 }

@@ -28,7 +28,7 @@ use crate::node::clients::Clients;
 use crate::node::clients::auth::{Logins, Oauth};
 use crate::node::metadata::sync::MetadataSync;
 use crate::node::queues::requests::{PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo};
-use crate::node::resources::Resources;
+use crate::node::resources::{Resources, disk_budget};
 use crate::node::shovels::supervisor::RunningShovels;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
@@ -372,7 +372,7 @@ impl Shared {
         self.shard(target).push(ShardInput::Request(target.id, request, ReplyTo::None));
     }
 
-    /// Sends messages to a queue. Their size counts against the capacity of its mailbox.
+    /// Sends messages to a queue. Their size counts against the capacity of its mailbox and the disk budget.
     #[inline]
     pub(crate) fn send_batch(
         &self,
@@ -382,6 +382,7 @@ impl Shared {
         reply_to: ReplyTo,
     ) {
         let bytes = batch.records.len();
+        disk_budget::spend(self, disk_budget::batch_bytes(self, target, &batch.records));
         let request = QueueRequest::Publish { batch, source };
         self.shard(target).push_counted(ShardInput::Request(target.id, request, reply_to), bytes);
     }

@@ -9,6 +9,11 @@ use crate::lock;
 /// Minimum size of a shared buffer in bytes. Smaller ones are not worth the effort.
 pub const SHARED_BYTES_MIN: usize = 16 * 1024;
 
+/// The cold store keeps chunks of this size as one file for all queues, if at least [`SHARING_QUEUES_MIN`] store them.
+pub const SHARED_CHUNK_BYTES: usize = 64 << 10;
+/// For fewer queues, the sync of a file costs more than copies in RocksDB.
+pub const SHARING_QUEUES_MIN: u32 = 8;
+
 /// All shared buffers that are in use.
 static BUFFERS: Mutex<SharedBuffers> = Mutex::new(SharedBuffers { by_address: BTreeMap::new(), last: 0 });
 
@@ -55,6 +60,12 @@ pub fn share(bytes: Bytes, queues: usize) -> Bytes {
     buffers.by_address.insert(bytes.as_ptr().addr(), (bytes.len(), sharing));
     drop(buffers);
     Bytes::from_owner(SharedBuffer(bytes))
+}
+
+/// Returns the number of queues that store these bytes: 1, unless they are a shared buffer.
+#[must_use]
+pub fn sharing_queues(bytes: &Bytes) -> u32 {
+    sharing_of(bytes).map_or(1, |sharing| sharing.queues)
 }
 
 /// Returns the identity of a shared buffer. Parts of a buffer have none.

@@ -56,7 +56,7 @@ impl PeerHandler for Dispatcher {
             PeerMessage::AdminRequest(number, request) => {
                 cluster.manager.push(ManagerInput::PeerRequest(from, number, request));
             }
-            PeerMessage::DiskAlarm(is_on) => shared.disk_alarm_changed(from, is_on),
+            PeerMessage::DiskSpace(space) => shared.disk_space_reported(from, Some(space)),
             PeerMessage::DirectReply(reply) => {
                 shared.clients.replies.deliver_remote(shared.clock.now_ms(), &reply);
             }
@@ -69,7 +69,7 @@ impl PeerHandler for Dispatcher {
     fn link(&self, node: NodeId, state: LinkState) {
         let Some((shared, cluster)) = self.tasks() else { return };
         if state != LinkState::Up {
-            shared.disk_alarm_changed(node, false);
+            shared.disk_space_reported(node, None);
         }
         cluster.groups.iter().for_each(|group| group.push(GroupInput::Link(node, state)));
         for (home, queue_client) in &cluster.queue_clients {

@@ -30,10 +30,17 @@ pub(crate) enum PeerMessage {
     AdminRequest(u64, #[serde(skip)] Bytes),
     AdminResponse(u64, #[serde(skip)] Bytes),
     MetadataProgress(MetadataProgress),
-    /// Whether the sender is low on disk space.
-    DiskAlarm(bool),
+    DiskSpace(DiskSpace),
     /// A direct reply to a channel on the receiving node.
     DirectReply(#[serde(skip)] RemoteReply),
+}
+
+/// A node's report about its disk, which the publishers of all nodes fill.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DiskSpace {
+    pub(crate) has_alarm: bool,
+    /// The space that new messages may use up.
+    pub(crate) room_bytes: u64,
 }
 
 impl PeerMessage {

@@ -266,7 +266,7 @@ impl MetadataGroup {
             | PeerMessage::Responses(_)
             | PeerMessage::AdminRequest(..)
             | PeerMessage::AdminResponse(..)
-            | PeerMessage::DiskAlarm(_)
+            | PeerMessage::DiskSpace(_)
             | PeerMessage::DirectReply(_) => {}
         }
     }

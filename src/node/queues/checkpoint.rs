@@ -1,5 +1,5 @@
 //! Checkpoints: live messages move to the cold store, and the log is released. They begin when the log
-//! exceeds its size limit or when many messages were deleted, so that their disk space is freed.
+//! exceeds its size limit, when many messages were deleted, or during a disk alarm, so that disk space is freed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,14 +43,18 @@ pub(crate) async fn run(
         tokio::time::sleep(CHECK_INTERVAL).await;
         let is_disk_short = shared.resources.alarms.is_active(Resource::Disk);
         checks_since_flush = if is_disk_short { checks_since_flush + 1 } else { 0 };
+        let live_bytes = log.live_bytes();
+        let mut is_due =
+            schedule.is_due(live_bytes, shared.config.storage.log_bytes_max, cold.deleted_bytes());
         if checks_since_flush == CHECKS_PER_FLUSH {
             checks_since_flush = 0;
-            if !cold.flush(Vec::new()).await {
+            // Only a checkpoint frees the log, which may be most of what a small disk contains.
+            is_due |= schedule.has_log_grown(live_bytes) && shared.resources.disk_budget.fits_checkpoint();
+            if !is_due && !cold.flush(Vec::new()).await {
                 return;
             }
         }
-        let live_bytes = log.live_bytes();
-        if schedule.is_due(live_bytes, shared.config.storage.log_bytes_max, cold.deleted_bytes()) {
+        if is_due {
             cold.reset_deleted_bytes();
             if checkpoint(&shared, &log, &cold, &former_shards).await.is_none() {
                 return;
@@ -65,6 +69,8 @@ pub(crate) async fn run(
 #[derive(Debug, Default)]
 struct Schedule {
     checks_since_checkpoint: u32,
+    /// Size of the log after the last checkpoint.
+    log_bytes_left: u64,
     /// Size of the log below which another checkpoint would release too little.
     next_checkpoint_bytes: u64,
 }
@@ -78,8 +84,12 @@ impl Schedule {
         is_log_full || are_deletions_due && deleted_bytes >= DELETED_BYTES_MIN
     }
 
+    fn has_log_grown(&self, log_bytes: u64) -> bool {
+        log_bytes > self.log_bytes_left
+    }
+
     fn checkpoint_done(&mut self, log_bytes: u64, segment_bytes: u64) {
-        self.checks_since_checkpoint = 0;
+        (self.checks_since_checkpoint, self.log_bytes_left) = (0, log_bytes);
         // Some of the log may not be released until the next checkpoint. It must not cause one checkpoint
         // after another.
         self.next_checkpoint_bytes = log_bytes + segment_bytes;

@@ -35,6 +35,7 @@ use crate::node::inputs::{
     TransactionInput,
 };
 use crate::node::queues::requests::ReplyTo;
+use crate::node::resources::disk_budget;
 use crate::node::shared::{Shared, TRANSACTIONS_SHARD};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
@@ -129,7 +130,16 @@ impl Transactions {
     /// Asks the shards to reserve sequence numbers.
     fn begin(&mut self, commit: Commit, reply: CommitReply) {
         self.last_number += 1;
+        let copied =
+            |it: &QueuePublishes| disk_budget::batch_bytes(&self.shared, it.target, &it.batch.records);
+        let copied_bytes = commit.publishes.iter().map(copied).sum();
         let parts = split_by_shard(commit);
+        if let Err(error) =
+            self.shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())
+        {
+            return self.reject(parts, error, reply);
+        }
+        disk_budget::spend(&self.shared, copied_bytes);
         let is_local = |part: &ShardPart| part.shard < self.shared.local_shards().len();
         let unanswered = parts.iter().filter(|part| is_local(part)).count();
         for (position, part) in parts.iter().enumerate().filter(|(_, part)| is_local(part)) {

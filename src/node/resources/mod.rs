@@ -2,9 +2,13 @@
 //!
 //! - `monitor`: measures memory and disk space, and raises alarms
 //! - `resource_alarm`: blocks publishers during an alarm
+//! - `disk_budget`: disk space for accepted messages that are not written yet
+//! - `disk_reserve`: disk space for a start on a full disk
 //! - `large_message_budget`: memory for incomplete messages
 //! - `machine`: the limits of the machine
 
+pub(crate) mod disk_budget;
+pub(crate) mod disk_reserve;
 pub(crate) mod large_message_budget;
 pub(crate) mod machine;
 pub(crate) mod monitor;
@@ -15,6 +19,7 @@ use std::sync::atomic::AtomicUsize;
 
 use crate::config::Config;
 use crate::node::queues::full_queues::FullQueues;
+use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
 use resource_alarm::ResourceAlarms;
 
@@ -30,6 +35,7 @@ const UNDELIVERABLE_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub(crate) struct Resources {
     pub(crate) alarms: ResourceAlarms,
+    pub(crate) disk_budget: DiskBudget,
     pub(crate) large_message_budget: LargeMessageBudget,
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
@@ -44,6 +50,7 @@ impl Resources {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             alarms: ResourceAlarms::default(),
+            disk_budget: DiskBudget::default(),
             large_message_budget: LargeMessageBudget::new(config.memory.large_messages_bytes),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),

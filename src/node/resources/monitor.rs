@@ -6,29 +6,40 @@ use std::time::Duration;
 
 use crate::broker::ids::NODES_MAX;
 use crate::node::admin::events::emit::text;
-use crate::node::cluster::peer::PeerMessage;
+use crate::node::cluster::peer::{DiskSpace, PeerMessage};
 use crate::node::inputs::ClientInput;
+use crate::node::resources::disk_budget::Returns;
 use crate::node::resources::large_message_budget::ExcessUsage;
-use crate::node::resources::machine;
 use crate::node::resources::resource_alarm::{Resource, is_over, is_under};
+use crate::node::resources::{disk_reserve, machine};
 use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECKS_PER_SECOND: u32 = 5;
+/// Work that has begun may use half of `disk.free_bytes_min`. The rest, up to this size, stays free for the next log
+/// segment, for acknowledgements and for compactions.
+const UNUSED_DISK_BYTES_MAX: u64 = 128 << 20;
 
 /// Checks memory and disk until the node ends.
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let mut monitor =
-        ResourceMonitor { memory_limit_bytes: 0, shared, has_warned: false, checks_until_report: 0 };
+    let mut monitor = ResourceMonitor {
+        memory_limit_bytes: 0,
+        shared,
+        has_warned: false,
+        has_reserve_failed: false,
+        returns: Returns::default(),
+        reported: DiskSpace::default(),
+        checks_until_report: 0,
+    };
     loop {
         monitor.update_memory_limit();
         monitor.trim_allocator();
         monitor.check_memory();
-        let was_disk_low = monitor.shared.resources.alarms.is_active(Resource::Disk);
-        monitor.check_disk();
-        monitor.report_disk_alarm(was_disk_low);
+        if let Some(spare_bytes) = monitor.check_disk() {
+            monitor.maintain_reserve(spare_bytes).await;
+        }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -38,7 +49,10 @@ struct ResourceMonitor {
     memory_limit_bytes: u64,
     /// Warn only once if a value cannot be measured.
     has_warned: bool,
-    /// Number of checks until the disk alarm is reported to the other nodes again.
+    has_reserve_failed: bool,
+    returns: Returns,
+    /// The last report to the other nodes, and the number of checks until it is repeated.
+    reported: DiskSpace,
     checks_until_report: u32,
 }
 
@@ -120,25 +134,59 @@ impl ResourceMonitor {
         }
     }
 
-    fn check_disk(&mut self) {
-        let dir = &self.shared.config.node.data_dir;
-        let Some(free_bytes) = self.value_or_warn("disk", machine::free_bytes(dir)) else { return };
-        let free_bytes_min = self.shared.live_config.load().disk.free_bytes_min;
-        self.shared.statistics.update_resources(|usage| {
+    /// Updates the disk alarm and the disk budget. Returns the free space above the alarm, if there is a limit.
+    fn check_disk(&mut self) -> Option<u64> {
+        let shared = Arc::clone(&self.shared);
+        let free_bytes = self.value_or_warn("disk", machine::free_bytes(&shared.config.node.data_dir))?;
+        let free_bytes_min = shared.live_config.load().disk.free_bytes_min;
+        shared.statistics.update_resources(|usage| {
             (usage.disk_free_bytes, usage.disk_free_limit_bytes) = (free_bytes, free_bytes_min);
         });
-        let was_on = self.shared.resources.alarms.is_active(Resource::Disk);
-        match (was_on, is_under(was_on, free_bytes, free_bytes_min)) {
+        let storage = shared.statistics.storage_stats();
+        let checkpoint_bytes = disk_reserve::checkpoint_bytes(&shared.config, storage.log_bytes);
+        let unclaimed_bytes = free_bytes.saturating_sub(checkpoint_bytes);
+        let room_bytes = match free_bytes_min {
+            0 => u64::MAX,
+            _ => unclaimed_bytes.saturating_sub((free_bytes_min / 2).min(UNUSED_DISK_BYTES_MAX)),
+        };
+        let (budget, was_on) =
+            (&shared.resources.disk_budget, shared.resources.alarms.is_active(Resource::Disk));
+        let has_alarm = is_under(was_on, unclaimed_bytes, free_bytes_min);
+        match (was_on, has_alarm) {
             (false, true) => tracing::warn!(
                 free_bytes,
+                checkpoint_bytes,
                 free_bytes_min,
                 "disk alarm: publishers are blocked; free space on the disk of node.data_dir, \
                  consume messages, or lower disk.free_bytes_min"
             ),
             (true, false) => tracing::warn!(free_bytes, free_bytes_min, "disk alarm cleared"),
-            _ => return,
+            _ => {}
         }
-        self.set_alarm(Resource::Disk, !was_on);
+        if has_alarm != was_on {
+            self.set_alarm(Resource::Disk, has_alarm);
+        }
+        budget.set_own_room(room_bytes, unclaimed_bytes > 0);
+        let are_behind = !shared.shards.iter().all(|shard| shard.has_capacity());
+        self.returns.check(budget, storage.log_written_bytes, are_behind);
+        if shared.resources.alarms.set(Resource::DiskBudget, budget.is_low()) {
+            shared.unblock_publishers();
+        }
+        self.report_disk(DiskSpace { has_alarm, room_bytes });
+        unclaimed_bytes.checked_sub(free_bytes_min).filter(|_| free_bytes_min > 0)
+    }
+
+    /// A file system that cannot allocate space is not asked again.
+    async fn maintain_reserve(&mut self, spare_bytes: u64) {
+        if self.has_reserve_failed || !disk_reserve::is_due(spare_bytes) {
+            return;
+        }
+        let shared = Arc::clone(&self.shared);
+        let maintain = move || disk_reserve::maintain(&shared.config, spare_bytes);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(maintain).await {
+            self.has_reserve_failed = error.kind() != io::ErrorKind::StorageFull;
+            tracing::warn!(%error, "cannot create the file RESERVE: a start on a full disk may fail");
+        }
     }
 
     /// Returns the value, or warns. The alarm does not change without a value.
@@ -162,18 +210,21 @@ impl ResourceMonitor {
         }
     }
 
-    /// Reports the disk alarm to the other nodes, because their publishers fill this disk, too. While it is on
-    /// this is repeated, for nodes that have just started.
-    fn report_disk_alarm(&mut self, was_on: bool) {
-        let is_on = self.shared.resources.alarms.is_active(Resource::Disk);
+    /// Reports to the other nodes, because their publishers fill this disk, too: at once if much has changed, and each
+    /// second for nodes that have just started.
+    fn report_disk(&mut self, space: DiskSpace) {
         self.checks_until_report = self.checks_until_report.saturating_sub(1);
-        if is_on == was_on && (!is_on || self.checks_until_report > 0) {
+        let is_similar = space.has_alarm == self.reported.has_alarm
+            && space.room_bytes.abs_diff(self.reported.room_bytes) <= space.room_bytes / 16;
+        if is_similar && self.checks_until_report > 0 {
             return;
         }
-        self.checks_until_report = CHECKS_PER_SECOND;
+        (self.reported, self.checks_until_report) = (space, CHECKS_PER_SECOND);
         if let Some(cluster) = &self.shared.cluster {
-            for node in (1..NODES_MAX).filter(|node| cluster.peers.is_up(*node)) {
-                cluster.peers.send(node, PeerMessage::DiskAlarm(is_on));
+            for node in
+                (1..NODES_MAX).filter(|node| *node != self.shared.own_node() && cluster.peers.is_up(*node))
+            {
+                cluster.peers.send(node, PeerMessage::DiskSpace(space));
             }
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::broker::ids::NodeId;
+use crate::node::cluster::peer::DiskSpace;
 use crate::node::inputs::ClientInput;
 use crate::node::lock;
 use crate::node::shared::Shared;
@@ -22,6 +23,8 @@ pub(crate) enum Resource {
     Disk,
     /// Disk space of other nodes, which may store messages of this node's publishers.
     OtherDisks,
+    /// Disk space for messages that were accepted and are not written yet.
+    DiskBudget,
     /// A majority of nodes for each group that this node's publishers use.
     Majority,
 }
@@ -51,7 +54,8 @@ impl ResourceAlarms {
     /// Returns the reason for `connection.blocked`.
     pub(crate) fn reason(&self) -> Option<&'static str> {
         let is_active = |resource| self.is_active(resource);
-        let is_disk_low = is_active(Resource::Disk) || is_active(Resource::OtherDisks);
+        let is_disk_low =
+            [Resource::Disk, Resource::OtherDisks, Resource::DiskBudget].into_iter().any(is_active);
         match (is_active(Resource::Memory), is_disk_low) {
             // A missing majority is the most important reason.
             _ if is_active(Resource::Majority) => {
@@ -103,8 +107,10 @@ impl Shared {
         }
     }
 
-    /// Handles the report of another node about its disk space.
-    pub(crate) fn disk_alarm_changed(&self, node: NodeId, is_on: bool) {
+    /// Handles the report of another node about its disk space, or with `None` the end of the link to it.
+    pub(crate) fn disk_space_reported(&self, node: NodeId, space: Option<DiskSpace>) {
+        self.resources.disk_budget.set_room_of(node, space.map(|space| space.room_bytes));
+        let is_on = space.is_some_and(|space| space.has_alarm);
         let (has_changed, is_last) = self.resources.alarms.track_full_node(node, is_on);
         if has_changed && is_on {
             tracing::warn!(node, "disk alarm on another node: publishers are blocked");

@@ -36,6 +36,7 @@ use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::RecoveredState;
+use crate::node::resources::disk_reserve;
 use crate::node::resources::machine::FileLimits;
 use crate::node::shovels::supervisor;
 use crate::storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
@@ -123,6 +124,7 @@ impl Node {
         let addresses = sockets.iter().map(|socket| (socket.socket.address(), socket.is_tls)).collect();
         limit_connections(&mut config, file_limits.client_connections);
         let directory = lock_directory(config.node.data_dir.clone()).await?;
+        disk_reserve::release_if_needed(&config);
         let peers = PeerSetup::prepare(&config, salvage).await?;
         let shards = shard_count(&config);
         let layout = peers

@@ -35,15 +35,11 @@ use crate::{
     error::StorageError,
     lock,
     log::SyncPolicy,
-    shared_buffers::{Sharing, sharing_of},
+    shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, Sharing, sharing_of},
 };
 
 /// Chunks of at least this size, in bytes, get a file.
 const LARGE_CHUNK_BYTES: usize = 4 << 20;
-/// The same if at least `SHARING_QUEUES_MIN` queues store the same records. For fewer queues, the sync of a file
-/// costs more than it saves.
-const SHARED_CHUNK_BYTES: usize = 64 << 10;
-const SHARING_QUEUES_MIN: u32 = 8;
 /// Number of shared buffers whose files are remembered. Chunks of older ones get a file of their own.
 const SHARED_FILES_MAX: usize = 1024;
 /// The store is flushed when the files of settled chunks that wait for a flush have this size, in bytes.

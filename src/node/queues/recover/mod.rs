@@ -1,6 +1,7 @@
 //! Recovers the node's state from disk: rows and chunks of the cold store, and log records that are newer.
 
 mod groups;
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use super::replay::{ReplayError, ReplayQueues, replay};
 use crate::broker::batch::Batch;
 use crate::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
 use crate::broker::maps::Map;
-use crate::broker::queue::{MemoryPressure, Queue};
+use crate::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
 use crate::broker::topology::{Change, QueueEntry, Row, Topology};
 use crate::config::Config;
 use crate::node::queues::cold::put_chunk;
@@ -23,6 +24,7 @@ use groups::GroupRecords;
 pub(crate) use groups::RecoveredGroup;
 #[cfg(test)]
 pub(crate) use groups::recover_queue_group;
+use progress::Progress;
 
 /// State recovered from disk.
 pub(crate) struct RecoveredState {
@@ -92,6 +94,9 @@ struct Replay<'a> {
     now_ms: u64,
     memory_bytes: usize,
     hot_bytes: usize,
+    /// The value of `hot_bytes` above which queues are spilled next.
+    spill_at_bytes: usize,
+    progress: Progress,
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
     row_parts: RowParts,
     /// Metadata rows that are newer than the cold store.
@@ -114,11 +119,14 @@ impl<'a> Replay<'a> {
             let (key, value) = row?;
             rows.insert(key.into(), value.into());
         }
+        let memory_bytes = usize::try_from(config.memory.messages_bytes).unwrap_or(usize::MAX);
         Ok(Self {
             cold,
             now_ms,
-            memory_bytes: usize::try_from(config.memory.messages_bytes).unwrap_or(usize::MAX),
+            memory_bytes,
             hot_bytes: 0,
+            spill_at_bytes: memory_bytes,
+            progress: Progress::default(),
             rows,
             row_parts: RowParts::default(),
             batch: ColdBatch::new(),
@@ -132,6 +140,7 @@ impl<'a> Replay<'a> {
     }
 
     fn entry(&mut self, entry: Entry<'_>) -> Result<(), StorageError> {
+        self.progress.record_read(entry.payload.len());
         if GroupRecords::is_group_shard(entry.shard) {
             return self.groups.add(&entry);
         }
@@ -217,9 +226,13 @@ impl<'a> Replay<'a> {
     }
 
     /// Keeps memory use within the limit that applies to a running node.
+    ///
+    /// Very small queues cannot be spilled, and enough of them exceed the limit for good. If each further record then
+    /// caused a pass over all queues, a start with 50,000 of them would take hours. So the next pass waits until as
+    /// much has been added as a pass is meant to free.
     fn spill(&mut self) -> Result<(), StorageError> {
-        let mut ids: Vec<_> =
-            self.queues.iter().map(|(id, queue_state)| (queue_state.hot_bytes, *id)).collect();
+        let sizes = self.queues.iter().map(|(id, queue_state)| (queue_state.hot_bytes, *id));
+        let mut ids: Vec<_> = sizes.filter(|(bytes, _)| *bytes >= SPILL_BYTES_MIN).collect();
         ids.sort_unstable();
         for (_, id) in ids.into_iter().rev() {
             if self.hot_bytes <= self.memory_bytes / 2 {
@@ -232,6 +245,9 @@ impl<'a> Replay<'a> {
             })?;
             result?;
         }
+        // The memory that cannot be freed grows with the queues, and so does the time for a pass.
+        let step_bytes = (self.memory_bytes / 2).max(self.hot_bytes / 8);
+        self.spill_at_bytes = self.memory_bytes.max(self.hot_bytes.saturating_add(step_bytes));
         Ok(())
     }
 
@@ -292,6 +308,7 @@ impl<'a> Replay<'a> {
                 self.batch.delete_chunk(id, first);
             }
             queues.push((entry, queue_state.queue));
+            self.progress.queue_loaded();
         }
         Ok(queues)
     }
@@ -315,7 +332,7 @@ impl<'a> Replay<'a> {
 impl ReplayQueues for Replay<'_> {
     fn update_queue(&mut self, id: u64, change: impl FnOnce(&mut Queue)) -> Result<(), StorageError> {
         self.change_queue(id, |queue_state| change(&mut queue_state.queue))?;
-        if self.hot_bytes > self.memory_bytes {
+        if self.hot_bytes > self.spill_at_bytes {
             self.spill()?;
         }
         Ok(())

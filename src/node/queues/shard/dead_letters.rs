@@ -20,6 +20,7 @@ use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Reason;
 use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
 use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
+use crate::node::resources::disk_budget::copied_bytes;
 use crate::node::shared::Shared;
 
 /// Retry interval for dead letters whose target is full.
@@ -312,6 +313,16 @@ impl Shard {
         let blocked_by = || {
             if !self.shared.is_up_to_date(now_ms) {
                 // A binding may be missing. The message stays in its queue until this node knows all declarations.
+                return Some(source.target());
+            }
+            // With one target, the source frees as much as the target needs, so a full disk is no reason to wait.
+            if count > 1
+                && !self.shared.resources.disk_budget.allows(copied_bytes(
+                    &self.shared,
+                    &targets,
+                    record.len(),
+                ))
+            {
                 return Some(source.target());
             }
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();

@@ -14,6 +14,8 @@ const LEARNING_COST: u32 = 4;
 const LOSS_MAX: u32 = 1024;
 /// While caching is paused, one in this many publishes is cached as a test.
 const RETRY_INTERVAL: u32 = 128;
+/// With more queues than this, the work for the copies is far more than the cache saves.
+const CACHED_QUEUES_MAX: usize = 64;
 
 /// Cached publishes of a connection. Cleared by every method except publishes and settlements.
 #[derive(Default)]
@@ -102,6 +104,10 @@ impl Publisher {
         let Some(route) = channel.routes.get(index).filter(|route| !route.is_empty()) else { return };
         // Settlements must not be overtaken, and the ID usually differs in each message.
         if route.iter().any(|target| target.drops_duplicates) {
+            return;
+        }
+        // Cached publishes are not compared with the disk budget, so their copies must be few.
+        if route.len() > CACHED_QUEUES_MAX {
             return;
         }
         let Some(template) = RecordTemplate::new(message) else { return };

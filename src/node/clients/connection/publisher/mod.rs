@@ -50,6 +50,7 @@ use crate::node::clients::replies::RemoteReply;
 use crate::node::clients::replies::ReplyRoute;
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::queues::requests::{PublishSource, ReplyTo};
+use crate::node::resources::disk_budget::copied_bytes;
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::frame_templates::FrameTemplate;
@@ -250,6 +251,7 @@ impl Publisher {
             automatic_deaths: 0,
             role: Role::Message,
         };
+        check_disk_budget(context, publish, &route)?;
         if let PublishRoute::Uncached(uncached) = &route
             && uncached.info.is_traced
         {
@@ -481,6 +483,21 @@ fn reply_to(context: &Context, confirm: Option<PendingConfirms>) -> ReplyTo {
 /// The protocol layer has validated that names are UTF-8.
 fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap_or_default()
+}
+
+/// Refuses a message whose copies would not fit on the disks.
+#[inline]
+fn check_disk_budget(
+    context: &Context,
+    publish: &Publish<'_>,
+    route: &PublishRoute,
+) -> Result<(), AmqpError> {
+    let channel = context.channels.get(publish.channel).ok_or_else(channel_not_open)?;
+    let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
+    let (shared, bytes) = (&*context.shared, publish.header.len() + publish.body.len());
+    let copied = copied_bytes(shared, targets, bytes) + copied_bytes(shared, delay_queues, bytes);
+    let queues = targets.len() + delay_queues.len();
+    shared.resources.disk_budget.check(copied, || format!("a message of {bytes} bytes for {queues} queues"))
 }
 
 fn check_user_id(context: &Context, properties: &Properties<'_>) -> Result<(), AmqpError> {

@@ -1,0 +1,67 @@
+//! Keeps space in the data directory with which the node can start on a full disk.
+//!
+//! A start needs a new log segment, and consuming or purging frees space only after a checkpoint, which first writes.
+//! The alarm leaves room for both, but other programs do not respect it. So the file `RESERVE` occupies that room, and
+//! a start on a full disk deletes it. A running node never does, because the other program would take that space too.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+
+use rustix::fs::FallocateFlags;
+
+use super::machine;
+use crate::config::Config;
+use crate::storage::ColdOptions;
+
+/// The reserve is created when the disk comes this close to its alarm. Roomy disks, such as those of tests, do without.
+const DISTANCE_BYTES_MAX: u64 = 2 << 30;
+/// Room for RocksDB's own files and for the small files of the data directory.
+const MARGIN_BYTES: u64 = 8 << 20;
+
+fn path(config: &Config) -> PathBuf {
+    config.node.data_dir.join("RESERVE")
+}
+
+/// Returns the most that a checkpoint writes for a log of this size: the messages in memory, and RocksDB's buffers.
+pub(super) fn checkpoint_bytes(config: &Config, log_bytes: u64) -> u64 {
+    let buffer_bytes = ColdOptions::default().write_buffer_bytes as u64;
+    log_bytes.min(config.memory.messages_bytes / 2 * 3 + buffer_bytes)
+}
+
+fn needed_bytes(config: &Config) -> u64 {
+    let storage = &config.storage;
+    storage.segment_bytes + checkpoint_bytes(config, storage.log_bytes_max) + MARGIN_BYTES
+}
+
+/// Deletes the reserve if a start would lack room. Must precede the writes of a start.
+pub(crate) fn release_if_needed(config: &Config) {
+    let free_bytes = machine::free_bytes(&config.node.data_dir).unwrap_or(u64::MAX);
+    if free_bytes < needed_bytes(config) && fs::remove_file(path(config)).is_ok() {
+        tracing::warn!(
+            free_bytes,
+            "the disk is full: starting with the space of the file RESERVE; consume, purge or delete queues, or \
+             free other space on the disk"
+        );
+    }
+}
+
+/// Whether a disk with this much free space above its alarm needs the reserve.
+pub(super) fn is_due(spare_bytes: u64) -> bool {
+    spare_bytes <= DISTANCE_BYTES_MAX
+}
+
+/// Creates the reserve, or enlarges it. It takes at most half of the space above the alarm, so that a small disk
+/// remains usable.
+///
+/// # Errors
+/// If the file system cannot allocate the space.
+pub(super) fn maintain(config: &Config, spare_bytes: u64) -> io::Result<()> {
+    let present_bytes = fs::metadata(path(config)).map_or(0, |file| file.len());
+    let bytes = needed_bytes(config).min(u64::midpoint(spare_bytes, present_bytes));
+    if bytes < present_bytes + MARGIN_BYTES {
+        return Ok(());
+    }
+    let file = File::options().create(true).truncate(false).write(true).open(path(config))?;
+    Ok(rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
+}
