@@ -123,10 +123,49 @@ fn a_migration_does_not_finish_while_messages_are_missing() {
     let Some(brokers) = Brokers::start() else { return };
     fill(&brokers.old, "parked", 0..20);
     brokers.migrate_with_addresses(&["--no-wait"]);
-    let policy = json!({"pattern": "parked", "definition": {"max-length": 15}});
-    HttpApi::of(&brokers.new).put("/policies/%2F/short", &policy);
+    let limit = |definition: Value| {
+        HttpApi::of(&brokers.new)
+            .put("/policies/%2F/own", &json!({"pattern": "parked", "definition": definition}))
+    };
+    limit(json!({"max-length": 15}));
+    let output = brokers.migrate(&["--quiet-time", "0", "-o", "tsv"]);
+    assert!(
+        output.err.contains("have not arrived") && output.out.contains("differs\tpolicy\t/\town"),
+        "{}",
+        output.out
+    );
+    assert_eq!(brokers.await_first_queue("full")["queues"][0]["messages"], 20);
+
+    limit(json!({"message-ttl": 0}));
     let output = brokers.migrate(&["--quiet-time", "0"]);
     assert!(output.err.contains("have not arrived") && !output.out.contains("finished"), "{}", output.out);
-    assert_eq!(brokers.await_first_queue("missing")["queues"][0]["missing"], 5);
+    assert_eq!(brokers.await_first_queue("missing")["queues"][0]["missing"], 20);
     brokers.migrate(&["--quiet-time", "0", "--accept-missing"]).expect_success();
+}
+
+#[test]
+fn a_repeated_command_does_not_restart_a_stuck_link() {
+    let Some(brokers) = Brokers::start() else { return };
+    fill(&brokers.old, "orders", 0..5);
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    let policy = json!({"pattern": "orders", "definition": {"max-length": 1, "overflow": "reject-publish"}});
+    HttpApi::of(&brokers.new).put("/policies/%2F/short", &policy);
+    assert!(brokers.migrate(&["--quiet-time", "0"]).err.contains("have not arrived"));
+    let link = || HttpApi::of(&brokers.new).get("/parameters/shovel/%2F/migrate:orders").1;
+    let before = link();
+    brokers.migrate(&["--no-wait"]).expect_success();
+    assert_eq!((link(), &before["value"]["dest-on-demand"]), (before.clone(), &json!(false)));
+}
+
+#[test]
+fn a_shovel_from_an_exchange_gets_the_messages_of_publishers_that_have_moved() {
+    let Some(brokers) = Brokers::start() else { return };
+    let value = json!({"src-uri": "amqp://", "src-exchange": "amq.fanout", "dest-uri": "amqp://", "dest-queue": "audit"});
+    HttpApi::of(&brokers.old).put("/parameters/shovel/%2F/tap", &json!({"value": value}));
+    brokers.migrate_with_addresses(&["--no-wait"]);
+    let is_running = || HttpApi::of(&brokers.new).get("/shovels/vhost/%2F/tap").1["state"] == "running";
+    eventually("the shovel", || is_running().then_some(()));
+    let conn = brokers.new.connect();
+    conn.channel(1).publish("amq.fanout", "", "moved").send();
+    assert_eq!(conn.channel(2).pull_soon("audit").text(), "moved");
 }

@@ -365,14 +365,27 @@ fn on_demand_messages_move_only_for_consumers_with_free_prefetch() {
     ch.qos(0, 1, false).ok();
     ch.consume("to", "c").ok();
     let mut last = ch.delivery();
-    let (left, _) =
-        eventually("the shovel to pause", || Some(ch.counts("from")).filter(|counts| counts.1 == 0));
-    assert!(left >= 39, "{left}");
+    // Without a consumer, an auto-delete source would be deleted, and one with `x-expires` would expire.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    let (left, consumers) = ch.counts("from");
+    assert!(left >= 39 && consumers == 1, "{left} messages, {consumers} consumers");
     for body in numbers(1..50) {
         ch.ack(last.tag).send();
         last = ch.delivery();
         assert_eq!(last.text(), body);
     }
+}
+
+#[test]
+fn a_source_does_not_expire_while_the_destination_is_away() {
+    let Some(broker) = Broker::own() else { return };
+    fill(&broker, "from", 0..5);
+    shovel(&broker, &json!({"dest-queue": null, "dest-exchange": "missing"}));
+    await_status(&broker, "state", "terminated");
+    HttpApi::of(&broker)
+        .put("/policies/%2F/brief", &json!({"pattern": "from", "definition": {"expires": 2500}}));
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    assert_eq!(broker.connect().channel(1).counts("from"), (5, 0));
 }
 
 #[test]

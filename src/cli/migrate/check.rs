@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::progress::{clients, publish_rate};
-use super::{Migration, limits, links};
+use super::{Migration, is_warren, limits, links, must_wait};
 use crate::cli::definitions::send_import;
 use crate::cli::error::CliError;
 use crate::cli::output::{cell_text, items};
@@ -29,6 +29,8 @@ pub(super) fn findings(migration: &Migration, definitions: &Value) -> Result<Vec
     rows.extend(listeners(&overview));
     rows.extend(imports(&report));
     rows.extend(cautions(migration, definitions));
+    rows.extend(leftovers(migration, definitions)?);
+    rows.extend(queues.iter().filter(|_| !is_warren(&overview)).filter_map(dropped_duplicates));
     rows.extend(limits::findings(migration, [&overview, &own_overview], &queues)?);
     rows.extend(queues.iter().map(queue));
     rows.extend(clients(old)?.iter().map(client));
@@ -81,7 +83,7 @@ fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
     add(
         "parameter",
         "the shovel is imported in the last step; until then it runs only on the old broker",
-        &|parameter| parameter["component"] == "shovel",
+        &must_wait,
     );
     add("exchange", "delayed messages are not counted: wait until all are due", &|exchange| {
         exchange["type"] == "x-delayed-message"
@@ -97,6 +99,42 @@ fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
             .any(|granted| granted["user"] == link_user && granted["vhost"] == vhost["name"])
     });
     rows
+}
+
+/// Returns the definitions that only Warren has. An import deletes nothing, so they may have been deleted on the old
+/// broker since an earlier run.
+fn leftovers(migration: &Migration, definitions: &Value) -> Result<Vec<Value>, CliError> {
+    let (own, (own_user, _)) =
+        (migration.node.get("definitions")?, migration.node.login().unwrap_or_default());
+    let mut rows = Vec::new();
+    for (kind, list, fields) in [
+        ("user", "users", &["name"][..]),
+        ("permission", "permissions", &["user"]),
+        ("policy", "policies", &["name"]),
+        ("binding", "bindings", &["source", "destination", "routing_key"]),
+    ] {
+        let key = |object: &Value| {
+            let name: Vec<_> = fields.iter().map(|field| cell_text(&object[field])).collect();
+            (cell_text(&object["vhost"]), name.join(" "))
+        };
+        let known: BTreeSet<_> = items(&definitions[list]).iter().map(key).collect();
+        for (vhost, name) in items(&own[list]).iter().map(key).filter(|key| !known.contains(key)) {
+            if name != own_user || matches!(kind, "policy" | "binding") {
+                let details = "only in Warren; if it was deleted on the old broker, delete it here too";
+                rows.push(finding(DIFFERS, kind, &json!({"vhost": vhost, "name": name}), details));
+            }
+        }
+    }
+    Ok(rows)
+}
+
+/// Returns a finding for a queue with an argument that has no effect in a plain RabbitMQ, but removes messages in Warren.
+fn dropped_duplicates(queue: &Value) -> Option<Value> {
+    let names = ["x-message-deduplication", "x-producer-sequences"];
+    let name = names.into_iter().find(|name| !queue["arguments"][name].is_null())?;
+    let details =
+        format!("{name} drops duplicates in Warren, also among moved messages; RabbitMQ may ignore it");
+    Some(finding(DIFFERS, "queue", queue, &details))
 }
 
 fn queue(queue: &Value) -> Value {

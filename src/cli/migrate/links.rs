@@ -57,6 +57,23 @@ pub(super) fn is_stream(queue: &Value) -> bool {
     queue["type"] == "stream"
 }
 
+/// Returns whether the messages of a queue on both brokers together exceed a length limit with `drop-head`, so that the
+/// old ones would push out newer ones.
+pub(super) fn would_push_out(source: &Value, target: &Value) -> bool {
+    let settings = |name: &str| {
+        [&target["arguments"][format!("x-{name}")], &target["effective_policy_definition"][name]]
+    };
+    let exceeds = |(limit, count): (&str, &str)| {
+        let [left, arrived] = [source, target].map(|queue| queue[count].as_u64().unwrap_or(0));
+        left > 0 && settings(limit).into_iter().filter_map(Value::as_u64).any(|limit| left + arrived > limit)
+    };
+    let overflow = settings("overflow").into_iter().find_map(Value::as_str);
+    overflow.is_none_or(|mode| mode == "drop-head")
+        && [("max-length", "messages_ready"), ("max-length-bytes", "message_bytes_ready")]
+            .into_iter()
+            .any(exceeds)
+}
+
 /// Returns whether a connection belongs to a link.
 pub(super) fn owns(connection: &Value) -> bool {
     field_text(connection, "client_properties.connection_name").starts_with(&format!("Shovel {PREFIX}"))
@@ -74,11 +91,13 @@ pub(super) fn list(node: &ApiClient) -> Result<BTreeMap<QueueKey, Value>, CliErr
 /// Links the queues that exist on both brokers, and deletes other links. Returns the number of links.
 pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) -> Result<usize, CliError> {
     let Migration { node, old, .. } = migration;
-    let queues = &linkable_queues(old.api())? & &linkable_queues(node)?;
-    let parameter = |(vhost, queue): &QueueKey| {
+    let (sources, targets) = direction.order(linkable_queues(old.api())?, linkable_queues(node)?);
+    let queues: BTreeSet<_> = sources.keys().filter(|key| targets.contains_key(*key)).cloned().collect();
+    let parameter = |key: &QueueKey| {
+        let (vhost, queue) = key;
         let local = ("local", format!("amqp:///{}", encode_segment(vhost)));
         let (from, to) = direction.order(("amqp091", old.uri(vhost)), local);
-        let is_on_demand = pace == Pace::OnDemand;
+        let is_on_demand = pace == Pace::OnDemand || would_push_out(&sources[key], &targets[key]);
         let value = json!({
             "src-protocol": from.0, "src-uri": from.1, "src-queue": queue, "src-predeclared": true,
             "dest-protocol": to.0, "dest-uri": to.1, "dest-queue": queue, "dest-predeclared": true,
@@ -90,13 +109,18 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
     for queue in list(node)?.keys().filter(|queue| !queues.contains(*queue)) {
         delete_one(node, queue)?;
     }
-    // Setting a shovel restarts it, which the source counts as a failed delivery of the messages that it holds.
+    // Setting a shovel restarts it, which RabbitMQ counts as a failed delivery of the messages that it holds. A stuck link
+    // would get the same messages again, so twenty repetitions of the command would destroy them. It keeps its pace.
     let (existing, statuses) = (node.list("parameters/shovel")?, list(node)?);
     let existing: BTreeMap<_, _> = existing.iter().map(|link| (key_of(link), &link["value"])).collect();
     let changed = queues.iter().map(|queue| (queue, parameter(queue))).filter(|(queue, link)| {
-        let is_running = statuses.get(*queue).is_some_and(|status| status["state"] == "running");
-        !is_running
-            || existing.get(&key_of(link)).copied() != Some(&hide_passwords(&link["value"].to_string()))
+        let Some(status) = statuses.get(*queue).filter(|status| status["state"] == "running") else {
+            return true;
+        };
+        if status["blocked_status"] == "blocked" && Direction::of(status) == direction {
+            return false;
+        }
+        existing.get(&key_of(link)).copied() != Some(&hide_passwords(&link["value"].to_string()))
     });
     // Imported shovels may use all vhosts, and keep the `user_id` of messages.
     let file = json!({"parameters": changed.map(|(_, link)| link).collect::<Value>()});
@@ -104,9 +128,13 @@ pub(super) fn create(migration: &Migration, direction: Direction, pace: Pace) ->
     result.map(|()| queues.len())
 }
 
-fn linkable_queues(broker: &ApiClient) -> Result<BTreeSet<QueueKey>, CliError> {
+fn linkable_queues(broker: &ApiClient) -> Result<BTreeMap<QueueKey, Value>, CliError> {
     let queues = broker.list_pages("queues")?;
-    Ok(queues.iter().filter(|queue| obstacle(queue).is_none()).map(key_of).collect())
+    Ok(queues
+        .into_iter()
+        .filter(|queue| obstacle(queue).is_none())
+        .map(|queue| (key_of(&queue), queue))
+        .collect())
 }
 
 /// Deletes all links.

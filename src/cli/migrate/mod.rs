@@ -17,13 +17,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::access::{Access, Output};
 use super::definitions::send_import;
 use super::error::CliError;
 use super::http::ApiClient;
-use super::output::{cell_text, items, print_result, print_rows, print_warning};
+use super::output::{cell_text, print_result, print_rows, print_warning};
 use links::{Direction, Pace};
 use old_broker::OldBroker;
 use progress::Progress;
@@ -61,7 +61,7 @@ pub(crate) struct Migrate {
     /// Seconds without clients and messages after which the migration is finished
     #[arg(long, value_name = "S", default_value_t = 60)]
     quiet_time: u64,
-    /// Finish although messages are missing, or stay in streams
+    /// Finish although messages are missing, or stay on the broker that is left
     #[arg(long)]
     accept_missing: bool,
     #[command(flatten)]
@@ -91,7 +91,7 @@ pub(crate) fn run(args: &Migrate) -> Result<(), CliError> {
     }
     let direction = if args.reverse { Direction::Back } else { Direction::ToWarren };
     if !args.reverse {
-        migration.import_definitions()?;
+        migration.import_definitions(migration.check()?, must_wait)?;
     }
     migration.old.save();
     if links::list(&migration.node)?.values().next().map(Direction::of) != Some(direction) {
@@ -115,32 +115,21 @@ impl Migration {
         Ok(definitions)
     }
 
-    /// Objects that cannot be imported do not stop the migration; the check has listed them.
-    fn import_definitions(&self) -> Result<(), CliError> {
-        let mut definitions = self.check()?;
+    /// Imports the definitions except those parameters that `are_left_out`. Objects that cannot be imported do not stop
+    /// the migration; the check has listed them.
+    fn import_definitions(
+        &self,
+        mut definitions: Value,
+        are_left_out: fn(&Value) -> bool,
+    ) -> Result<(), CliError> {
+        // Importing a shovel again would restart it.
+        let own: BTreeSet<_> = self.node.list("shovels")?.iter().map(key_of).collect();
         if let Some(parameters) = definitions.get_mut("parameters").and_then(Value::as_array_mut) {
-            parameters.retain(|parameter| !is_shovel(parameter));
+            parameters.retain(|it| !(are_left_out(it) || is_shovel(it) && own.contains(&key_of(it))));
         }
-        let (_, result) = send_import(&self.node, &definitions, None, false)?;
-        match result {
+        match send_import(&self.node, &definitions, None, false)?.1 {
             Ok(()) => self.say("definitions imported"),
             Err(incomplete) => print_warning(&incomplete.text),
-        }
-        Ok(())
-    }
-
-    /// Imports the old broker's shovels. Earlier, each would count as a consumer, attract the messages of its source,
-    /// and put them into a queue whose consumers are still on the old broker.
-    fn import_shovels(&self) -> Result<(), CliError> {
-        let definitions = self.old.api().get("definitions")?;
-        let own: BTreeSet<_> = self.node.list("shovels")?.iter().map(key_of).collect();
-        let is_new = |parameter: &&Value| is_shovel(parameter) && !own.contains(&key_of(parameter));
-        let shovels: Vec<_> = items(&definitions["parameters"]).iter().filter(is_new).collect();
-        if !shovels.is_empty() {
-            match send_import(&self.node, &json!({"parameters": shovels}), None, false)?.1 {
-                Ok(()) => self.say(&format!("{} shovels imported", shovels.len())),
-                Err(incomplete) => print_warning(&incomplete.text),
-            }
         }
         Ok(())
     }
@@ -155,7 +144,8 @@ impl Migration {
         };
         let is_exact = is_warren(&self.old.api().get("overview")?);
         let quiet_time_s = if is_exact { args.quiet_time } else { args.quiet_time.max(SETTLE_TIME_S) };
-        let done: &[&str] = if args.accept_missing { &["empty", "missing", "stays"] } else { &["empty"] };
+        let done: &[&str] =
+            if args.accept_missing { &["empty", "missing", "stays", "full"] } else { &["empty"] };
         let (mut pace, mut shown, mut tally) = (Pace::OnDemand, String::new(), self.old.tally());
         loop {
             std::thread::sleep(Duration::from_secs(quiet_time_s.clamp(1, POLL_INTERVAL_S)));
@@ -177,14 +167,14 @@ impl Migration {
             let is_unused = !progress.has_clients();
             let is_done = has_lasted(&mut empty_since, is_unused && progress.has_only(done), quiet_time_s);
             let is_at_rest =
-                pace == Pace::Unlimited && progress.has_only(&["empty", "missing", "stays", "stuck"]);
+                pace == Pace::Unlimited && progress.has_only(&["empty", "missing", "stays", "full", "stuck"]);
             if has_lasted(
                 &mut stuck_since,
                 is_at_rest && !progress.has_only(done),
                 quiet_time_s.max(SETTLE_TIME_S),
             ) {
                 let text = "some messages have not arrived, so the links stay. Repair them and repeat the command; \
-                            --accept-missing gives up messages that are missing or in streams";
+                            --accept-missing gives up messages that are missing or cannot be moved";
                 return Err(CliError::new(CliError::INCOMPLETE, text));
             }
             let is_last_step = has_lasted(&mut without_clients_since, is_unused, quiet_time_s);
@@ -195,7 +185,7 @@ impl Migration {
                 (pace, tally) = (Pace::Unlimited, progress.tally().clone());
                 self.old.save_tally(&tally);
                 if direction == Direction::ToWarren {
-                    self.import_shovels()?;
+                    self.import_definitions(self.old.api().get("definitions")?, |_| false)?;
                 }
                 links::create(self, direction, pace)?;
             } else if !is_unused && (pace == Pace::Unlimited || tally != Tally::default()) {
@@ -216,6 +206,14 @@ impl Migration {
 
 fn is_shovel(parameter: &Value) -> bool {
     parameter["component"] == "shovel"
+}
+
+/// Returns whether a parameter is a shovel that must wait for the last step. Earlier it would count as a consumer, attract
+/// the messages of its source queue, and put them into a queue whose consumers are still on the old broker. A shovel that
+/// takes copies from an exchange of its own broker must not wait, or it would miss those of the publishers that have moved.
+fn must_wait(parameter: &Value) -> bool {
+    is_shovel(parameter)
+        && !(parameter["value"]["src-queue"].is_null() && progress::has_local_source(parameter))
 }
 
 fn is_warren(overview: &Value) -> bool {

@@ -18,14 +18,18 @@ const QUEUE_COLUMNS: [&str; 9] =
 const CLIENT_COLUMNS: [&str; 5] = ["address", "user", "vhost", "protocol", "connections"];
 
 /// States of queues that need the operator, with the remedy.
-const PROBLEMS: [(&str, &str); 4] = [
+const PROBLEMS: [(&str, &str); 5] = [
     (
         "missing",
-        "messages have left one broker and are not on the other: look for length limits and expirations",
+        "messages have left one broker and are not on the other: look for limits, expirations and deduplication",
     ),
     ("stuck", "the link is absent or cannot move messages: `warren migrate --status` shows why"),
     ("stranded", "publishers have moved before the consumers: move these consumers now"),
-    ("stays", "the messages of streams are not moved"),
+    (
+        "full",
+        "the messages of both brokers would push each other out: consume some, or raise the length limit",
+    ),
+    ("stays", "the messages of streams, and those in `warren undeliverable list`, are not moved"),
 ];
 
 pub(super) struct Progress {
@@ -57,6 +61,11 @@ impl Progress {
             let (vhost, name, messages) =
                 (&exchange["vhost"], &exchange["name"], &exchange["messages_delayed"]);
             queues.push(json!({"vhost": vhost, "queue": name, "state": "delayed", "messages": messages}));
+        }
+        // RabbitMQ has no such path.
+        for group in source.list("undeliverable").unwrap_or_default() {
+            let (vhost, name, messages) = (&group["vhost"], &group["source"], &group["count"]);
+            queues.push(json!({"vhost": vhost, "queue": name, "state": "stays", "messages": messages}));
         }
         Ok(Self { tally: next_tally, direction, queues, clients: clients(source)? })
     }
@@ -116,13 +125,15 @@ impl Progress {
 fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value {
     let is_left = is_positive(&queue["messages"]) || is_positive(&link["pending"]);
     let is_failing = link.is_null() || link["state"] == "terminated" || link["blocked_status"] == "blocked";
+    // RabbitMQ counts at-least-once dead letters that wait for a target, but no consumer can take them.
+    let has_dead_letters = is_positive(&queue["messages_dlx"]);
     let state = if queue["messages"].is_null() {
         "unknown"
     } else if links::is_stream(queue) {
         if is_left { "stays" } else { "empty" }
     } else if missing > 0 {
         "missing"
-    } else if is_left && is_failing {
+    } else if is_left && is_failing || has_dead_letters {
         "stuck"
     } else if is_stranded(queue, link, target) {
         "stranded"
@@ -130,9 +141,12 @@ fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value
         "empty"
     } else if is_positive(&target["consumers"]) || is_positive(&link["pending"]) {
         "moving"
+    } else if links::would_push_out(queue, target) {
+        "full"
     } else {
         "waiting"
     };
+    let dead_letters = has_dead_letters.then_some("dead letters wait for their target at the source");
     json!({
         "vhost": queue["vhost"],
         "queue": queue["name"],
@@ -142,7 +156,7 @@ fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value
         "missing": missing,
         "publish_rate": publish_rate(queue),
         "moved": link["forwarded"],
-        "link": link["reason"].as_str().or_else(|| link["state"].as_str()).unwrap_or("none"),
+        "link": link["reason"].as_str().or(dead_letters).or_else(|| link["state"].as_str()).unwrap_or("none"),
     })
 }
 
@@ -150,7 +164,10 @@ fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value
 fn is_stranded(queue: &Value, link: &Value, target: &Value) -> bool {
     // A link that is not on demand is always one of the consumers.
     let own_consumers = u64::from(link["state"] == "running" && link["dest_on_demand"] == false);
-    let has_consumers = queue["consumers"].as_u64().is_some_and(|count| count > own_consumers);
+    let is_polled = ["get", "get_no_ack", "get_empty"]
+        .iter()
+        .any(|name| field(queue, &format!("message_stats.{name}_details.rate")).as_f64() > Some(0.0));
+    let has_consumers = is_polled || queue["consumers"].as_u64().is_some_and(|count| count > own_consumers);
     has_consumers && is_positive(&target["messages"]) && !is_positive(&target["consumers"])
 }
 
@@ -161,14 +178,19 @@ fn is_positive(count: &Value) -> bool {
 /// Returns the connection names of the shovels that only pass on messages of their own broker. A shovel whose source has
 /// a host brings new messages, so it counts as a client until the operator deletes it.
 fn own_shovels(broker: &ApiClient) -> BTreeSet<String> {
-    let is_local = |uri: &Value| cell_text(uri).parse::<AmqpUri>().is_ok_and(|uri| uri.address().is_none());
     // RabbitMQ has this path only with its shovel plugin.
     let shovels = broker.list("parameters/shovel").unwrap_or_default();
-    let local = shovels.iter().filter(|shovel| match &shovel["value"]["src-uri"] {
+    let local = shovels.iter().filter(|shovel| has_local_source(shovel));
+    local.map(|shovel| format!("Shovel {}", cell_text(&shovel["name"]))).collect()
+}
+
+/// Returns whether the source of a shovel, given as a parameter, is the broker that runs it.
+pub(super) fn has_local_source(shovel: &Value) -> bool {
+    let is_local = |uri: &Value| cell_text(uri).parse::<AmqpUri>().is_ok_and(|uri| uri.address().is_none());
+    match &shovel["value"]["src-uri"] {
         Value::Array(uris) => uris.iter().all(is_local),
         uri => is_local(uri),
-    });
-    local.map(|shovel| format!("Shovel {}", cell_text(&shovel["name"]))).collect()
+    }
 }
 
 /// Returns the messages per second that enter a queue.

@@ -9,9 +9,26 @@ use serde_json::Value;
 use super::{QueueKey, key_of};
 use crate::cli::output::field;
 
-/// The sum for each queue when the last step began.
+/// The counts of each queue when the last step began.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Tally(Vec<(QueueKey, u64)>);
+pub(super) struct Tally(Vec<(QueueKey, Counts)>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Counts {
+    /// On both brokers together.
+    messages: u64,
+    /// At the destination, since it was started.
+    deliveries: u64,
+}
+
+impl Counts {
+    fn of(source: &Value, destination: &Value) -> Self {
+        Self {
+            messages: [source, destination].iter().filter_map(|queue| queue["messages"].as_u64()).sum(),
+            deliveries: field(destination, "message_stats.deliver_get").as_u64().unwrap_or(0),
+        }
+    }
+}
 
 impl Tally {
     /// Adds a queue, unless its counts are not exact or its messages are meant to expire.
@@ -25,24 +42,22 @@ impl Tally {
             && ttls.iter().all(|path| field(source, path).is_null())
             && self.expected(source).is_none()
         {
-            self.0.push((key_of(source), sum(source, destination)));
+            self.0.push((key_of(source), Counts::of(source, destination)));
             self.0.sort();
         }
     }
 
     pub(super) fn missing(&self, source: &Value, destination: &Value) -> u64 {
-        self.expected(source).map_or(0, |expected| expected.saturating_sub(sum(source, destination)))
+        let Some(before) = self.expected(source) else { return 0 };
+        let now = Counts::of(source, destination);
+        // The deliveries begin again at 0 when the destination restarts.
+        let delivered = now.deliveries.checked_sub(before.deliveries).unwrap_or(now.deliveries);
+        before.messages.saturating_sub(now.messages + delivered)
     }
 
-    fn expected(&self, source: &Value) -> Option<u64> {
+    fn expected(&self, source: &Value) -> Option<Counts> {
         let key = key_of(source);
         let position = self.0.binary_search_by(|(known, _)| known.cmp(&key)).ok()?;
-        self.0.get(position).map(|(_, sum)| *sum)
+        self.0.get(position).map(|(_, counts)| *counts)
     }
-}
-
-fn sum(source: &Value, destination: &Value) -> u64 {
-    let counts =
-        [&source["messages"], &destination["messages"], field(destination, "message_stats.deliver_get")];
-    counts.into_iter().filter_map(Value::as_u64).sum()
 }

@@ -25,10 +25,12 @@ use crate::protocol::server_frames::{ReceivedMessage, ServerInput};
 const SOURCE_OUTPUT_BYTES_MAX: usize = 64 * 1024;
 /// Interval in which the length of a full destination queue is requested.
 const LENGTH_INTERVAL_MS: u64 = 250;
+/// Interval in which a stalled shovel without a consumer declares its source, so that `x-expires` does not delete it.
+const KEEP_ALIVE_INTERVAL_MS: u64 = 500;
 /// The acknowledgement timeout that the shovel asks for, 24 days. RabbitMQ before 4.3 ignores it.
 const CONSUMER_TIMEOUT_MS: i32 = i32::MAX;
 
-const REJECTED: &str = "the destination rejects messages: make room in its queues";
+const REJECTED: &str = "the destination rejects messages: make room in its queues, or start their node";
 const BLOCKED: &str = "the destination blocks publishers: end its memory or disk alarm";
 const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
 const DELAYED: &str =
@@ -66,6 +68,8 @@ pub(super) struct Forwarder<'a> {
     full_length: Option<u32>,
     /// Time for the next request of that length; `None` while one is unanswered.
     length_due_ms: Option<u64>,
+    /// Time for the next declaration of the source, while one is needed.
+    keep_alive_ms: Option<u64>,
     is_stopping: bool,
 }
 
@@ -89,6 +93,7 @@ impl<'a> Forwarder<'a> {
             refusal: None,
             full_length: None,
             length_due_ms: Some(0),
+            keep_alive_ms: None,
             is_stopping: false,
         }
     }
@@ -141,6 +146,7 @@ impl<'a> Forwarder<'a> {
         self.acknowledge();
         self.update_subscription();
         let problem = self.problem();
+        self.keep_source_alive(problem.is_some() || !self.destination.is_open(), now_ms);
         let pending = self.window.count() + self.accepted_tags.len() as u64;
         let is_connected = self.source.is_open() && self.destination.is_open();
         self.worker.report(self.shared, is_connected, problem, [pending, self.window.set_aside_count()]);
@@ -151,7 +157,21 @@ impl<'a> Forwarder<'a> {
         let demand = self.demand.as_ref().and_then(|demand| demand.probe_at_ms(self.accepted_count));
         let length = self.length_due_ms.filter(|_| self.wants_length());
         let times = [demand, length, self.window.retry_at_ms()];
-        times.into_iter().flatten().min().filter(|_| self.destination.is_open())
+        let times = times.into_iter().filter(|_| self.destination.is_open());
+        times.chain([self.keep_alive_ms]).flatten().min()
+    }
+
+    fn keep_source_alive(&mut self, is_stalled: bool, now_ms: u64) {
+        let queue = self.source.queue().clone();
+        let is_needed = is_stalled && self.subscription == Subscription::None;
+        let Some(client) = self.source.client().filter(|_| is_needed) else {
+            self.keep_alive_ms = None;
+            return;
+        };
+        if self.keep_alive_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
+            client.probe_queue(&queue);
+        }
+        self.keep_alive_ms.get_or_insert(now_ms + KEEP_ALIVE_INTERVAL_MS);
     }
 
     /// Returns why messages do not move although the connections may be open.
@@ -223,8 +243,7 @@ impl<'a> Forwarder<'a> {
         self.window.lose_destination(is_refusal, now_ms);
         self.length_due_ms = Some(0);
         if let Some(demand) = &mut self.demand {
-            // No probe is answered any more.
-            demand.finish_probe(0, 0);
+            demand.abandon_probe();
         }
     }
 
@@ -255,6 +274,7 @@ impl<'a> Forwarder<'a> {
                     self.accepted_count += 1;
                 }
                 ServerInput::Delivery(message) => self.window.push(message),
+                ServerInput::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(_))) => {}
                 ServerInput::Method(method) => self.subscription = subscription_after(method)?,
                 ServerInput::Returned(_) => return Err("unexpected return".to_owned()),
             }

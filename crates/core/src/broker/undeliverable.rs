@@ -84,7 +84,9 @@ impl Reason {
             Self::TooManySteps => {
                 "routing needs too many steps: simplify the bindings, or raise limits.routing_steps_max"
             }
-            Self::TargetFull => "the target queue is full: consume its messages, or raise its limit",
+            Self::TargetFull => {
+                "the target queue is full or cannot be reached: consume its messages, raise its limit, or start its node"
+            }
             Self::TargetDeleted => "the target queue was deleted: declare and bind it again",
             Self::DeliveryLimit => {
                 "consumers have returned the message too often: repair them, or give the queue a dead-letter \

@@ -43,7 +43,7 @@ impl Shovels {
         Ok(Outcome::of_put(row(&shovel), self.0.insert(key, shovel).is_none()))
     }
 
-    /// Refuses a shovel that would close a circle of queues, in which messages would move at full speed for ever.
+    /// Refuses a shovel that would close a circle of queues, in which messages would move at full speed without end.
     fn refuse_circle(&self, new: &Shovel) -> Result<(), AmqpError> {
         let Some((source, destination)) = endless_link(new) else { return Ok(()) };
         let others = self.iter().filter(|other| (other.vhost(), other.name()) != (new.vhost(), new.name()));
