@@ -5,6 +5,8 @@
 //! - `load`: publishers and consumers that check for lost and duplicate messages
 //! - `kills`: killed, paused and restarted processes
 //! - `disks`: lost and full disks; `small_disk`: a disk that can be filled. Skipped if it cannot be mounted
+//! - `slow_disks`: disks that need long for a sync
+//! - `placement`: the number of replicas, zones, and nodes that stay away
 //! - `members`: nodes that create, join and return to a cluster
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
 //! - `upgrades`: nodes of different releases
@@ -45,9 +47,11 @@ mod nodes;
 mod ordering;
 mod partitions;
 mod permissions;
+mod placement;
 mod queue_migration;
 mod reply_to;
 mod shovels;
+mod slow_disks;
 mod small_disk;
 #[path = "../support/mod.rs"]
 #[expect(dead_code, unused_imports, reason = "the tests of a single node use the rest")]

@@ -5,8 +5,8 @@ use warren::node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueO
 use super::access::Output;
 use super::output::text_table;
 
-const NODE_COLUMNS: [&str; 8] =
-    ["node", "name", "state", "leaders", "replicas", "address", "client address", "version"];
+const NODE_COLUMNS: [&str; 9] =
+    ["node", "name", "state", "leaders", "replicas", "zone", "address", "client address", "version"];
 const GROUP_COLUMNS: [&str; 7] =
     ["group", "leader", "queues", "in sync", "lag entries", "lag bytes", "members"];
 const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "group", "leader", "in sync", "lag entries", "members"];
@@ -29,6 +29,12 @@ pub(crate) fn status_text(status: &ClusterStatus, output: Output, width: Option<
                  on disk"
                     .to_owned(),
             );
+        }
+        for node in status.nodes.iter().filter(|node| node.is_up && node.has_slow_disk) {
+            lines.push(format!(
+                "the disk of {} needs {} ms for a write or sync, much longer than the others: check or replace it",
+                node.name, node.disk_delay_ms
+            ));
         }
         lines.push(version_line(status));
         lines.push(String::new());
@@ -80,6 +86,7 @@ fn node_row(node: &NodeStatus, is_leaderless: bool) -> Vec<String> {
         NodeStatus { is_up: false, .. } => "down",
         NodeStatus { is_leaving: true, .. } => "leaving",
         NodeStatus { is_draining: true, .. } => "draining",
+        NodeStatus { has_slow_disk: true, .. } => "slow disk",
         _ => "up",
     };
     vec![
@@ -88,6 +95,7 @@ fn node_row(node: &NodeStatus, is_leaderless: bool) -> Vec<String> {
         state.to_owned(),
         node.leaders.to_string(),
         if is_leaderless && node.replicas == 0 { "-".to_owned() } else { node.replicas.to_string() },
+        or_dash(node.zone.as_deref().unwrap_or_default()),
         or_dash(&node.address),
         or_dash(&node.client_address),
         or_dash(&node.version),
@@ -177,10 +185,10 @@ mod tests {
 cluster 00000000000000aa: 2 of 3 nodes up
 cluster version 1
 
-node  name   state  leaders  replicas  address          client address  version
-1     node1  up     1        2         127.0.0.1:25682  127.0.0.1:5672  0.1.0
-2     node2  up     1        2         127.0.0.1:25683  127.0.0.1:5673  0.1.0
-3     node3  down   0        2         127.0.0.1:25684  127.0.0.1:5674  -
+node  name   state  leaders  replicas  zone  address          client address  version
+1     node1  up     1        2         -     127.0.0.1:25682  127.0.0.1:5672  0.1.0
+2     node2  up     1        2         -     127.0.0.1:25683  127.0.0.1:5673  0.1.0
+3     node3  down   0        2         -     127.0.0.1:25684  127.0.0.1:5674  -
 
 group         leader  queues  in sync  lag entries  lag bytes  members
 0 (metadata)  none    -       -        -            -          -
@@ -206,10 +214,10 @@ cluster 00000000000000aa: 1 of 3 nodes up
 no majority: replicated queues are unavailable until more nodes are up, their data is still on disk
 cluster version 1
 
-node  name   state  leaders  replicas  address          client address  version
-1     node1  up     0        -         127.0.0.1:25682  127.0.0.1:5672  0.1.0
-2     node2  down   0        -         127.0.0.1:25683  127.0.0.1:5673  0.1.0
-3     node3  down   0        -         127.0.0.1:25684  127.0.0.1:5674  -
+node  name   state  leaders  replicas  zone  address          client address  version
+1     node1  up     0        -         -     127.0.0.1:25682  127.0.0.1:5672  0.1.0
+2     node2  down   0        -         -     127.0.0.1:25683  127.0.0.1:5673  0.1.0
+3     node3  down   0        -         -     127.0.0.1:25684  127.0.0.1:5674  -
 
 group         leader  queues  in sync  lag entries  lag bytes  members
 0 (metadata)  none    -       -        -            -          -";

@@ -14,7 +14,7 @@ use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
 use super::values::Sources;
 use crate::storage::SyncPolicy;
 
-const NODE_NAME: TextForm<String> = TextForm {
+pub(super) const NODE_NAME: TextForm<String> = TextForm {
     allowed: "1 to 64 letters, digits or . _ - @",
     parse: |name| {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::ConfigError;
+use super::checked::NODE_NAME;
 use super::section::{BIND_ADDRESS, Section, TextForm};
 
 /// Shorter secrets are too easy to guess.
@@ -36,6 +37,12 @@ pub struct ClusterConfig {
     pub groups: u16,
     /// Number of replicas of each replicated queue, limited by the number of nodes.
     pub replicas: u16,
+    /// The group of machines that may fail together with this one.
+    pub zone: Option<String>,
+    /// Time after which the replicas of a node that is down are rebuilt on other nodes; 0 means never.
+    pub rebuild_after_s: u64,
+    /// Delay of writes and syncs from which a node compares its disk with those of the others.
+    pub slow_disk_ms: u64,
     pub security: PeerSecurity,
     /// Interval between Raft ticks.
     pub tick_ms: u64,
@@ -114,6 +121,9 @@ impl ClusterConfig {
             seeds: section.parse_list("seeds", &HOST_AND_PORT)?,
             groups: section.number("groups", 1..=256)?,
             replicas: section.number("replicas", 1..=9)?,
+            zone: section.parse_optional("zone", &NODE_NAME)?,
+            rebuild_after_s: section.number("rebuild_after_s", 0..=31_536_000)?,
+            slow_disk_ms: section.number("slow_disk_ms", 50..=3_600_000)?,
             tick_ms: tick_ms.into(),
             election_timeout_ms: election_ms.next_multiple_of(tick_ms).into(),
             minority: section.choice("minority", &[("block", Minority::Block), ("nack", Minority::Nack)])?,

@@ -7,6 +7,7 @@
 {{- $domain := printf "%s-nodes.%s.svc" .Release.Name .Release.Namespace -}}
 management.load_definitions: /run/warren/secret/definitions.json
 cluster.name: $(POD_NAME)
+cluster.zone: $(POD_ZONE)
 cluster.bind: 0.0.0.0:25682
 cluster.advertise: $(POD_NAME).{{ $domain }}:25682
 cluster.secret_file: /run/warren/secret/cluster-secret

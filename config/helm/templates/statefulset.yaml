@@ -36,6 +36,13 @@ spec:
         fsGroup: 5672
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # Only a preference, so that the chart also runs on machines without zones.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{ include "warren.labels" . }}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -50,6 +57,9 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it the zone is empty.
+            - name: POD_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- range $key, $value := mergeOverwrite (include "warren.settings" . | fromYaml) .Values.settings }}
             - name: WARREN_{{ $key | replace "." "__" | upper }}
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}

@@ -11,7 +11,7 @@ use warren_storage::StorageError;
 pub(super) struct Emitter {
     /// Index of the last committed entry that was emitted to the host.
     emitted: u64,
-    /// Index of the last committed entry that may be emitted.
+    /// Index of the last committed entry that this member has synced.
     emittable: u64,
     /// Whether the host accepts no committed entries at the moment.
     is_held: bool,
@@ -42,18 +42,19 @@ impl Emitter {
         self.is_held = is_held;
     }
 
-    /// Emits the next entries: as many as fit into `bytes_max`, but at least one.
+    /// Emits the next entries up to the index `limit`: as many as fit into `bytes_max`, but at least one.
     pub(super) fn emit(
         &mut self,
         entries: &Entries,
+        limit: u64,
         bytes_max: u64,
         out: &mut Work,
     ) -> Result<(), StorageError> {
-        if self.is_held || self.emitted >= self.emittable {
+        if self.is_held || self.emitted >= limit {
             return Ok(());
         }
         let mut last = self.emitted + 1;
-        while last < self.emittable && entries.bytes_between(self.emitted, last + 1) <= bytes_max {
+        while last < limit && entries.bytes_between(self.emitted, last + 1) <= bytes_max {
             last += 1;
         }
         entries.read(self.emitted + 1, last, &mut |index, data| {
@@ -62,7 +63,7 @@ impl Emitter {
             out.committed.push(CommittedEntry { index, term, data });
         })?;
         self.emitted = last;
-        out.has_more = last < self.emittable;
+        out.has_more = last < limit;
         Ok(())
     }
 }

@@ -19,6 +19,9 @@ pub struct GroupOptions {
     /// Whether followers are notified immediately of committed entries. Otherwise they learn of them with the
     /// next entries or heartbeat, which saves two messages and two responses per entry.
     pub broadcasts_commits: bool,
+    /// Whether committed entries are emitted before this member's own log has synced them. A majority has them on
+    /// disk already. The host must ensure that their effects do not become durable before the entries do.
+    pub emits_before_sync: bool,
     /// Maximum size of the entries in one message. A message contains at least one entry.
     pub message_bytes_max: u64,
     /// Maximum number of messages with entries in flight to a member.
@@ -53,6 +56,7 @@ impl GroupOptions {
             // Changes of the metadata are answered when all nodes have applied them. For queues only the
             // leader answers.
             broadcasts_commits: group == METADATA_GROUP,
+            emits_before_sync: false,
             message_bytes_max: 256 << 10,
             inflight_messages_max: 128,
             inflight_bytes_max: 8 << 20,

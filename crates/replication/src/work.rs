@@ -102,9 +102,10 @@ impl Group {
             self.write_state(out);
         }
         self.log_writer.release_messages(out);
+        let limit = self.emit_limit();
         if !self.restoring
             && let Err(failure) =
-                self.emitter.emit(&self.raw.store().entries, self.options.committed_bytes_max, out)
+                self.emitter.emit(&self.raw.store().entries, limit, self.options.committed_bytes_max, out)
         {
             self.failure = Some(failure);
         }
@@ -116,6 +117,17 @@ impl Group {
             (self.log_writer.synced(), self.emitted(), self.options.memory_bytes_max);
         self.raw.mut_store().entries.evict(memory_max, synced, emitted);
         out.failure = self.failure.take();
+    }
+
+    /// Returns the index of the last entry that may be emitted. A membership change takes effect only after its sync,
+    /// and is never passed earlier: a snapshot of the host's state would otherwise name the members from before it.
+    fn emit_limit(&self) -> u64 {
+        let (entries, synced) = (&self.raw.store().entries, self.emitter.emittable());
+        if self.options.emits_before_sync && entries.last_member_change() <= synced {
+            self.commit().min(entries.last_index()).max(synced)
+        } else {
+            synced
+        }
     }
 
     fn take_ready(&mut self, out: &mut Work) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::placement::Placement;
 use crate::broker::ids::{FIRST_NODE, NODES_MAX, NodeId, RunNumber};
 use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
@@ -32,6 +33,9 @@ pub(crate) struct MemberNode {
     pub(crate) is_up: bool,
     /// The node is giving up its replicas and will then be removed.
     pub(crate) is_leaving: bool,
+    pub(crate) placement: Placement,
+    /// The node has found its disk much slower than those of the others. It leads no group.
+    pub(crate) has_slow_disk: bool,
 }
 
 impl ClusterMembers {

@@ -9,6 +9,7 @@
 //! - `queue_migration`: moves messages when a queue is migrated to a replicated type
 //! - `snapshots`: reads, sends and stores snapshots for members that are too far behind
 //! - `manager`: administers the cluster, on request and automatically
+//! - `placement`: zones, and the number of replicas that they allow
 //! - `handle`, `inputs`, `members`: state of a node in a cluster, inputs of the tasks, list of nodes
 //!
 //! The replicated declarations are in `node/metadata`.
@@ -21,6 +22,7 @@ pub(crate) mod inputs;
 pub(crate) mod manager;
 pub(crate) mod members;
 pub(crate) mod peer;
+pub(crate) mod placement;
 pub(crate) mod queue_client;
 pub(crate) mod queue_migration;
 pub(crate) mod queue_requests;

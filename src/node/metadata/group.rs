@@ -39,6 +39,10 @@ use crate::replication::{GroupOptions, PersistentState, Role};
 use crate::storage::StorageError;
 use crate::storage::log::ReadableLog;
 
+/// A member acknowledges entries only after its sync. The leader sends this many messages without waiting for that,
+/// enough for the declarations of several seconds.
+const INFLIGHT_MESSAGES_MAX: usize = 8192;
+
 /// Parameters of a new [`MetadataGroup`].
 pub(crate) struct MetadataGroupParams {
     pub(crate) shared: Arc<Shared>,
@@ -88,9 +92,17 @@ impl MetadataGroup {
     pub(crate) fn new(params: MetadataGroupParams, now_ms: u64) -> Result<Self, StorageError> {
         let own_run = NodeRun { node: params.cluster.own_node(), run: params.run };
         let election_ms = params.options.election_ms();
+        // A declaration waits until all nodes have applied it, so applying must not wait for a slow disk. This is
+        // safe because the rows follow their entry in the node's log, and reach the cold store only after its sync:
+        // a crash never leaves rows without the entry.
+        let options = GroupOptions {
+            emits_before_sync: true,
+            inflight_messages_max: INFLIGHT_MESSAGES_MAX,
+            ..params.options
+        };
         let raft = RaftDriver::new(
             &params.cluster,
-            params.options,
+            options,
             params.stored,
             Arc::clone(&params.log),
             params.on_failure,

@@ -7,6 +7,7 @@ use super::group::MetadataGroup;
 use super::reply::CommandReplyTo;
 use crate::broker::ids::Home;
 use crate::broker::topology::Command;
+use crate::node::cluster::placement::check_requested_replicas;
 use crate::node::inputs::AppliedCommand;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::protocol::error::AmqpError;
@@ -24,7 +25,8 @@ impl MetadataGroup {
                 | Command::DeclareQueue { passive: true, .. }
                 | Command::DeclareExchange { passive: true, .. }
         );
-        if let Some(error) = self.unreachable_error(&command) {
+        let refusal = check_requested_replicas(&command, &self.shared.topology(), &self.state.members).err();
+        if let Some(error) = self.unreachable_error(&command).or(refusal) {
             drop(reply.send(Err(error)));
         } else if is_read_only {
             let outcome = self.shared.topology_mut().apply(command);

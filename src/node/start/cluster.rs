@@ -25,6 +25,7 @@ use crate::node::cluster::manager;
 use crate::node::cluster::manager::admin_requests::LogEnd;
 use crate::node::cluster::manager::planner::PlanOptions;
 use crate::node::cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
+use crate::node::cluster::placement::Placement;
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_migration;
 use crate::node::cluster::queue_server::QueueServer;
@@ -264,12 +265,14 @@ impl Node {
         );
         let options = ManagerOptions {
             plan: PlanOptions {
-                replicas: usize::from(config.replicas),
+                rebuild_after_ms: (config.rebuild_after_s > 0).then_some(config.rebuild_after_s * 1000),
                 transfers_per_second: config.leader_moves_per_second,
                 changes_max: usize::from(config.member_changes_max),
             },
             peer_address: member.addresses.peers.clone(),
             client_address: member.addresses.clients.clone(),
+            placement: Placement::of(config),
+            slow_disk_ms: config.slow_disk_ms,
             seeds: config.seeds.clone(),
             drain: Duration::from_millis(config.drain_timeout_ms),
         };

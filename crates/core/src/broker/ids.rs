@@ -38,6 +38,12 @@ pub type GroupId = u16;
 /// The group that replicates the metadata.
 pub const METADATA_GROUP: GroupId = 0;
 
+/// Returns the group that holds a replicated queue, given the number of groups for queues; `None` if there are none.
+#[must_use]
+pub fn group_of(id: QueueId, groups: u16) -> Option<GroupId> {
+    GroupId::try_from(1 + id.0.checked_rem(u64::from(groups))?).ok()
+}
+
 /// The place where the operations of a queue are ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Home {

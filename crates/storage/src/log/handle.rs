@@ -78,7 +78,7 @@ impl LogHandle {
     /// Returns the metrics of the log. They remain readable after it has stopped.
     #[must_use]
     pub fn metrics(&self) -> LogMetrics {
-        LogMetrics::new(self.running.disk_activity.counters.clone(), self.running.table.clone())
+        LogMetrics::new(self.running.disk_activity.clone(), self.running.table.clone())
     }
 
     /// Returns the number of bytes in segments that were not released.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::segment_table::SegmentTable;
+use super::stall::DiskActivity;
 
 /// Upper bounds of the histogram of sync durations, in microseconds.
 pub const SYNC_BUCKETS_US: [u64; 12] =
@@ -39,7 +40,7 @@ impl DiskCounters {
 /// Access to the metrics of a log. It does not keep the log running.
 #[derive(Clone, Debug)]
 pub struct LogMetrics {
-    counters: Arc<DiskCounters>,
+    disk: Arc<DiskActivity>,
     table: Arc<SegmentTable>,
 }
 
@@ -59,8 +60,16 @@ pub struct LogStats {
 }
 
 impl LogMetrics {
-    pub(super) fn new(counters: Arc<DiskCounters>, table: Arc<SegmentTable>) -> Self {
-        Self { counters, table }
+    pub(super) fn new(disk: Arc<DiskActivity>, table: Arc<SegmentTable>) -> Self {
+        Self { disk, table }
+    }
+
+    /// Returns the second longest wait for a write or sync in the last seconds, in milliseconds; 0 for a fast or idle
+    /// disk. The longest is ignored, because every disk has a single long one now and then, and so has a process that
+    /// was paused.
+    #[must_use]
+    pub fn disk_delay_ms(&self) -> u64 {
+        self.disk.delay_ms()
     }
 
     /// Returns the current values.
@@ -68,14 +77,14 @@ impl LogMetrics {
     pub fn stats(&self) -> LogStats {
         let mut total = 0;
         let syncs_within = std::array::from_fn(|at| {
-            total += self.counters.by_bucket.get(at).map_or(0, |count| count.load(Ordering::Relaxed));
+            total += self.disk.counters.by_bucket.get(at).map_or(0, |count| count.load(Ordering::Relaxed));
             total
         });
         LogStats {
             live_bytes: self.table.live_bytes(),
-            written_bytes: self.counters.written_bytes.load(Ordering::Relaxed),
-            syncs: self.counters.syncs.load(Ordering::Relaxed),
-            sync_us: self.counters.sync_us.load(Ordering::Relaxed),
+            written_bytes: self.disk.counters.written_bytes.load(Ordering::Relaxed),
+            syncs: self.disk.counters.syncs.load(Ordering::Relaxed),
+            sync_us: self.disk.counters.sync_us.load(Ordering::Relaxed),
             syncs_within,
         }
     }

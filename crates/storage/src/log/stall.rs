@@ -1,9 +1,11 @@
-//! Detects a disk that does not respond: a separate thread checks how long the current write or sync takes.
+//! Detects a disk that does not respond: a separate thread checks how long the current write or sync takes. Also
+//! measures the delay of a disk that responds slowly.
 #![expect(clippy::disallowed_methods, reason = "measures disk operations; no time is stored")]
 
 use std::{
+    collections::VecDeque,
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Condvar, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -15,6 +17,13 @@ use crate::lock;
 /// Maximum interval between checks.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(300);
 
+/// Writes and syncs count towards the disk's delay for this time after their end.
+const DELAY_WINDOW_MS: u64 = 15_000;
+/// Shorter delays are not recorded. This bounds the number of recorded ones, and keeps a healthy disk off the lock.
+const DELAY_MIN_MS: u64 = 10;
+/// The time that a write needs at this speed is no delay: large messages take long on every disk.
+const WRITE_BYTES_PER_MS: u64 = 50_000;
+
 /// The writer's current disk operation and its counters.
 #[derive(Debug)]
 pub(super) struct DiskActivity {
@@ -22,7 +31,8 @@ pub(super) struct DiskActivity {
     /// Start of the operation in milliseconds since `start`, plus one; 0 if there is none.
     operation_since_ms: AtomicU64,
     /// Metrics of all operations.
-    pub(super) counters: Arc<DiskCounters>,
+    pub(super) counters: DiskCounters,
+    delays: Mutex<RecentDelays>,
     is_stopped: Mutex<bool>,
     stopped: Condvar,
 }
@@ -32,7 +42,8 @@ impl Default for DiskActivity {
         Self {
             start: Instant::now(),
             operation_since_ms: AtomicU64::new(0),
-            counters: Arc::default(),
+            counters: DiskCounters::default(),
+            delays: Mutex::default(),
             is_stopped: Mutex::default(),
             stopped: Condvar::new(),
         }
@@ -52,8 +63,31 @@ impl DiskActivity {
     pub(super) fn run_sync<T>(&self, sync: impl FnOnce() -> T) -> T {
         let started_at = Instant::now();
         let result = self.run(sync);
-        self.counters.count_sync(started_at.elapsed());
+        let duration = started_at.elapsed();
+        self.counters.count_sync(duration);
+        self.record_delay(duration);
         result
+    }
+
+    /// Runs a write of this size. With direct I/O, a slow disk may delay the write instead of the sync.
+    pub(super) fn run_write<T>(&self, bytes: u64, write: impl FnOnce() -> T) -> T {
+        let started_at = Instant::now();
+        let result = self.run(write);
+        let allowed = Duration::from_millis(bytes / WRITE_BYTES_PER_MS);
+        self.record_delay(started_at.elapsed().saturating_sub(allowed));
+        result
+    }
+
+    fn record_delay(&self, delay: Duration) {
+        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        if delay_ms >= DELAY_MIN_MS {
+            lock(&self.delays).add(self.now_ms(), delay_ms);
+        }
+    }
+
+    /// See [`LogMetrics::disk_delay_ms`](super::LogMetrics::disk_delay_ms).
+    pub(super) fn delay_ms(&self) -> u64 {
+        lock(&self.delays).second_longest_ms(self.now_ms())
     }
 
     /// Ends [`Self::watch`].
@@ -71,6 +105,10 @@ impl DiskActivity {
         while !self.is_stopped_within(check_interval) {
             let since_ms = self.operation_since_ms.load(Ordering::Relaxed);
             let busy = operation.busy_for(since_ms, self.now_ms(), check_interval);
+            if busy > limit {
+                // The operation may never end, and must count as a delay all the same.
+                self.record_delay(busy);
+            }
             if (busy > limit) != is_stalled {
                 is_stalled = !is_stalled;
                 on_stall(is_stalled);
@@ -86,6 +124,31 @@ impl DiskActivity {
 
     fn now_ms(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX - 1)
+    }
+}
+
+/// End and length of the delays in the last [`DELAY_WINDOW_MS`], in milliseconds, oldest first.
+#[derive(Debug, Default)]
+struct RecentDelays(VecDeque<(u64, u64)>);
+
+impl RecentDelays {
+    fn add(&mut self, now_ms: u64, delay_ms: u64) {
+        self.remove_expired(now_ms);
+        self.0.push_back((now_ms, delay_ms));
+    }
+
+    fn second_longest_ms(&mut self, now_ms: u64) -> u64 {
+        self.remove_expired(now_ms);
+        let keep_two = |(first, second): (u64, u64), (_, delay_ms): &(u64, u64)| {
+            (first.max(*delay_ms), second.max(first.min(*delay_ms)))
+        };
+        self.0.iter().fold((0, 0), keep_two).1
+    }
+
+    fn remove_expired(&mut self, now_ms: u64) {
+        while self.0.front().is_some_and(|(ended_ms, _)| ended_ms + DELAY_WINDOW_MS <= now_ms) {
+            self.0.pop_front();
+        }
     }
 }
 
@@ -115,6 +178,16 @@ impl WatchedOperation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_delay_counts_if_it_repeats_and_until_it_expires() {
+        let mut delays = RecentDelays::default();
+        delays.add(1_000, 5_000);
+        assert_eq!(delays.second_longest_ms(1_000), 0);
+        delays.add(2_000, 20);
+        delays.add(3_000, 700);
+        assert_eq!([3_000, 16_000, 17_000].map(|now_ms| delays.second_longest_ms(now_ms)), [700, 20, 0]);
+    }
 
     #[test]
     fn the_time_of_a_paused_process_does_not_count() {

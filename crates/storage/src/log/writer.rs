@@ -272,7 +272,7 @@ impl LogWriter {
 
     fn write_frame(&mut self, frame: Frame<'_>) -> Result<(), StorageError> {
         let len = frame.len();
-        let scratch = self.disk_activity.run(|| frame.write(&mut *self.active.file));
+        let scratch = self.disk_activity.run_write(len, || frame.write(&mut *self.active.file));
         self.scratch = scratch.map_err(StorageError::io("write", &self.active.path))?;
         if self.scratch.capacity() > SCRATCH_BYTES_MAX {
             self.scratch = Vec::new();

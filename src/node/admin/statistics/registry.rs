@@ -330,6 +330,11 @@ impl Statistics {
         let _ = self.log.set(log);
     }
 
+    /// See [`LogMetrics::disk_delay_ms`].
+    pub(crate) fn disk_delay_ms(&self) -> u64 {
+        self.log.get().map_or(0, LogMetrics::disk_delay_ms)
+    }
+
     /// Returns disk use and activity.
     pub(crate) fn storage_stats(&self) -> StorageStats {
         let log = self.log.get().map(LogMetrics::stats).unwrap_or_default();

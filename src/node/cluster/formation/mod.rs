@@ -17,6 +17,7 @@ use crate::node::cluster::formation::membership::{KnownMember, Membership};
 use crate::node::cluster::manager::admin_requests::{
     AdminRequest, AdminResponse, JoinedCluster, JoiningNode, LogEnd, MembershipStatus, decode, encode,
 };
+use crate::node::cluster::placement::Placement;
 use crate::node::cluster::transport::handshake::PeerIdentity;
 use crate::node::cluster::transport::{LinkOptions, send_request};
 use crate::storage::Log;
@@ -480,6 +481,7 @@ impl<S: SeedTransport> Formation<'_, S> {
             name: self.name.to_owned(),
             peer_address: self.addresses.peers.clone(),
             client_address: self.addresses.clients.clone(),
+            placement: Placement::of(self.cluster),
             token: random()?,
             newest_version: crate::storage::newest_version(),
         };

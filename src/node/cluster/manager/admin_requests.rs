@@ -9,6 +9,7 @@ use crate::node::admin::message_jobs::job_request::{JobRequest, JobResponse};
 use crate::node::admin::statistics::collector::{StatsRequest, StatsResponse};
 use crate::node::cluster::formation::membership::KnownMember;
 use crate::node::cluster::manager::cluster_status::{ClusterStatus, NodeReport};
+use crate::node::cluster::placement::Placement;
 use crate::replication::MembersChange;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -103,6 +104,7 @@ pub(crate) struct JoiningNode {
     pub(crate) peer_address: String,
     /// Address for clients.
     pub(crate) client_address: String,
+    pub(crate) placement: Placement,
     /// Stays the same when the request is repeated, so that the node gets only one ID if a response is lost.
     pub(crate) token: u64,
     /// The newest cluster version that the node supports.
@@ -231,6 +233,7 @@ mod tests {
             name: "node2".to_owned(),
             peer_address: "127.0.0.1:25683".to_owned(),
             client_address: "127.0.0.1:5673".to_owned(),
+            placement: Placement { zone: Some("a".to_owned()), replicas: 3 },
             token: u64::MAX,
             newest_version: 2,
         };

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
 use crate::node::cluster::inputs::GroupStatus;
+use crate::node::cluster::manager::planner::METADATA_VOTERS_MAX;
+use crate::node::cluster::placement::Zones;
 use crate::node::upgrade::NodeVersions;
 
 /// Status of the cluster as collected by one node.
@@ -15,7 +17,7 @@ pub struct ClusterStatus {
     pub cluster: String,
     /// The node that collected the status.
     pub reporting_node: NodeId,
-    /// Expected number of replicas per group, given the number of nodes.
+    /// Expected number of replicas per group, given the nodes and their zones.
     pub replicas: u16,
     pub nodes: Vec<NodeStatus>,
     /// Group 0 is the metadata group; the others hold replicated queues.
@@ -48,6 +50,15 @@ pub struct NodeStatus {
     pub is_draining: bool,
     /// The node is giving up its replicas and will then be removed.
     pub is_leaving: bool,
+    /// The zone, if the node has one.
+    #[serde(default)]
+    pub zone: Option<String>,
+    /// The node's disk is much slower than those of the others, so it leads no group.
+    #[serde(default)]
+    pub has_slow_disk: bool,
+    /// Recent delay of the node's writes and syncs in milliseconds; 0 if its disk is fast or idle.
+    #[serde(default)]
+    pub disk_delay_ms: u64,
 }
 
 /// A Raft group.
@@ -109,19 +120,34 @@ pub(crate) struct NodeReport {
     /// The node leads no group because other nodes have better connectivity.
     #[serde(default)]
     pub(crate) yields_leadership: bool,
+    /// Recent delay of the node's writes and syncs in milliseconds.
+    #[serde(default)]
+    pub(crate) disk_delay_ms: u64,
 }
 
 impl ClusterStatus {
-    /// Returns whether all nodes are up and every group has a leader and all its replicas in sync.
+    /// Returns whether all nodes are up without a slow disk, and every group has a leader and all its replicas in
+    /// sync and spread over the zones.
     #[must_use]
     pub fn is_complete(&self) -> bool {
+        let staying = || self.nodes.iter().filter(|node| !node.is_leaving);
+        let zones = Zones::of(staying().map(|node| node.zone.as_deref()));
         let is_complete = |group: &GroupOverview| {
-            let voters = group.members.iter().filter(|member| member.is_voter).count();
-            let are_in = group.group == METADATA_GROUP || voters == group.members.len();
-            let has_copies = voters >= usize::from(self.replicas);
-            group.has_leader() && are_in && has_copies && group.members.iter().all(|member| member.is_in_sync)
+            let voters: Vec<_> =
+                group.members.iter().filter(|member| member.is_voter).map(|member| member.node).collect();
+            let has_copies = if group.group == METADATA_GROUP {
+                voters.len() >= usize::from(self.replicas).min(METADATA_VOTERS_MAX)
+            } else {
+                voters.len() >= usize::from(self.replicas) && voters.len() == group.members.len()
+            };
+            let voting = staying().filter(|node| voters.contains(&node.node));
+            let in_one_zone = Zones::of(voting.map(|node| node.zone.as_deref())).largest();
+            group.has_leader()
+                && has_copies
+                && in_one_zone <= zones.voters_per_zone_max(voters.len())
+                && group.members.iter().all(|member| member.is_in_sync)
         };
-        self.nodes.iter().all(|node| node.is_up) && self.groups.iter().all(is_complete)
+        self.nodes.iter().all(|node| node.is_up && !node.has_slow_disk) && self.groups.iter().all(is_complete)
     }
 }
 
@@ -224,7 +250,14 @@ mod tests {
             ..ClusterStatus::default()
         };
         assert!(whole.is_complete());
-        let defects: [fn(&mut ClusterStatus); 5] = [
+        let defects: [fn(&mut ClusterStatus); 7] = [
+            |status| status.nodes[2].has_slow_disk = true,
+            |status| {
+                status.nodes.push(NodeStatus { node: 4, is_up: true, ..NodeStatus::default() });
+                for (node, zone) in status.nodes.iter_mut().zip(["a", "a", "b", "c"]) {
+                    node.zone = Some(zone.to_owned());
+                }
+            },
             |status| status.nodes[2].is_up = false,
             |status| status.groups[1].leader = 0,
             |status| status.groups[1].members[2].is_in_sync = false,

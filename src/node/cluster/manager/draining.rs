@@ -99,7 +99,7 @@ impl<E: Environment> Handover<E> {
         waiting
     }
 
-    /// Returns the member that is able to take over and leads the fewest groups.
+    /// Returns the member that is able to take over and leads the fewest groups. One with a slow disk comes last.
     fn transfer_target(&self, group: &GroupStatus, led_groups: &BTreeMap<NodeId, usize>) -> Option<NodeId> {
         let candidates = group.members.iter().filter(|member| {
             let is_ready = member.is_voter && member.is_in_sync && !member.is_receiving_snapshot;
@@ -108,8 +108,10 @@ impl<E: Environment> Handover<E> {
                 && self.local.environment.is_linked(member.node)
                 && lock(&self.connectivity).may_lead(member.node)
         });
+        let members = self.local.environment.members();
+        let is_slow = |node: &NodeId| members.get(node).is_some_and(|known| known.has_slow_disk);
         candidates
             .map(|member| member.node)
-            .min_by_key(|node| (led_groups.get(node).copied().unwrap_or(0), *node))
+            .min_by_key(|node| (is_slow(node), led_groups.get(node).copied().unwrap_or(0), *node))
     }
 }

@@ -29,6 +29,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn raise_version(&self, version: ClusterVersion) -> impl Future<Output = Result<(), String>> + Send;
     /// Returns the node's time.
     fn now_ms(&self) -> u64;
+    /// Returns how long the node's disk has recently delayed writes and syncs; 0 if it is fast or idle.
+    fn disk_delay_ms(&self) -> u64;
     /// Returns whether there is a link to the node.
     fn is_linked(&self, node: NodeId) -> bool;
     /// Returns whether the node has recently sent something over its link.

@@ -106,6 +106,7 @@ impl<E: Environment> MemberChanges<E> {
             name: joining_node.name.clone(),
             peer_address: joining_node.peer_address.clone(),
             client_address: joining_node.client_address.clone(),
+            placement: joining_node.placement.clone(),
             replaces: replaced,
         };
         let node = self.propose(command).await?.node;

@@ -8,6 +8,7 @@
 //! - `local_node`: this node and its view of the other members
 //! - `membership`: join, leave, forget
 //! - `membership_check`: detects that this node was removed from the cluster
+//! - `own_state`: publishes this node's zone, and whether its disk is slow
 //! - `reconcile`: executes the planner's steps
 //! - `reports`: collects status reports of all nodes
 //! - `requests`: handles requests of other nodes and of operators
@@ -24,6 +25,7 @@ mod local_node;
 mod membership;
 mod membership_check;
 mod node_environment;
+mod own_state;
 pub(crate) mod planner;
 mod reconcile;
 mod reports;
@@ -50,6 +52,7 @@ use crate::broker::ids::NodeId;
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::manager::planner::{PlanOptions, Planner};
 use crate::node::cluster::members::MemberNode;
+use crate::node::cluster::placement::Placement;
 use crate::node::lock;
 
 #[derive(Clone, Debug)]
@@ -58,6 +61,9 @@ pub(crate) struct ManagerOptions {
     /// Current addresses of this node for other nodes and for clients.
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
+    pub(crate) placement: Placement,
+    /// A disk with a shorter delay never counts as slow.
+    pub(crate) slow_disk_ms: u64,
     /// Addresses at which members may be found if they have moved.
     pub(crate) seeds: Vec<String>,
     /// Maximum time for transferring leadership before the node stops.

@@ -142,6 +142,10 @@ impl Environment for NodeEnvironment {
         self.shared.clock.now_ms()
     }
 
+    fn disk_delay_ms(&self) -> u64 {
+        self.shared.statistics.disk_delay_ms()
+    }
+
     fn is_linked(&self, node: NodeId) -> bool {
         self.links.is_up(node)
     }

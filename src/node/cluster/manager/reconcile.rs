@@ -26,6 +26,10 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 impl<E: Environment> Manager<E> {
     /// Runs until dropped.
     pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.reconcile_regularly(), self.publish_own_state());
+    }
+
+    async fn reconcile_regularly(self: &Arc<Self>) {
         let started = Instant::now();
         let mut linked = KnownNodes::new();
         let mut requested_transfers = BTreeMap::new();
@@ -39,6 +43,9 @@ impl<E: Environment> Manager<E> {
             let groups = self.local.environment.groups().await;
             let is_leader =
                 groups.iter().any(|group| group.group == METADATA_GROUP && self.local.leads(group));
+            if !is_leader {
+                self.planner().forget_absences();
+            }
             let needs_reports = is_leader || !self.local.reaches_all();
             let reports = if needs_reports { self.reports().await } else { Reports::new() };
             let is_less_connected = self.handover.compare_connectivity(&reports);
@@ -62,8 +69,9 @@ impl<E: Environment> Manager<E> {
     /// Establishes links to all members, and removes all others.
     fn update_links(&self, linked: &mut KnownNodes) {
         let mut members = self.local.environment.members();
-        // A node that goes down is no change: that would discard the addresses at which moved nodes were found.
-        members.values_mut().for_each(|member| member.is_up = false);
+        // A node that goes down or becomes slow is no change: that would discard the addresses at which moved nodes
+        // were found.
+        members.values_mut().for_each(|member| (member.is_up, member.has_slow_disk) = (false, false));
         if members.is_empty() || members == *linked {
             return;
         }
@@ -124,10 +132,13 @@ impl<E: Environment> Manager<E> {
             let report = reports.get(&node);
             let intent = match report {
                 _ if known.is_leaving => NodeIntent::Leave,
+                _ if known.has_slow_disk => NodeIntent::Drain,
                 Some(report) if report.is_draining || report.yields_leadership => NodeIntent::Drain,
                 _ => NodeIntent::Active,
             };
-            (node, NodeView { is_up: report.is_some(), intent })
+            let syncs_in_time =
+                report.is_some_and(|report| report.disk_delay_ms < self.local.own.election_ms);
+            (node, NodeView { is_up: report.is_some(), intent, placement: known.placement, syncs_in_time })
         });
         let groups = merge_groups(self.local.own.groups, reports.values());
         ClusterView { nodes: nodes.collect(), next_node, groups }

@@ -13,6 +13,7 @@ use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse}
 use crate::node::cluster::manager::cluster_status::{
     ClusterStatus, GroupOverview, NodeReport, NodeStatus, merge_groups,
 };
+use crate::node::cluster::placement::{Capacity, staying};
 
 /// Timeout for a node's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -39,6 +40,7 @@ impl<E: Environment> Manager<E> {
             unmigrated_queues,
             reachable_nodes: self.local.reachable_nodes(),
             yields_leadership: self.handover.yields(),
+            disk_delay_ms: self.local.environment.disk_delay_ms(),
         }
     }
 
@@ -102,8 +104,7 @@ impl<E: Environment> Manager<E> {
             groups.iter().filter(|group| matches(group)).count() as u64
         };
         let members = self.local.environment.members();
-        let staying = members.values().filter(|known| !known.is_leaving).count();
-        let replicas = u16::try_from(staying.min(self.options.plan.replicas)).unwrap_or(u16::MAX);
+        let replicas = u16::try_from(Capacity::of(staying(&members)).replicas()).unwrap_or(u16::MAX);
         let nodes = members.into_iter().map(|(node, known)| {
             let report = reports.get(&node);
             NodeStatus {
@@ -118,6 +119,9 @@ impl<E: Environment> Manager<E> {
                 replicas: count(&|group| group.members.iter().any(|member| member.node == node)),
                 is_draining: report.is_some_and(|report| report.is_draining),
                 is_leaving: known.is_leaving,
+                zone: known.placement.zone,
+                has_slow_disk: known.has_slow_disk,
+                disk_delay_ms: report.map_or(0, |report| report.disk_delay_ms),
             }
         });
         ClusterStatus {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::codec::{self, DecodeError};
 use crate::broker::ids::{NodeId, QueueId, RunNumber};
 use crate::broker::topology::Command;
+use crate::node::cluster::placement::Placement;
 
 const VERSION: u8 = 1;
 
@@ -15,7 +16,13 @@ pub(crate) enum MetadataCommand {
     Topology(Command),
     /// Adds a node, optionally as a replacement that removes another one. The reply contains the new node's
     /// ID.
-    AddMember { name: String, peer_address: String, client_address: String, replaces: Option<NodeId> },
+    AddMember {
+        name: String,
+        peer_address: String,
+        client_address: String,
+        placement: Placement,
+        replaces: Option<NodeId>,
+    },
     /// Changes the addresses of a node.
     SetAddresses { node: NodeId, peer_address: String, client_address: String },
     /// Starts or cancels the removal of a node. The node first gives up its replicas.
@@ -26,6 +33,10 @@ pub(crate) enum MetadataCommand {
     NodeUp { node: NodeId, run: RunNumber },
     /// Marks a run of a node as down. State in its memory counts as lost.
     NodeDown { node: NodeId, run: RunNumber },
+    /// Changes the zone of a node, or the number of replicas that it is configured with.
+    SetPlacement { node: NodeId, placement: Placement },
+    /// Marks the disk of a node as slow, or removes the mark.
+    SetSlowDisk { node: NodeId, is_slow: bool },
 }
 
 /// Result of a successful command. Stored until the sender has received it.

@@ -172,11 +172,12 @@ impl MetadataState {
                 let is_leaving = self.members.nodes.get(&node).is_some_and(|member| member.is_leaving);
                 return context.apply_topology(RequestingNode { node, is_leaving }, command.clone());
             }
-            MetadataCommand::AddMember { name, peer_address, client_address, replaces } => {
+            MetadataCommand::AddMember { name, peer_address, client_address, placement, replaces } => {
                 let member = MemberNode {
                     name: name.clone(),
                     peer_address: peer_address.clone(),
                     client_address: client_address.clone(),
+                    placement: placement.clone(),
                     ..MemberNode::default()
                 };
                 return self.add_member(member, *replaces, context);
@@ -190,6 +191,17 @@ impl MetadataState {
             MetadataCommand::SetLeaving { node, is_leaving } => {
                 self.members.get(*node)?.is_leaving = *is_leaving;
                 self.member_changed(*node, context);
+            }
+            MetadataCommand::SetPlacement { node, placement } => {
+                self.members.get(*node)?.placement.clone_from(placement);
+                self.member_changed(*node, context);
+            }
+            MetadataCommand::SetSlowDisk { node, is_slow } => {
+                let member = self.members.get(*node)?;
+                // A slow node repeats its mark in order to measure the disks. No declaration must wait for that.
+                if std::mem::replace(&mut member.has_slow_disk, *is_slow) != *is_slow {
+                    self.member_changed(*node, context);
+                }
             }
             MetadataCommand::RemoveMember { node } => {
                 let successor = self.members.remove(*node)?;

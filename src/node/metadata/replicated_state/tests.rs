@@ -10,6 +10,7 @@ use crate::broker::ids::{Home, MailboxLayout, NodeId, QueueId, RunNumber, connec
 use crate::broker::policy::{PolicyScope, PolicySpec};
 use crate::broker::topology::{Change, Command, Destination, Row, Topology};
 use crate::node::cluster::members::MemberNode;
+use crate::node::cluster::placement::Placement;
 
 const GROUPS: u16 = 3;
 
@@ -94,7 +95,8 @@ fn member(name: &str) -> MemberNode {
 
 fn add(name: &str, replaces: Option<NodeId>) -> MetadataCommand {
     let (peer_address, client_address) = (format!("{name}:1"), format!("{name}:2"));
-    MetadataCommand::AddMember { name: name.to_owned(), peer_address, client_address, replaces }
+    let placement = Placement { zone: Some(name.to_owned()), replicas: 3 };
+    MetadataCommand::AddMember { name: name.to_owned(), peer_address, client_address, placement, replaces }
 }
 
 fn of(node: NodeId, run: RunNumber, number: u64, command: MetadataCommand) -> MetadataEntry {
@@ -302,6 +304,10 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
             node, peer_address: address.clone(), client_address: address,
         }),
         1 => (node(), any::<bool>()).prop_map(|(node, is_leaving)| MetadataCommand::SetLeaving { node, is_leaving }),
+        1 => (node(), prop::option::of(any_name()), 1..6u16).prop_map(|(node, zone, replicas)| {
+            MetadataCommand::SetPlacement { node, placement: Placement { zone, replicas } }
+        }),
+        1 => (node(), any::<bool>()).prop_map(|(node, is_slow)| MetadataCommand::SetSlowDisk { node, is_slow }),
         1 => node().prop_map(|node| MetadataCommand::RemoveMember { node }),
         2 => (node(), 1..4u64).prop_map(|(node, run)| MetadataCommand::NodeUp { node, run }),
         2 => (node(), 1..4u64).prop_map(|(node, run)| MetadataCommand::NodeDown { node, run }),

@@ -224,6 +224,7 @@ impl MetadataCluster {
             name,
             peer_address: String::new(),
             client_address: String::new(),
+            placement: Default::default(),
             replaces: None,
         };
         let pending = self.propose(1, added);

@@ -11,6 +11,7 @@
 //! - `policies`: policies for queues and exchanges
 //! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
 //!   successors of queues
+//! - `group_load`: chooses the Raft group of a new replicated queue
 //! - `route`: from exchange, routing keys and headers to queues
 //! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
@@ -20,6 +21,7 @@ mod bindings;
 mod command;
 mod errors;
 mod exchanges;
+mod group_load;
 mod half_queues;
 mod homes;
 mod internal_queues;

@@ -9,13 +9,16 @@ use crate::broker::arguments::{
     QueueSettings, QueueType, check_equivalence, compare_property, describe_object,
 };
 use crate::broker::exchange::Hop;
-use crate::broker::ids::{ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue};
+use crate::broker::ids::{
+    ConnectionId, FIRST_NODE, Home, MailboxLayout, NodeId, QueueId, TargetQueue, group_of,
+};
 use crate::broker::maps::Map;
 use crate::broker::policy::{EffectivePolicy, ObjectKind};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::reply_code::ReplyCode;
 
 use super::errors::{self, without_line_breaks};
+use super::group_load::GroupLoad;
 use super::memory::queue_bytes;
 use super::vhost::Vhost;
 use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, VhostQueue};
@@ -299,6 +302,7 @@ pub(super) struct Queues {
     layout: MailboxLayout,
     by_id: Map<QueueId, Arc<QueueEntry>>,
     by_owner: Map<ConnectionId, BTreeSet<QueueId>>,
+    group_load: GroupLoad,
     next_id: u64,
     /// Ids below this number are reserved in the persisted counter.
     reserved_below: u64,
@@ -307,7 +311,14 @@ pub(super) struct Queues {
 impl Queues {
     pub(super) fn new(layout: MailboxLayout) -> Self {
         let (by_id, by_owner) = (Map::default(), Map::default());
-        Self { layout, by_id, by_owner, next_id: 1, reserved_below: 1 }
+        Self {
+            layout,
+            by_id,
+            by_owner,
+            group_load: GroupLoad::new(layout.groups),
+            next_id: 1,
+            reserved_below: 1,
+        }
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -324,12 +335,10 @@ impl Queues {
         self.layout.groups > 0
     }
 
-    /// Chooses the home of a new queue.
+    /// Returns the home of a queue with this ID.
     fn assign_home(&self, id: QueueId, is_replicated: bool, requesting_node: NodeId) -> Home {
-        match (is_replicated, id.0.checked_rem(u64::from(self.layout.groups))) {
-            (true, Some(group)) => Home::Group(1 + u16::try_from(group).unwrap_or_default()),
-            _ => Home::Node(requesting_node),
-        }
+        let group = group_of(id, self.layout.groups).filter(|_| is_replicated);
+        group.map_or(Home::Node(requesting_node), Home::Group)
     }
 
     /// Returns the home of a restored queue. Rows of a single node do not name it. If that node has joined a
@@ -352,7 +361,7 @@ impl Queues {
         Row::Counter { next_queue: self.reserved_below }
     }
 
-    /// Returns the ID of the next queue to be declared.
+    /// Returns the lowest ID that the next declared queue can get.
     pub(super) fn peek_next_id(&self) -> QueueId {
         QueueId(self.next_id)
     }
@@ -370,7 +379,8 @@ impl Queues {
         if let Some(owner) = queue.exclusive {
             self.by_owner.entry(owner).or_default().insert(queue.id);
         }
-        self.by_id.insert(queue.id, Arc::clone(queue))
+        self.group_load.add(queue.home);
+        self.by_id.insert(queue.id, Arc::clone(queue)).inspect(|old| self.group_load.remove(old.home))
     }
 
     /// Returns the entry of a transient queue without arguments, as the base for others.
@@ -415,7 +425,9 @@ impl Queues {
     }
 
     pub(super) fn remove(&mut self, queue: &QueueEntry) {
-        self.by_id.remove(&queue.id);
+        if let Some(old) = self.by_id.remove(&queue.id) {
+            self.group_load.remove(old.home);
+        }
         let Some(owner) = queue.exclusive else { return };
         let Some(ids) = self.by_owner.get_mut(&owner) else { return };
         ids.remove(&queue.id);
@@ -449,8 +461,8 @@ impl Queues {
         node: NodeId,
         changes: &mut Vec<Change>,
     ) -> (QueueId, Home) {
-        let id = self.next_id;
-        self.next_id += 1;
+        let id = if is_replicated { self.group_load.choose_id(self.next_id) } else { self.next_id };
+        self.next_id = id + 1;
         if id >= self.reserved_below {
             // In a cluster IDs are persisted one by one, so that a restarted node continues with the same ID
             // as the others.

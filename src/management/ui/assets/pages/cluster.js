@@ -70,6 +70,7 @@ function nodeStateView(node, status) {
     if (status?.is_leaving) return state('leaving', 'warn');
     if (node?.running === false || status?.is_up === false) return state('down', 'bad');
     if (status?.is_draining || node?.being_drained) return state('draining', 'warn');
+    if (status?.has_slow_disk) return state('slow disk', 'warn');
     return state('up', 'good');
 }
 
@@ -81,6 +82,7 @@ function nodeCard(nodes, cluster, act) {
     const columns = [
         { label: 'Name', isHead: true, class: 'clip', cell: ({ node, name }) => (node ? h('a', { href: link(['cluster', name]) }, name) : name) },
         { label: 'State', cell: ({ node, status }) => h('span', { class: 'tags' }, nodeStateView(node, status), node?.mem_alarm && tag('memory alarm', 'bad'), node?.disk_free_alarm && tag('disk alarm', 'bad')) },
+        cluster?.nodes?.some((status) => status.zone) && { label: 'Zone', rank: 'less', cell: ({ status }) => status?.zone || '–' },
         cluster && { label: 'Address', rank: 'less', class: 'mono', cell: ({ status }) => status?.address || '–' },
         cluster && { label: 'Leaders', number: true, cell: ({ status }) => figure(status?.leaders, count) },
         cluster && { label: 'Replicas', number: true, cell: ({ status }) => figure(status?.replicas, count) },

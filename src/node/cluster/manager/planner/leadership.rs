@@ -76,9 +76,7 @@ impl Planner {
 
 /// Returns the member with the fewest leaders among those that can take over.
 fn least_loaded_voter(view: &ClusterView, group: &GroupOverview, counts: &LeaderCounts) -> Option<NodeId> {
-    let able = view
-        .ready_voters(group)
-        .filter(|node| *node != group.leader && view.has_intent(*node, NodeIntent::Active));
+    let able = view.ready_voters(group).filter(|node| *node != group.leader && view.is_fit_to_lead(*node));
     able.min_by_key(|node| (leader_count(counts, *node), *node))
 }
 

@@ -1,29 +1,23 @@
-//! Plans the members of each group and the next step towards them.
+//! Plans the next step of each group towards the members that `selection` has chosen.
 
-use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    ClusterView, GroupMembers, GroupOverview, METADATA_VOTERS_MAX, PendingChange, PlanStep, Planner,
-    is_metadata_group,
-};
-use crate::broker::ids::{GroupId, NodeId};
-
-/// Number of groups that each node has a replica of.
-type ReplicaCounts = BTreeMap<NodeId, usize>;
+use super::selection::{ReplicaCounts, Selection};
+use super::{ClusterView, GroupMembers, GroupOverview, PendingChange, PlanStep, Planner, is_metadata_group};
+use crate::broker::ids::NodeId;
 
 impl Planner {
     pub(super) fn plan_members(&mut self, now_ms: u64, view: &ClusterView, steps: &mut Vec<PlanStep>) {
+        let selection = Selection::new(view, self.absent.clone());
         let mut load = replica_counts(view);
         let mut busy = view.led_groups().filter(|group| self.is_busy(group)).count();
         for group in view.led_groups() {
-            // The state is ambiguous during a change.
-            if self.changes.contains_key(&group.group) || !group.has_stable_members() {
+            if self.changes.contains_key(&group.group) || !has_known_members(group, view) {
                 continue;
             }
-            let target = self.target_members(group, view, &load);
-            match next_step(group, view, &target) {
+            let target = selection.target(group.group, &GroupMembers::of(group), &load);
+            match next_step(group, view, &selection, &target) {
                 NextStep::Nothing => {}
                 NextStep::TransferLeadership(to) => {
                     if let Entry::Vacant(moved) = self.transferred_at_ms.entry(group.group) {
@@ -50,8 +44,12 @@ impl Planner {
                 }
             }
         }
-        if steps.is_empty() && busy == 0 {
-            self.plan_replica_rebalancing(now_ms, view, &load, steps);
+        if steps.is_empty()
+            && busy == 0
+            && let Some((group, members)) = replica_move(view, &selection, &load)
+        {
+            steps.push(members.change_step(group));
+            self.changes.insert(group.group, PendingChange { requested_at_ms: now_ms, members });
         }
     }
 
@@ -61,87 +59,53 @@ impl Planner {
             !is_metadata_group(group.group) && group.members.iter().any(|member| !member.is_voter);
         has_learners || self.changes.contains_key(&group.group)
     }
+}
 
-    /// Returns the planned members of a group. Keeps members that this node does not know yet.
-    fn target_members(
-        &self,
-        group: &GroupOverview,
-        view: &ClusterView,
-        load: &ReplicaCounts,
-    ) -> BTreeSet<NodeId> {
-        let members = group.members.iter().map(|member| member.node);
-        let mut target: BTreeSet<_> = members.filter(|node| view.is_unknown(*node)).collect();
-        let known =
-            self.choose_members(group, view, load, self.options.replicas.saturating_sub(target.len()));
-        target.extend(known);
-        target
-    }
+/// Returns whether a group's members are certain. They are ambiguous during a change, and nothing can be decided
+/// about a member that has joined the cluster so recently that this node does not know it yet.
+fn has_known_members(group: &GroupOverview, view: &ClusterView) -> bool {
+    group.has_stable_members() && !group.members.iter().any(|member| view.is_unknown(member.node))
+}
 
-    fn choose_members(
-        &self,
-        group: &GroupOverview,
-        view: &ClusterView,
-        load: &ReplicaCounts,
-        most: usize,
-    ) -> BTreeSet<NodeId> {
-        let known = view.nodes.keys().copied().filter(|node| view.may_host_replicas(*node));
-        if is_metadata_group(group.group) {
-            return known.collect();
-        }
-        let members = GroupMembers::of(group);
-        // Prefer members with data, then other available nodes, then new members that went down.
-        let mut candidates: Vec<_> = known
-            .filter_map(|node| {
-                let (is_up, is_voter) = (view.is_up(node), members.voters.contains(&node));
-                let is_learner = members.learners.contains(&node);
-                let class = match (is_voter, is_learner, is_up) {
-                    (true, ..) | (_, true, true) => 0,
-                    (false, false, true) => 1,
-                    (false, true, false) => 2,
-                    (false, false, false) => return None,
-                };
-                let load = load.get(&node).copied().unwrap_or(0);
-                // When loads are equal, prefer a new member over the voter that it replaces.
-                Some(((class, !is_up, load, is_voter, tie_breaker(group.group, node)), node))
-            })
-            .collect();
-        candidates.sort_unstable();
-        candidates.truncate(most);
-        candidates.into_iter().map(|(_, node)| node).collect()
-    }
-
-    /// Moves replicas to nodes that have far fewer than others, such as new nodes, one at a time.
-    fn plan_replica_rebalancing(
-        &mut self,
-        now_ms: u64,
-        view: &ClusterView,
-        load: &ReplicaCounts,
-        steps: &mut Vec<PlanStep>,
-    ) {
-        let replicas_of = |node: &NodeId| load.get(node).copied().unwrap_or(0);
-        let able =
-            view.nodes.keys().copied().filter(|node| view.may_host_replicas(*node) && view.is_up(*node));
-        let Some(idle) = able.min_by_key(replicas_of) else { return };
-        let from_load = |group: &&GroupOverview| {
-            let members = GroupMembers::of(group);
-            let changes = !group.has_stable_members() || !members.learners.is_empty();
-            if is_metadata_group(group.group) || members.voters.contains(&idle) || changes {
+/// Finds a replica to move to a node that has far fewer than others, such as a new node. Returns the group, and its
+/// members with that node as a learner. Later plans promote the learner and remove a voter.
+fn replica_move<'a>(
+    view: &'a ClusterView,
+    selection: &Selection<'_>,
+    load: &ReplicaCounts,
+) -> Option<(&'a GroupOverview, GroupMembers)> {
+    let replicas_of = |node: &NodeId| load.get(node).copied().unwrap_or(0);
+    // A change needs a majority of the old and the new members, so skip groups with an unavailable member.
+    let is_movable = |group: &&GroupOverview| {
+        !is_metadata_group(group.group)
+            && has_known_members(group, view)
+            && view.ready_voters(group).count() == group.members.len()
+    };
+    let move_to = |idle: NodeId| {
+        let mut load_after = load.clone();
+        *load_after.entry(idle).or_default() += 1;
+        let is_busier = |node: &NodeId| replicas_of(node) > replicas_of(&idle) + 1;
+        let moves = view.led_groups().filter(is_movable).filter_map(|group| {
+            let mut members = GroupMembers::of(group);
+            if members.voters.contains(&idle) || !members.voters.iter().any(is_busier) {
                 return None;
             }
-            // A change needs a majority of the old and the new members, so skip groups with an unavailable
-            // member.
-            let all_ready = view.ready_voters(group).count() == members.voters.len();
-            members.voters.iter().map(replicas_of).max().filter(|_| all_ready)
-        };
-        let Some(group) = view.led_groups().max_by_key(from_load) else { return };
-        if from_load(&group).is_none_or(|load| load <= replicas_of(&idle) + 1) {
-            return;
-        }
-        let mut members = GroupMembers::of(group);
-        members.learners.insert(idle);
-        steps.push(members.change_step(group));
-        self.changes.insert(group.group, PendingChange { requested_at_ms: now_ms, members });
-    }
+            members.learners.insert(idle);
+            // The zones decide which voter the learner would replace, if any.
+            let target = selection.target(group.group, &members, &load_after);
+            let relieved = members.voters.difference(&target.voters).copied().find(is_busier)?;
+            target.voters.contains(&idle).then(|| (replicas_of(&relieved), group, members))
+        });
+        moves.max_by_key(|(relieved_load, ..)| *relieved_load).map(|(_, group, members)| (group, members))
+    };
+    let mut able: Vec<_> = view
+        .nodes
+        .keys()
+        .copied()
+        .filter(|node| view.may_host_replicas(*node) && view.is_up(*node))
+        .collect();
+    able.sort_by_key(replicas_of);
+    able.into_iter().find_map(move_to)
 }
 
 enum NextStep {
@@ -152,31 +116,48 @@ enum NextStep {
 }
 
 /// Returns the next step of a group towards its planned members.
-fn next_step(group: &GroupOverview, view: &ClusterView, target: &BTreeSet<NodeId>) -> NextStep {
+fn next_step(
+    group: &GroupOverview,
+    view: &ClusterView,
+    selection: &Selection<'_>,
+    target: &GroupMembers,
+) -> NextStep {
     // All nodes leave: keep the members instead of reducing them to the last one.
-    if target.is_empty() {
+    if target.voters.is_empty() {
         return NextStep::Nothing;
     }
-    let now = GroupMembers::of(group);
-    let outsiders = target.iter().filter(|node| !now.voters.contains(node) && !now.learners.contains(node));
-    let new_members: BTreeSet<_> = outsiders.copied().filter(|node| view.is_up(*node)).collect();
+    let (now, planned) = (GroupMembers::of(group), target.all());
+    let new_members: BTreeSet<_> =
+        planned.difference(&now.all()).copied().filter(|node| view.is_up(*node)).collect();
     let mut next = now.clone();
-    next.learners.retain(|node| target.contains(node));
+    next.learners.retain(|node| planned.contains(node));
     if !new_members.is_empty() {
         next.learners.extend(new_members);
         return NextStep::Change(next);
     }
-    promote(group, view, &mut next);
-    let are_all_in =
-        target.iter().all(|node| next.voters.contains(node) || stays_learner(group, &next, *node));
-    if are_all_in {
-        next.voters.retain(|node| target.contains(node) || !may_remove_voter(group, view, target, *node));
+    for member in &group.members {
+        if target.voters.contains(&member.node) && view.is_ready(member) && next.learners.remove(&member.node)
+        {
+            next.voters.insert(member.node);
+        }
+    }
+    if target.voters.is_subset(&next.voters) {
+        // A surplus voter must stay until all planned voters are in sync, unless it will be of no use anyway.
+        let are_all_ready = target.voters.is_subset(&view.ready_voters(group).collect());
+        let may_go =
+            |node: &&NodeId| are_all_ready || view.must_be_removed(**node) || selection.is_absent(**node);
+        for node in now.voters.difference(&target.voters).filter(may_go) {
+            next.voters.remove(node);
+            next.learners.extend(target.learners.get(node));
+        }
     }
     if !next.voters.contains(&group.leader) {
-        return match view.ready_voters(group).find(|node| target.contains(node)) {
+        let successors = view.ready_voters(group).filter(|node| target.voters.contains(node));
+        return match successors.min_by_key(|node| !view.is_fit_to_lead(*node)) {
             Some(to) => NextStep::TransferLeadership(to),
             // Promote the new members first; then one of them can take over.
             None => {
+                next.learners.remove(&group.leader);
                 next.voters.insert(group.leader);
                 checked_change(group, view, &now, next)
             }
@@ -194,38 +175,6 @@ fn checked_change(
     if next == *now || !is_safe(group, view, &next) { NextStep::Nothing } else { NextStep::Change(next) }
 }
 
-/// Promotes learners that are in sync. The metadata group promotes only as many as it needs.
-fn promote(group: &GroupOverview, view: &ClusterView, next: &mut GroupMembers) {
-    let learners = group.members.iter().filter(|member| next.learners.contains(&member.node));
-    let ready: Vec<_> = learners.filter(|member| view.is_ready(member)).map(|member| member.node).collect();
-    for node in ready {
-        let staying = next.voters.iter().filter(|voter| view.may_host_replicas(**voter)).count();
-        if !is_metadata_group(group.group) || staying < METADATA_VOTERS_MAX {
-            next.learners.remove(&node);
-            next.voters.insert(node);
-        }
-    }
-}
-
-/// Returns whether a voter may be removed. A surplus voter must stay until all planned members are in sync; a
-/// removed or leaving node need not.
-fn may_remove_voter(
-    group: &GroupOverview,
-    view: &ClusterView,
-    target: &BTreeSet<NodeId>,
-    node: NodeId,
-) -> bool {
-    view.must_be_removed(node)
-        || view.ready_voters(group).filter(|ready| target.contains(ready)).count() == target.len()
-}
-
-/// Returns whether the node stays a learner: all nodes replicate the metadata group, but only some vote.
-fn stays_learner(group: &GroupOverview, next: &GroupMembers, node: NodeId) -> bool {
-    is_metadata_group(group.group)
-        && next.learners.contains(&node)
-        && next.voters.len() >= METADATA_VOTERS_MAX
-}
-
 /// Returns whether a majority of the new voters is in sync.
 fn is_safe(group: &GroupOverview, view: &ClusterView, next: &GroupMembers) -> bool {
     let ready =
@@ -241,11 +190,4 @@ fn replica_counts(view: &ClusterView) -> ReplicaCounts {
         }
     }
     load
-}
-
-/// Varies the order of nodes between groups, so that nodes with equal load get different groups.
-fn tie_breaker(group: GroupId, node: NodeId) -> Reverse<u32> {
-    Reverse(
-        (u32::from(group).wrapping_mul(31) ^ u32::from(node).wrapping_mul(0x9e37)).wrapping_mul(0x9e37_79b1),
-    )
 }

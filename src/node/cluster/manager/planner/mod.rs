@@ -4,12 +4,13 @@
 //! executes the returned steps. The planner remembers only its recent steps, so a new leader can continue
 //! without them.
 //!
-//! - `members`: the members of each group. New members start as learners and are promoted when they are in
-//!   sync
+//! - `selection`: the nodes that each group should have, by zone, absence and load
+//! - `members`: the steps towards them. New members start as learners and are promoted when they are in sync
 //! - `leadership`: the leader of each group, changed at a limited rate
 
 mod leadership;
 mod members;
+mod selection;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::ids::{GroupId, METADATA_GROUP, NodeId};
 use crate::node::cluster::manager::cluster_status::{GroupMember, GroupOverview};
+use crate::node::cluster::placement::Placement;
 use crate::replication::MembersChange;
 
 /// A change that is not visible after this time is requested again.
@@ -26,12 +28,12 @@ const LEADER_HOLD_TIME_MS: u64 = 5_000;
 /// The maximum number of groups.
 const REBALANCE_TRANSFERS: u64 = 1024;
 /// All nodes replicate the metadata group, but at most this number vote.
-const METADATA_VOTERS_MAX: usize = 5;
+pub(super) const METADATA_VOTERS_MAX: usize = 5;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlanOptions {
-    /// Number of members of each group that holds queues, if there are enough nodes.
-    pub(crate) replicas: usize,
+    /// Time after which the replicas of a node that is down are rebuilt on other nodes; `None` means never.
+    pub(crate) rebuild_after_ms: Option<u64>,
     /// Maximum number of leadership transfers per second for balancing.
     pub(crate) transfers_per_second: u32,
     /// Maximum number of groups that change their members at the same time.
@@ -50,10 +52,14 @@ pub(crate) struct ClusterView {
     pub(crate) groups: Vec<GroupOverview>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeView {
     pub(crate) is_up: bool,
     pub(crate) intent: NodeIntent,
+    pub(crate) placement: Placement,
+    /// Whether the node's disk can store a vote within an election timeout. If not, a transfer to this node would
+    /// depose the leader, and the group might not be able to elect another one.
+    pub(crate) syncs_in_time: bool,
 }
 
 /// The role that a node or its operator requests.
@@ -61,7 +67,7 @@ pub(crate) struct NodeView {
 pub(crate) enum NodeIntent {
     /// Host replicas and lead groups.
     Active,
-    /// Lead no group because the node will stop soon.
+    /// Lead no group because the node will stop soon, is badly connected or has a slow disk.
     Drain,
     /// Lead no group and host no replicas.
     Leave,
@@ -94,6 +100,10 @@ pub(crate) struct Planner {
     /// Number of transfers allowed now, in thousandths.
     transfer_allowance: u64,
     planned_at_ms: u64,
+    /// Since when each node that is down has been seen so.
+    down_since_ms: BTreeMap<NodeId, u64>,
+    /// Nodes that have been down for [`PlanOptions::rebuild_after_ms`].
+    absent: BTreeSet<NodeId>,
 }
 
 /// A requested change of members.
@@ -122,11 +132,12 @@ impl GroupMembers {
     fn change_step(&self, group: &GroupOverview) -> PlanStep {
         let in_order = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().collect();
         let now = Self::of(group);
+        let demoted = now.voters.intersection(&self.learners);
         let change = MembersChange {
             from: group.members_version,
             voters: in_order(&self.voters),
             learners: in_order(&self.learners),
-            leaving: now.all().difference(&self.all()).copied().collect(),
+            leaving: now.all().difference(&self.all()).chain(demoted).copied().collect(),
         };
         PlanStep::SetMembers { group: group.group, leader: group.leader, change }
     }
@@ -143,6 +154,16 @@ impl ClusterView {
 
     fn has_intent(&self, node: NodeId, intent: NodeIntent) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.intent == intent)
+    }
+
+    fn share_zone(&self, one: NodeId, other: NodeId) -> bool {
+        let zone_of = |node| self.nodes.get(&node)?.placement.zone.as_ref();
+        zone_of(one).is_some_and(|zone| zone_of(other) == Some(zone))
+    }
+
+    /// Returns whether leadership may be transferred to a node without need.
+    fn is_fit_to_lead(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.intent == NodeIntent::Active && node.syncs_in_time)
     }
 
     /// Returns whether a node may host replicas: it is in the cluster and does not leave.
@@ -185,12 +206,15 @@ impl Planner {
             transferred_at_ms: BTreeMap::new(),
             transfer_allowance: 1000,
             planned_at_ms: 0,
+            down_since_ms: BTreeMap::new(),
+            absent: BTreeSet::new(),
         }
     }
 
     /// Returns the steps to execute now. Steps that fail are planned again later.
     pub(crate) fn plan(&mut self, now_ms: u64, view: &ClusterView) -> Vec<PlanStep> {
         self.observe(now_ms, view);
+        self.observe_absences(now_ms, view);
         let mut steps = Vec::new();
         self.plan_members(now_ms, view, &mut steps);
         self.plan_leadership(now_ms, view, &mut steps);
@@ -207,6 +231,29 @@ impl Planner {
     pub(crate) fn rebalance(&mut self) {
         self.transferred_at_ms.clear();
         self.transfer_allowance = REBALANCE_TRANSFERS * 1000;
+    }
+
+    /// Forgets since when nodes are down. A planner that does not run cannot see them return in between.
+    pub(crate) fn forget_absences(&mut self) {
+        self.down_since_ms.clear();
+        self.absent.clear();
+    }
+
+    fn observe_absences(&mut self, now_ms: u64, view: &ClusterView) {
+        let down = view.nodes.keys().filter(|node| !view.is_up(**node));
+        let since = |node: &NodeId| (*node, self.down_since_ms.get(node).copied().unwrap_or(now_ms));
+        self.down_since_ms = down.map(since).collect();
+        self.absent.retain(|node| self.down_since_ms.contains_key(node));
+        let Some(limit_ms) = self.options.rebuild_after_ms else { return };
+        for (node, since_ms) in &self.down_since_ms {
+            if now_ms.saturating_sub(*since_ms) >= limit_ms && self.absent.insert(*node) {
+                tracing::warn!(
+                    node,
+                    "a node has been down for cluster.rebuild_after_s: rebuilding its replicas where there is a \
+                     spare node. Start it, or remove it with `warren cluster forget`"
+                );
+            }
+        }
     }
 
     /// Updates the allowance and removes completed changes.

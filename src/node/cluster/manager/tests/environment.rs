@@ -27,6 +27,11 @@ impl Environment for FakeEnvironment {
         0
     }
 
+    fn disk_delay_ms(&self) -> u64 {
+        let state = self.state();
+        state.sync_ms.get(&self.node).copied().filter(|_| !state.idle.contains(&self.node)).unwrap_or(0)
+    }
+
     fn is_linked(&self, node: NodeId) -> bool {
         let state = self.state();
         let link = (self.node.min(node), self.node.max(node));
@@ -148,15 +153,23 @@ impl Environment for FakeEnvironment {
 
     async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, String> {
         let mut state = self.state();
+        state.idle.clear();
         match command {
-            MetadataCommand::AddMember { name, peer_address, client_address, replaces } => {
+            MetadataCommand::AddMember { name, peer_address, client_address, placement, replaces } => {
                 if let Some(replaced) = replaces {
                     state.members.remove(&replaced);
                 }
                 state.next += 1;
                 let node = state.next;
-                let member =
-                    MemberNode { name, peer_address, client_address, run: 1, is_up: true, is_leaving: false };
+                let member = MemberNode {
+                    name,
+                    peer_address,
+                    client_address,
+                    placement,
+                    run: 1,
+                    is_up: true,
+                    ..MemberNode::default()
+                };
                 state.members.insert(node, member);
                 return Ok(MetadataReply { node: Some(node), ..MetadataReply::default() });
             }
@@ -166,6 +179,13 @@ impl Environment for FakeEnvironment {
             }
             MetadataCommand::SetLeaving { node, is_leaving } => {
                 state.members.get_mut(&node).ok_or("no such node")?.is_leaving = is_leaving;
+            }
+            MetadataCommand::SetPlacement { node, placement } => {
+                state.members.get_mut(&node).ok_or("no such node")?.placement = placement;
+            }
+            MetadataCommand::SetSlowDisk { node, is_slow } => {
+                state.members.get_mut(&node).ok_or("no such node")?.has_slow_disk = is_slow;
+                state.marked_slow.extend(is_slow.then_some(node));
             }
             MetadataCommand::RemoveMember { node } => drop(state.members.remove(&node)),
             other => panic!("{other:?}"),

@@ -3,6 +3,7 @@
 mod environment;
 mod links;
 mod lost_data;
+mod slow_disks;
 mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use crate::node::upgrade::NodeVersions;
 use crate::replication::MembersChange;
 
 const GROUPS: u16 = 8;
+const PLACEMENT: Placement = Placement { zone: None, replicas: 3 };
 
 type AnswerFuture = Pin<Box<dyn Future<Output = Result<AdminResponse, String>> + Send>>;
 
@@ -45,6 +47,12 @@ struct ClusterState {
     /// Number of releases that each node is ahead of the first one.
     upgrades: BTreeMap<NodeId, u16>,
     finalized_upgrades: u16,
+    /// Time for a sync on each node whose disk is not fast.
+    sync_ms: BTreeMap<NodeId, u64>,
+    /// Nodes that have not synced anything since the last proposal, and so do not know their disk's delay.
+    idle: BTreeSet<NodeId>,
+    /// Nodes that have ever marked their disk as slow.
+    marked_slow: BTreeSet<NodeId>,
 }
 
 struct FakeEnvironment {
@@ -74,8 +82,8 @@ impl TestCluster {
             peer_address: "node1:25682".to_owned(),
             client_address: "node1:5672".to_owned(),
             is_up: true,
-            is_leaving: false,
             run: 1,
+            ..MemberNode::default()
         };
         cluster.state().members.insert(1, creator);
         cluster.state().next = 1;
@@ -109,7 +117,9 @@ impl TestCluster {
             members: Vec::new(),
         };
         let options = ManagerOptions {
-            plan: PlanOptions { replicas: 3, transfers_per_second: 2, changes_max: 4 },
+            plan: PlanOptions { rebuild_after_ms: None, transfers_per_second: 2, changes_max: 4 },
+            placement: PLACEMENT,
+            slow_disk_ms: 250,
             peer_address: format!("node{node}:25682"),
             client_address: format!("node{node}:5672"),
             seeds: Vec::new(),
@@ -140,6 +150,7 @@ impl TestCluster {
     async fn join(&self, name: &str, token: u64) -> Result<JoinedCluster, String> {
         let joining_node = JoiningNode {
             newest_version: 1,
+            placement: PLACEMENT,
             name: name.to_owned(),
             peer_address: format!("{name}:25682"),
             client_address: format!("{name}:5672"),
@@ -208,8 +219,14 @@ async fn names_and_addresses_in_use_are_rejected() {
     let cluster = TestCluster::with_nodes(2).await;
     let rejection = async |name: &str, peer_address: &str| {
         let (name, peer_address) = (name.to_owned(), peer_address.to_owned());
-        let joining_node =
-            JoiningNode { newest_version: 1, name, peer_address, client_address: String::new(), token: 8 };
+        let joining_node = JoiningNode {
+            newest_version: 1,
+            placement: PLACEMENT,
+            name,
+            peer_address,
+            client_address: String::new(),
+            token: 8,
+        };
         cluster.ask(1, AdminRequest::Join(joining_node)).await.into_result().unwrap_err()
     };
     let answer = rejection("node2", "node9:25682").await;
@@ -222,6 +239,7 @@ async fn names_and_addresses_in_use_are_rejected() {
     assert!(rejection("node2", "node2:25682").await.is_temporary);
     let joining_node = JoiningNode {
         newest_version: 1,
+        placement: PLACEMENT,
         name: "other".to_owned(),
         peer_address: "node2:25682".to_owned(),
         client_address: String::new(),
@@ -247,6 +265,7 @@ async fn joining_is_permanently_rejected_when_all_node_ids_are_used_up() {
     for name in ["other", "last"] {
         let joining_node = JoiningNode {
             newest_version: 1,
+            placement: PLACEMENT,
             name: name.to_owned(),
             peer_address: format!("{name}:25682"),
             client_address: String::new(),

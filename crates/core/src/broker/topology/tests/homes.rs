@@ -1,6 +1,6 @@
 //! Tests of the homes of queues, which must be the same on every node.
 
-use crate::broker::ids::{Home, QueueId};
+use crate::broker::ids::{Home, QueueId, group_of};
 use crate::protocol::reply_code::ReplyCode;
 
 use super::*;
@@ -80,6 +80,46 @@ fn replicated_queues_belong_to_a_group() {
     assert_eq!(id_and_home(&topology, "ha.transient").1, Home::Node(1));
     let delay_queue = topology.exchange("/", "x").unwrap().delay_queue.clone().unwrap();
     assert!(matches!(delay_queue.home, Home::Group(_)) && delay_queue.shard >= 2);
+}
+
+fn declare_in_group(topology: &mut Topology, name: &str) -> Home {
+    topology.apply(quorum_queue(name)).unwrap();
+    let (id, home) = id_and_home(topology, name);
+    assert_eq!(Some(home), group_of(QueueId(id), GROUPS).map(Home::Group));
+    home
+}
+
+#[test]
+fn a_new_queue_goes_to_the_group_with_the_fewest_queues() {
+    let mut topology = topology_on(1);
+    let mut homes = Vec::new();
+    // Each application declares as many queues as there are groups, of which only one is replicated.
+    for application in 0..2 * GROUPS {
+        homes.push(declare_in_group(&mut topology, &format!("work{application}")));
+        for reply in 1..GROUPS {
+            topology.apply(queue(&format!("reply{application}.{reply}"))).unwrap();
+        }
+    }
+    for group in 1..=GROUPS {
+        assert_eq!(homes.iter().filter(|home| **home == Home::Group(group)).count(), 2, "{homes:?}");
+    }
+    let (id, freed) = id_and_home(&topology, "work2");
+    topology.apply(Command::DeleteQueueById { id: QueueId(id) }).unwrap();
+    let layout = MailboxLayout { node: 2, shards: 2, groups: GROUPS };
+    let mut restored = Topology::restore(layout, topology.rows().into_iter()).unwrap();
+    assert_eq!(declare_in_group(&mut topology, "new"), freed);
+    assert_eq!(declare_in_group(&mut restored, "new"), freed);
+}
+
+#[test]
+fn the_first_queues_of_equal_applications_are_in_different_groups() {
+    let mut topology = topology_on(1);
+    let homes: Vec<_> =
+        (0..32 * GROUPS).map(|at| declare_in_group(&mut topology, &format!("q{at}"))).collect();
+    for group in 1..=GROUPS {
+        let first_queues = homes.iter().step_by(GROUPS.into()).filter(|home| **home == Home::Group(group));
+        assert!((1..16).contains(&first_queues.count()), "{homes:?}");
+    }
 }
 
 #[test]

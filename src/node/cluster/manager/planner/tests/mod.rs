@@ -1,12 +1,15 @@
 //! Tests of the planner with a model of a cluster.
 
+mod placement;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
 use super::*;
 
-const OPTIONS: PlanOptions = PlanOptions { replicas: 3, transfers_per_second: 2, changes_max: 4 };
+const OPTIONS: PlanOptions = PlanOptions { rebuild_after_ms: None, transfers_per_second: 2, changes_max: 4 };
+const REPLICAS: u16 = 3;
 const ROUND_MS: u64 = 500;
 
 /// A cluster that executes steps at once and whose new members are in sync after a few rounds.
@@ -52,7 +55,11 @@ impl Model {
     }
 
     fn join(&mut self, node: NodeId) {
-        self.nodes.insert(node, NodeView { is_up: true, intent: NodeIntent::Active });
+        let placement = Placement { zone: None, replicas: REPLICAS };
+        self.nodes.insert(
+            node,
+            NodeView { is_up: true, intent: NodeIntent::Active, placement, syncs_in_time: true },
+        );
         self.next_node = self.next_node.max(node + 1);
     }
 
@@ -221,7 +228,7 @@ impl Model {
     fn assert_at_rest(&self) {
         let staying = self.nodes.len();
         for group in &self.groups[1..] {
-            assert_eq!(group.members.voters.len(), staying.min(OPTIONS.replicas));
+            assert_eq!(group.members.voters.len(), staying.min(REPLICAS.into()));
             assert!(group.members.learners.is_empty());
             assert!(group.members.voters.iter().all(|node| self.nodes.contains_key(node)));
         }
