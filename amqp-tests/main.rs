@@ -17,6 +17,7 @@ mod closing;
 mod frames;
 mod handshake;
 mod logins;
+mod panics;
 mod permissions;
 mod proxy_protocol;
 mod tls;

@@ -9,6 +9,7 @@
 //! - `placement`: the number of replicas, zones, and nodes that stay away
 //! - `members`: nodes that create, join and return to a cluster
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
+//! - `panics`: planted bugs in declarations, queues and groups
 //! - `upgrades`: nodes of different releases
 //! - `minority`: nodes without a majority
 //! - `declarations`: queues declared on one node and used on another
@@ -45,6 +46,7 @@ mod minority;
 mod network;
 mod nodes;
 mod ordering;
+mod panics;
 mod partitions;
 mod permissions;
 mod placement;

@@ -243,8 +243,13 @@ impl Broker {
 
     /// Like [`Self::restart`], with a program that acts as the next release.
     pub(crate) fn restart_as_next_release(&mut self) {
+        self.restart_with(&[super::fixtures::NEXT_RELEASE]);
+    }
+
+    /// Like [`Self::restart`], with these environment variables.
+    pub(crate) fn restart_with(&mut self, variables: &[(&str, &str)]) {
         let mut command = Command::new(program());
-        command.envs([super::fixtures::NEXT_RELEASE]);
+        command.envs(variables.iter().copied());
         self.restart_command(command);
     }
 

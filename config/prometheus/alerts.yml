@@ -42,6 +42,14 @@ groups:
           summary: The disk of node {{ $labels.instance }} is slow, and so are confirms
           description: Look for other users of the disk, or use a faster one.
 
+      - alert: WarrenPartStopped
+        expr: warren_stopped_parts > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A queue, group or task has stopped on node {{ $labels.instance }}
+          description: Run `warren status` for the part and the reason. Export its transient messages, then restart the node.
+
       - alert: WarrenMajorityMissing
         expr: warren_alarms_majority_missing == 1
         for: 1m

@@ -11,13 +11,14 @@ use super::output::{field_text, items, print_json, print_line, print_object};
 #[derive(Args, Debug)]
 pub(crate) struct Health {
     /// Checks such as alarms, local-alarms, virtual-hosts, port-listener/5672, certificate-expiration/4/weeks
-    /// [default: alarms, virtual-hosts, node-is-quorum-critical, is-in-service]
+    /// [default: alarms, stopped-parts, virtual-hosts, node-is-quorum-critical, is-in-service]
     checks: Vec<String>,
     #[command(flatten)]
     access: Access,
 }
 
-const DEFAULT_CHECKS: [&str; 4] = ["alarms", "virtual-hosts", "node-is-quorum-critical", "is-in-service"];
+const DEFAULT_CHECKS: [&str; 5] =
+    ["alarms", "stopped-parts", "virtual-hosts", "node-is-quorum-critical", "is-in-service"];
 
 pub(crate) fn status(access: &Access) -> Result<(), CliError> {
     let node = access.client()?;
@@ -43,6 +44,10 @@ pub(crate) fn status(access: &Access) -> Result<(), CliError> {
         pairs.push((name, field_text(&overview, path)));
     }
     pairs.push(("alarms", alarm_text(&node)?));
+    let stopped = node.request("GET", "health/checks/stopped-parts", None)?;
+    if stopped.status.as_u16() == 503 {
+        pairs.push(("stopped", reason(&stopped.body)));
+    }
     print_object(&pairs, &overview, access.output);
     Ok(())
 }

@@ -10,6 +10,7 @@ use super::effective::EffectiveConfig;
 use super::network::{HttpConfig, IP_NETWORK, IpNetwork, TlsConfig};
 use super::oauth2::Oauth2;
 use super::overlay::Overlay;
+use super::recovery::Recovery;
 use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
 use super::values::Sources;
 use crate::storage::SyncPolicy;
@@ -47,6 +48,7 @@ pub struct Config {
     pub disk: Disk,
     pub undeliverable: Undeliverable,
     pub storage: Storage,
+    pub recovery: Recovery,
     pub security: Security,
     pub logging: Logging,
     /// `[cluster]`; `None` for a single node.
@@ -394,6 +396,7 @@ impl Config {
             disk: Disk { free_bytes_min: root.table("disk").number("free_bytes_min", 0..=1 << 50)? },
             undeliverable: Undeliverable::read(&root.table("undeliverable"))?,
             storage: Storage::read(&root.table("storage"), cluster.is_some())?,
+            recovery: Recovery::read(&root.table("recovery"))?,
             security: Security::read(&root.table("security"))?,
             logging: Logging::read(&root.table("logging"))?,
             cluster: cluster.as_ref().map(ClusterConfig::read).transpose()?,

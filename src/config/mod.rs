@@ -12,6 +12,7 @@ mod lines;
 mod network;
 mod oauth2;
 mod overlay;
+mod recovery;
 mod section;
 mod values;
 
@@ -24,6 +25,7 @@ pub use effective::{ConfigChange, EffectiveConfig};
 pub use network::{CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, TlsConfig, TlsVersion, Verify};
 pub use oauth2::{Oauth2, TokenKey};
 pub use overlay::Overlay;
+pub use recovery::Recovery;
 pub use values::ConfigError;
 
 #[cfg(test)]

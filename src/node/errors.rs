@@ -6,6 +6,12 @@ use crate::broker::ids::{Home, QueueId};
 use crate::broker::topology::QueueEntry;
 use crate::protocol::error::{AmqpError, not_found};
 
+/// Returns the error for a queue that has stopped. RabbitMQ has the same code for a queue that has crashed.
+pub(crate) fn stopped_error(queue: &QueueEntry) -> AmqpError {
+    let name = describe_object("queue", &queue.name, &queue.vhost);
+    not_found(format!("{name} has stopped and keeps its messages; `warren status` says why"))
+}
+
 impl Shared {
     /// Returns the error for a queue that does not respond: this node is stopping, or the leader or home node
     /// is unreachable.

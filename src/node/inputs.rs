@@ -178,7 +178,7 @@ pub(crate) enum TransactionInput {
     Published(u64, Result<(), AmqpError>),
     /// The log is synced up to this index.
     LogSynced(u64),
-    /// Replies with the log index up to which the shards have received all commits.
+    /// Replies with a log index when the shards have received all commits up to it, and all that are logged by now.
     Checkpoint(oneshot::Sender<u64>),
 }
 

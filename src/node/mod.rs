@@ -11,13 +11,14 @@
 //! - `resources`: limits for memory, disk space and file descriptors
 //! - `shared`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
 //! - `clock`, `clock_monitor`, `timer`: time
-//! - `errors`: errors for queues that do not respond
+//! - `errors`: errors for queues that do not respond; `containment`: limits the damage of a panic
 
 mod admin;
 mod clients;
 mod clock;
 mod clock_monitor;
 mod cluster;
+mod containment;
 mod errors;
 mod inputs;
 mod mailbox;

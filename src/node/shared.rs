@@ -12,6 +12,7 @@ use tokio::sync::{SetOnce, oneshot};
 
 use super::clock::Clock;
 use super::cluster::handle::Cluster;
+use super::errors::stopped_error;
 use super::inputs::{
     AppliedCommand, ClientInput, ClientLink, Commit, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
 };
@@ -418,6 +419,7 @@ impl Shared {
     pub(crate) async fn purge(&self, queue: &QueueEntry) -> Result<Option<u64>, AmqpError> {
         match self.request(queue.target(), QueueRequest::Purge).wait().await {
             QueueResponse::Purge(count) => Ok(count),
+            QueueResponse::Stopped => Err(stopped_error(queue)),
             _ => Err(self.unavailable_error(queue)),
         }
     }
@@ -426,6 +428,7 @@ impl Shared {
     pub(crate) async fn get(&self, queue: &QueueEntry, no_ack: bool) -> Result<Option<GetReply>, AmqpError> {
         match self.request(queue.target(), QueueRequest::Get { no_ack }).wait().await {
             QueueResponse::Get(reply) => Ok(reply),
+            QueueResponse::Stopped => Err(stopped_error(queue)),
             _ => Err(self.unavailable_error(queue)),
         }
     }

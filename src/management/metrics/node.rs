@@ -82,6 +82,8 @@ const WARREN_FAMILIES: &[NodeFamily] = &[
     ("cold_store_bytes", Kind::Gauge, "Size of the cold store in bytes", |node| node.storage.cold_bytes),
     ("alarms_majority_missing", Kind::Gauge, "1 while publishers of this node are affected by a missing cluster majority",
         |node| node.resources.majority_alarm.into()),
+    ("stopped_parts", Kind::Gauge, "Queues, groups and tasks that have stopped on this node",
+        |node| node.stopped.len() as u64),
     ("undeliverable_total", Kind::Counter, "Confirmed messages that the broker could not place",
         |node| node.deaths.undeliverable),
     ("undeliverable_dropped_total", Kind::Counter, "Undeliverable messages that were not kept, or were removed by the limits",

@@ -13,6 +13,7 @@ pub mod statistics;
 
 use std::sync::{Arc, OnceLock};
 
+use super::containment::StoppedParts;
 use events::emit::ListenerCache;
 use events::tracing::TracedVhosts;
 use logging::Logging;
@@ -29,4 +30,6 @@ pub(crate) struct Admin {
     pub(crate) tracing: TracedVhosts,
     /// Jobs that move, copy or delete messages.
     pub(crate) message_jobs: MessageJobs,
+    /// Queues, groups and tasks that need an operator.
+    pub(crate) stopped: StoppedParts,
 }

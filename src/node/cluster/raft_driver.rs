@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::handle::Cluster;
 use super::peer::PeerMessage;
 use crate::broker::ids::{GroupId, NodeId};
+use crate::config::Recovery;
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::manager::cluster_status::GroupMember;
 use crate::replication::{Group, GroupOptions, MemberProgress, PersistentState, Work, has_entries};
@@ -30,6 +31,8 @@ pub(crate) struct RaftDriver {
     releases: Vec<(u64, oneshot::Sender<u64>)>,
     /// `None` after a failure.
     on_failure: Option<OnFailure>,
+    /// Indexes of the entries that count as empty.
+    skipped_entries: Vec<u64>,
     /// Reused buffers.
     work: Work,
 }
@@ -55,8 +58,13 @@ impl RaftDriver {
             synced: last_append,
             releases: Vec::new(),
             on_failure: Some(on_failure),
+            skipped_entries: Vec::new(),
             work: Work::default(),
         })
+    }
+
+    pub(crate) fn skip_entries(&mut self, recovery: &Recovery) {
+        self.skipped_entries = recovery.skipped_entries(self.number);
     }
 
     pub(crate) fn number(&self) -> GroupId {
@@ -92,6 +100,14 @@ impl RaftDriver {
         if let Some(last) = work.appends.last() {
             self.last_append = last.index;
             self.log.append(std::mem::take(&mut work.appends));
+        }
+        for entry in work.committed.iter_mut().filter(|entry| self.skipped_entries.contains(&entry.index)) {
+            tracing::warn!(
+                group = self.number,
+                index = entry.index,
+                "skipping an entry (recovery.skip_entries)"
+            );
+            entry.data = Bytes::new();
         }
         Some(work)
     }

@@ -1,35 +1,123 @@
 //! Applies committed entries of the metadata group.
 
+use std::sync::{Arc, RwLockWriteGuard};
+
 use bytes::Bytes;
 
 use super::group::MetadataGroup;
+use super::refusals::CommandPlace;
 use super::reply::CommandReplyTo;
+use super::rollback::{TopologyLock, refusal};
 use crate::broker::ids::METADATA_GROUP;
-use crate::broker::topology::Command;
+use crate::broker::topology::{Command, QueueEntry, Topology};
 use crate::node::admin::events::members::publish_member_changes;
 use crate::node::admin::events::topology::{INTERNAL_USER, publish_deletions};
-use crate::node::metadata::replicated_state::{EntryEffects, MetadataCommand, MetadataEntry};
+use crate::node::containment::contain;
+use crate::node::metadata::replicated_state::{
+    AppliedEntry, EntryEffects, MetadataCommand, MetadataEntry, MetadataState,
+};
 use crate::node::queues::requests::PendingResponse;
 use crate::node::upgrade;
 use crate::replication::shard_of;
 use crate::storage::StorageError;
 
 impl MetadataGroup {
-    /// Applies an entry.
-    pub(super) fn apply(&mut self, index: u64, data: &Bytes) {
-        if data.is_empty() {
-            return self.state.skip(index);
-        }
-        let mut topology = self.shared.topology_mut();
-        let version = topology.version();
-        let (mut steps, changes) = match self.state.apply(&mut topology, index, data) {
-            Ok(applied) => applied,
-            Err(malformed) => {
-                drop(topology);
-                let reason = format!("a committed metadata entry is malformed: {malformed}");
-                return self.raft.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
+    /// Applies the committed entries, as far as this node may (`refusals.rs`).
+    pub(super) fn apply_committed(&mut self) {
+        while !self.raft.has_failed()
+            && !self.raft.group.is_restoring()
+            && let Some((index, data)) = self.refusals.next_entry(self.state.members.nodes.len())
+        {
+            self.shared.admin.stopped.remove_group(METADATA_GROUP);
+            if data.is_empty() {
+                self.state.skip(index);
+            } else if !self.try_entry(index, &data) {
+                continue;
             }
+            self.refusals.entry_applied();
+        }
+        if let Some((index, position)) = self.refusals.reported_by(self.own_run.node) {
+            self.proposals.withdraw(&MetadataCommand::Panicked { index, position });
+        }
+    }
+
+    /// Applies an entry, or undoes it and returns false.
+    fn try_entry(&mut self, index: u64, data: &Bytes) -> bool {
+        tracing::debug!(index, "applying an entry of group 0");
+        let (shared, refused) = (Arc::clone(&self.shared), self.refusals.refused_in(index));
+        let mut topology = TopologyLock::new(&shared);
+        let (version, applied_index, mut position) =
+            (topology.get().version(), self.state.applied_index(), 0);
+        let applied = contain(|| {
+            // A malformed entry takes the way of a panic. When it is refused, it has no commands.
+            let entries = MetadataEntry::decode_all(data).or_else(|error| match refused.as_slice() {
+                [] => Err(format!("the entry is malformed: {error}")),
+                _ => Ok(Vec::new()),
+            })?;
+            let (steps, changes) = self.state.apply(topology.get(), index, entries, |next| {
+                position = next;
+                if refused.contains(&next) { Err(refusal()) } else { Ok(()) }
+            });
+            let changes_policies = |step: &EntryEffects| step.outcomes.iter().any(|it| it.affects_policies);
+            position = steps.iter().rposition(|(_, step)| changes_policies(step)).unwrap_or(position);
+            let outcomes: Vec<_> = steps.iter().flat_map(|(_, step)| &step.outcomes).collect();
+            let by_policies = topology.apply_policies(&outcomes);
+            Ok(((steps, changes), by_policies))
+        });
+        match applied.and_then(|applied| applied) {
+            Ok((applied, by_policies)) => {
+                if !refused.is_empty() {
+                    tracing::warn!(
+                        index,
+                        "a majority has refused the command that has panicked, and group 0 continues"
+                    );
+                }
+                self.finish_entry(topology.into_guard(), version, index, applied, &by_policies);
+                true
+            }
+            Err(reason) => {
+                self.undo(topology, applied_index, (index, position), &reason);
+                false
+            }
+        }
+    }
+
+    /// Restores the state after the entry `applied_index`, and asks the other nodes whether they have panicked too.
+    fn undo(&mut self, topology: TopologyLock<'_>, applied_index: u64, place: CommandPlace, reason: &str) {
+        let (index, position) = place;
+        let restored =
+            self.row_log.read_rows().map(|rows| MetadataState::from_rows(self.cluster.layout, rows));
+        let Some(Ok((state, restored))) = restored else {
+            let reason = format!("{reason}; the metadata cannot be read to undo the entry");
+            return self.raft.fail(&StorageError::invalid_entry(shard_of(METADATA_GROUP), index, reason));
         };
+        topology.replace(restored);
+        self.state = state;
+        // Empty entries are not in the rows.
+        self.state.skip(applied_index);
+        let reason = format!(
+            "{reason}, at entry 0:{index}, which is undone; its command is refused as soon as a majority of the nodes has \
+             failed at it too"
+        );
+        self.shared.admin.stopped.add_group(METADATA_GROUP, &reason);
+        self.refusals.wait_for_majority(place);
+        self.proposals.add(
+            MetadataCommand::Panicked { index, position },
+            CommandReplyTo::None,
+            true,
+            self.now_ms,
+        );
+    }
+
+    /// Logs the rows of an applied entry and runs its effects. `version` is that of the topology before it.
+    fn finish_entry(
+        &mut self,
+        topology: RwLockWriteGuard<'_, Topology>,
+        version: u64,
+        index: u64,
+        (mut steps, changes): AppliedEntry,
+        by_policies: &[Arc<QueueEntry>],
+    ) {
         if let Err(error) = upgrade::record_version(&self.shared, topology.cluster_version()) {
             drop(topology);
             return self.raft.fail(&error);
@@ -49,7 +137,7 @@ impl MetadataGroup {
             }
             outcomes.extend(&mut step.outcomes);
         }
-        let mut replays = self.effects.run(topology, &mut outcomes, Some(index)).into_iter();
+        let mut replays = self.effects.run(topology, &mut outcomes, by_policies, Some(index)).into_iter();
         for (entry, step) in steps {
             let has_replay = step.outcomes.last().is_some_and(|outcome| outcome.history_replay.is_some());
             let replayed = if has_replay { replays.next() } else { None };
@@ -65,6 +153,13 @@ impl MetadataGroup {
     ) {
         if step.members_changed {
             self.members_changed();
+        }
+        if let Some(index) = self.refusals.check_divergence(entry, self.state.members.nodes.len()) {
+            let reason = format!(
+                "this node has executed a command of entry {index} that the majority has refused after a panic; do not \
+                 restart it, but replace its disk"
+            );
+            self.shared.admin.stopped.add_group(METADATA_GROUP, &reason);
         }
         let has_own_outcome = step.result.as_ref().is_some_and(Result::is_ok)
             && matches!(entry.command, MetadataCommand::Topology(_));

@@ -27,7 +27,8 @@ impl Effects {
     }
 
     /// Runs the effects of commands that were applied to `topology`, and unlocks it. In a cluster, `metadata_index` is
-    /// the Raft index of their entry. Adds the queues that policies have changed to the outcomes.
+    /// the Raft index of their entry. `by_policies` are the queues that policies have changed; they are added to
+    /// the outcomes.
     ///
     /// Returns one response for each outcome with a history replay, in their order. The reply to the command must wait
     /// for it, up to [`HISTORY_REPLAY_TIMEOUT_MS`].
@@ -35,6 +36,7 @@ impl Effects {
         &mut self,
         topology: RwLockWriteGuard<'_, Topology>,
         outcomes: &mut [&mut Outcome],
+        by_policies: &[Arc<QueueEntry>],
         metadata_index: Option<u64>,
     ) -> Vec<PendingResponse> {
         // Before the unlock: messages for a queue that its shard does not know would be lost.
@@ -51,9 +53,9 @@ impl Effects {
 
         outcomes.iter().for_each(|outcome| self.close_connections(outcome));
         if outcomes.iter().any(|outcome| outcome.affects_policies) {
-            let changed = self.apply_new_policies();
+            by_policies.iter().for_each(|queue| self.reconfigure(queue));
             for outcome in outcomes.iter_mut().filter(|outcome| outcome.affects_policies) {
-                outcome.changed_queues.extend_from_slice(&changed);
+                outcome.changed_queues.extend_from_slice(by_policies);
             }
             if let Some(index) = metadata_index {
                 self.notify_groups(index);
@@ -119,25 +121,6 @@ impl Effects {
             self.notify_consumers(predecessor);
         }
         outcome.deleted_queues.iter().for_each(|queue| self.delete_queue(queue.home, queue.id));
-    }
-
-    /// Applies changed policies to queues and exchanges. Returns the queues with changed settings. Clients can
-    /// publish and log in while the names are matched, because only the metadata task changes the topology.
-    fn apply_new_policies(&mut self) -> Vec<Arc<QueueEntry>> {
-        let shared = &self.shared;
-        let updates = {
-            let topology = shared.topology();
-            if !topology.has_new_policies() {
-                return Vec::new();
-            }
-            topology.match_policies()
-        };
-        let mut topology = shared.topology_mut();
-        let changed = topology.apply_policies(updates);
-        shared.set_topology_version(topology.version());
-        drop(topology);
-        changed.iter().for_each(|queue| self.reconfigure(queue));
-        changed
     }
 
     /// Moves this node's consumers to the successor of a migrated queue.

@@ -19,6 +19,7 @@ use super::propagation::Propagation;
 use super::proposal_sender::ProposalSender;
 use super::proposals::Proposals;
 use super::queue_checks::QueueChecks;
+use super::refusals::Refusals;
 use super::reply::CommandReplyTo;
 use super::row_log::RowLog;
 use super::snapshot_transfer::Snapshots;
@@ -74,6 +75,7 @@ pub(crate) struct MetadataGroup {
     /// Raft index in the last checkpoint.
     checkpointed_index: u64,
     pub(super) proposals: Proposals,
+    pub(super) refusals: Refusals,
     sender: ProposalSender,
     pub(super) queue_checks: QueueChecks,
     pub(super) effects: Effects,
@@ -100,7 +102,7 @@ impl MetadataGroup {
             inflight_messages_max: INFLIGHT_MESSAGES_MAX,
             ..params.options
         };
-        let raft = RaftDriver::new(
+        let mut raft = RaftDriver::new(
             &params.cluster,
             options,
             params.stored,
@@ -108,6 +110,7 @@ impl MetadataGroup {
             params.on_failure,
             now_ms,
         )?;
+        raft.skip_entries(&params.shared.config.recovery);
         let applied = params.state.applied_index();
         params.cluster.set_members(params.state.members.clone());
         params.cluster.set_metadata_index(applied);
@@ -125,6 +128,7 @@ impl MetadataGroup {
             snapshots: Snapshots::default(),
             state: params.state,
             proposals: Proposals::new(own_run),
+            refusals: Refusals::new(applied),
             queue_checks: QueueChecks::default(),
             node_monitor: NodeMonitor::default(),
             inputs: Vec::new(),
@@ -323,11 +327,13 @@ impl MetadataGroup {
     /// Executes the group's pending work and applies committed entries.
     pub(super) fn process_work(&mut self) {
         loop {
+            self.raft.group.hold_committed(self.refusals.is_full());
             let Some(mut work) = self.raft.next_work(self.now_ms) else { return };
             self.raft.send_messages(&mut work);
             for committed in work.committed.drain(..) {
-                self.apply(committed.index, &committed.data);
+                self.refusals.add_committed(committed.index, committed.data);
             }
+            self.apply_committed();
             if let Some(role) = work.role {
                 self.role_changed(role);
             }
@@ -335,7 +341,7 @@ impl MetadataGroup {
             if work.installed_snapshot.is_some() {
                 self.snapshot_installed();
             }
-            if !self.raft.finish_work(work) {
+            if !self.raft.finish_work(work) || self.refusals.is_full() {
                 break;
             }
         }

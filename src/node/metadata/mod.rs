@@ -4,7 +4,7 @@
 //! Each command takes the same steps on a single node and in a cluster:
 //!
 //! 1. `deletion`: asks a queue before it is deleted
-//! 2. the topology applies the command, and returns an outcome that names all effects
+//! 2. the topology applies the command, and returns an outcome that names all effects; `rollback` undoes a panic
 //! 3. `row_log`: stores the changed rows; `sync` reports how far they are synced
 //! 4. `effects`: notifies shards, groups and clients
 //! 5. `reply`: sends the result
@@ -19,6 +19,7 @@
 //! - `propagation`: delays answers until all nodes have applied a change
 //! - `proposals`, `proposal_sender`: pending proposals, and sending them to the leader
 //! - `queue_checks`: answers of queues that requests wait for
+//! - `refusals`: the nodes agree to refuse a command that panics
 //! - `requests`: requests of clients and shards
 //! - `snapshot_transfer`: snapshots for members that are too far behind
 
@@ -31,9 +32,11 @@ mod propagation;
 mod proposal_sender;
 mod proposals;
 mod queue_checks;
+mod refusals;
 pub(crate) mod replicated_state;
 mod reply;
 mod requests;
+mod rollback;
 mod row_log;
 mod snapshot_transfer;
 pub(crate) mod sync;
@@ -48,9 +51,11 @@ use self::deletion::DeleteCheck;
 use self::effects::{Effects, HISTORY_REPLAY_TIMEOUT_MS};
 use self::replicated_state::MetadataReply;
 use self::reply::CommandReplyTo;
+use self::rollback::{TopologyLock, refusal};
 use self::row_log::RowLog;
-use crate::broker::ids::FIRST_NODE;
-use crate::broker::topology::Command;
+use crate::broker::ids::{FIRST_NODE, QueueId};
+use crate::broker::topology::{Command, Topology};
+use crate::node::containment::{QueueStop, contain};
 use crate::node::inputs::{AppliedCommand, MetadataInput};
 use crate::node::queues::cold::ColdLink;
 use crate::node::queues::requests::QueueRequest;
@@ -150,15 +155,24 @@ impl MetadataTask {
 
     async fn apply(&mut self, command: Command) -> Result<AppliedCommand, AmqpError> {
         let (applied, replays) = {
-            let mut topology = self.shared.topology_mut();
-            let mut outcome = topology.apply_from(FIRST_NODE, command)?;
+            let mut topology = TopologyLock::new(&self.shared);
+            let first_new = topology.get().next_queue_id();
+            let deleted = if let Command::DeleteQueueById { id } = command { Some(id) } else { None };
+            let applied = contain(|| {
+                let outcome = topology.get().apply_from(FIRST_NODE, command)?;
+                Ok((topology.apply_policies(&[&outcome]), outcome))
+            });
+            let (by_policies, mut outcome) = match applied {
+                Ok(applied) => applied?,
+                Err(reason) => return Err(self.undo(topology, first_new, deleted, &reason)),
+            };
             let log_index = if outcome.changes.is_empty() {
                 // An existing object may have been declared just before and not be durable yet.
                 (!outcome.created).then_some(self.row_log.last_index())
             } else {
                 Some(self.row_log.append(&outcome.changes))
             };
-            let replays = self.effects.run(topology, &mut [&mut outcome], None);
+            let replays = self.effects.run(topology.into_guard(), &mut [&mut outcome], &by_policies, None);
             (AppliedCommand { outcome, log_index }, replays)
         };
         for replayed in replays {
@@ -170,6 +184,35 @@ impl MetadataTask {
             self.shared.request(queue.target(), QueueRequest::Counts).wait().await;
         }
         Ok(applied)
+    }
+
+    /// Restores the topology after a panic. `first_new` was the next queue ID before the command, and `deleted` is the
+    /// queue that it was to delete.
+    fn undo(
+        &self,
+        mut topology: TopologyLock<'_>,
+        first_new: QueueId,
+        deleted: Option<QueueId>,
+        reason: &str,
+    ) -> AmqpError {
+        tracing::error!(reason, "a declaration has failed because of an internal error, and is undone");
+        let Some(mut rows) = self.row_log.read_rows() else {
+            // The store has failed, which stops the node anyway.
+            std::panic::resume_unwind(Box::new(reason.to_owned()));
+        };
+        rows.extend(topology.get().take_transient_rows(first_new));
+        // The errors are about bindings of the transient objects that the command has created or deleted.
+        let (restored, _) = Topology::restore_consistent(self.shared.layout, rows.into_iter());
+        if let Some(queue) = deleted.and_then(|id| restored.queue_by_id(id)) {
+            // Its shard has deleted it already, and would confirm messages for it without storing them.
+            self.shared.admin.stopped.add_queue(
+                queue,
+                QueueStop::Intact,
+                &format!("{reason}, in its deletion"),
+            );
+        }
+        topology.replace(restored);
+        refusal()
     }
 }
 

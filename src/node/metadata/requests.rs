@@ -5,9 +5,11 @@ use tokio::sync::oneshot;
 use super::deletion::{DeleteCheck, DeleteRequester};
 use super::group::MetadataGroup;
 use super::reply::CommandReplyTo;
+use super::rollback::refusal;
 use crate::broker::ids::Home;
 use crate::broker::topology::Command;
 use crate::node::cluster::placement::check_requested_replicas;
+use crate::node::containment::contain;
 use crate::node::inputs::AppliedCommand;
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
 use crate::protocol::error::AmqpError;
@@ -29,7 +31,11 @@ impl MetadataGroup {
         if let Some(error) = self.unreachable_error(&command).or(refusal) {
             drop(reply.send(Err(error)));
         } else if is_read_only {
-            let outcome = self.shared.topology_mut().apply(command);
+            // It changes nothing, so a panic leaves nothing to undo.
+            let outcome = contain(|| self.shared.topology_mut().apply(command)).unwrap_or_else(|reason| {
+                tracing::error!(reason, "a passive declaration has failed because of an internal error");
+                Err(refusal())
+            });
             drop(reply.send(outcome.map(|outcome| AppliedCommand { outcome, log_index: None })));
         } else if let Command::DeleteExclusiveQueues { owner } = command
             && !self.shared.topology().has_exclusive_queues(owner)

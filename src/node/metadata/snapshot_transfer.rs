@@ -5,6 +5,7 @@
 //! group's log does not match the metadata.
 
 use super::group::MetadataGroup;
+use super::refusals::Refusals;
 use crate::broker::ids::NodeId;
 use crate::broker::topology::{Change, Outcome, Row};
 use crate::node::cluster::peer::SnapshotPiece;
@@ -113,6 +114,7 @@ impl MetadataGroup {
         self.index_in_rows = state.applied_index();
         after.supersede(&topology);
         self.effects.replace_topology(&topology, &after);
+        self.refusals = Refusals::new(state.applied_index());
         self.state = state;
         self.propagation.set_last_change(self.state.applied_index());
         self.effects.notify_groups(self.state.applied_index());

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::broken::write_from_log;
 use super::cold::CheckpointLink;
-use crate::broker::ids::METADATA_GROUP;
+use crate::broker::ids::{Home, METADATA_GROUP, QueueId};
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::mailbox::Mailbox;
@@ -103,6 +104,8 @@ async fn checkpoint(
     cold: &CheckpointLink,
     former_shards: &[(u16, u64)],
 ) -> Option<()> {
+    let broken_queues = || shared.admin.stopped.broken_queues(Home::Node(shared.own_node()));
+    let broken = broken_queues();
     let mut applied = former_shards.to_vec();
     applied.push((METADATA_SHARD, request_index(&shared.metadata, MetadataInput::Checkpoint).await?));
     // Before the shards: everything the transactions task has sent them is then included in their checkpoint.
@@ -110,6 +113,11 @@ async fn checkpoint(
     applied.push((TRANSACTIONS_SHARD, index));
     for (number, shard) in (1u16..).zip(shared.local_shards()) {
         applied.push((number, request_index(shard, ShardInput::Checkpoint).await?));
+    }
+    // A queue that has panicked in the meantime was not written, and may still get a commit of the transactions task.
+    // The next checkpoint takes care of it.
+    if broken_queues() != broken || !write_broken_queues(shared, log, cold, &broken, &applied).await {
+        return Some(());
     }
     let groups = shared.cluster.as_ref().map_or(&[][..], |cluster| &cluster.groups);
     for group in groups {
@@ -129,6 +137,35 @@ async fn checkpoint(
     let synced: Vec<_> = applied.into_iter().map(|(shard, index)| LogPosition { shard, index }).collect();
     let log = log.clone();
     tokio::task::spawn_blocking(move || log.release(&synced)).await.ok().map(drop)
+}
+
+/// Returns false if only the log has some of their messages, so that it must not be released.
+async fn write_broken_queues(
+    shared: &Shared,
+    log: &LogHandle,
+    cold: &CheckpointLink,
+    broken: &[QueueId],
+    applied: &[(u16, u64)],
+) -> bool {
+    let durable_entry =
+        |id: &QueueId| shared.topology().queue_by_id(*id).filter(|entry| entry.durable).cloned();
+    let entries: Vec<_> = broken.iter().filter_map(durable_entry).collect();
+    if entries.is_empty() {
+        return true;
+    }
+    let Some(store) = cold.store_after_writes().await else { return false };
+    let (log_dir, applied) = (log.dir().to_path_buf(), applied.to_vec());
+    let written = tokio::task::spawn_blocking(move || write_from_log(&store, &log_dir, &entries, &applied));
+    let reason = match written.await {
+        Ok(Ok(())) => return true,
+        Ok(Err(error)) => error.to_string(),
+        Err(panic) => panic.to_string(),
+    };
+    tracing::error!(
+        reason,
+        "the log cannot be shortened, because a stopped queue needs it: export and delete the queue"
+    );
+    false
 }
 
 /// Waits for the log index with which a task answers. Returns `None` if the task has ended.

@@ -225,6 +225,18 @@ impl CheckpointLink {
         self.channels.deleted_space.bytes.store(0, Ordering::Relaxed);
     }
 
+    /// Returns the store when it has all earlier writes, or `None` if it has failed.
+    pub(crate) async fn store_after_writes(&self) -> Option<Arc<ColdStore>> {
+        let (reply, store) = oneshot::channel();
+        let job: WriterJob = Box::new(move |store| {
+            // The requester may be gone.
+            let _ = reply.send(Arc::clone(store));
+            Ok(())
+        });
+        self.channels.write.send(WriteRequest::Run(job)).ok()?;
+        store.await.ok()
+    }
+
     /// Records the applied log indexes, and waits until all writes are durable. Returns false if the store has failed.
     pub(crate) async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
         let (reply, done) = oneshot::channel();

@@ -8,10 +8,12 @@
 //! - `full_queues`: queues whose publishers must wait
 //! - `cold`: the threads of the cold store
 //! - `checkpoint`: keeps the log within its size limit
+//! - `broken`: the checkpoint of queues that have panicked
 //! - `recover`, `replay`: restore the state from disk
 //!
 //! The thread that writes the log is in `storage/log`.
 
+mod broken;
 pub(crate) mod checkpoint;
 pub(crate) mod cold;
 pub(crate) mod full_queues;

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use crate::broker::batch::Batch;
 use crate::broker::queue::Queue;
+use crate::node::containment::planted_panic;
 use crate::node::queues::shard::record;
-use crate::storage::StorageError;
+use crate::storage::{Entry, StorageError};
 
 /// Access to the queues by ID.
 pub(crate) trait ReplayQueues {
@@ -47,7 +48,10 @@ pub(crate) fn replay(
         record::ENQUEUE => {
             let (queue, first, records) = record::read_u64_pair(payload).ok_or(Malformed)?;
             let batch = read_batch(records).ok_or(Malformed)?;
-            queues.update_queue(queue, |queue| queue.replay_enqueue(first, &batch))?;
+            queues.update_queue(queue, |queue| {
+                queue.replay_enqueue(first, &batch);
+                planted_panic("replay", &batch.records);
+            })?;
         }
         record::ENQUEUE_WITH_IDS => {
             let (queue, first, ids, records) = record::read_enqueue_with_ids(payload).ok_or(Malformed)?;
@@ -87,6 +91,15 @@ pub(crate) fn replay(
         _ => return Err(ReplayError::NotAMessageRecord),
     }
     ids_result.ok_or(Malformed)
+}
+
+/// Returns a function that reads the batches of a record in the node's log. Messages that several queues share are not
+/// in its payload.
+pub(crate) fn batches_of_entry(entry: &Entry<'_>) -> impl Fn(&[u8]) -> Option<Batch> {
+    |part| match entry.shared_body {
+        Some(records) if part.is_empty() => Batch::parse(records.clone()),
+        _ => Batch::parse(Bytes::copy_from_slice(part)),
+    }
 }
 
 /// Returns a function that reads batches from a payload without copying it. Queues must not keep them, because

@@ -220,6 +220,8 @@ pub(crate) enum QueueResponse {
     Purge(Option<u64>),
     /// The number of ready messages.
     Delete(Result<u64, DeleteError>),
+    /// The queue has stopped, and has not executed the request.
+    Stopped,
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,
@@ -265,6 +267,8 @@ pub(crate) enum ConsumeError {
     Exclusive,
     /// The stream cannot store the offset of another named consumer.
     TooManyNames,
+    /// The queue has stopped.
+    Stopped,
 }
 
 /// Receives the result of a request.

@@ -10,6 +10,7 @@ use super::cold::ColdLink;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::{Map, Set};
 use crate::broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_MIN};
+use crate::node::containment::contain;
 
 /// Queues with less than this in memory are spilled last, and only under high pressure.
 const SMALL_QUEUE_BYTES: usize = 16 * 1024;
@@ -27,11 +28,33 @@ pub(crate) struct TrackedQueue {
     queue: Queue,
     counted_bytes: usize,
     written_row: Vec<u8>,
+    /// Whether the queue has panicked. It is then neither changed, nor spilled, nor written.
+    is_broken: bool,
+    /// The panic, until [`QueueMemory`] has noted it.
+    panic: Option<Box<str>>,
 }
 
 impl TrackedQueue {
     pub(crate) fn new(queue: Queue) -> Self {
-        Self { queue, counted_bytes: 0, written_row: Vec::new() }
+        Self { queue, counted_bytes: 0, written_row: Vec::new(), is_broken: false, panic: None }
+    }
+
+    pub(crate) fn is_broken(&self) -> bool {
+        self.is_broken
+    }
+
+    pub(crate) fn mark_broken(&mut self) {
+        self.is_broken = true;
+    }
+
+    /// Returns `None` if the queue is broken, or breaks now. The next [`QueueMemory::update`] notes the panic.
+    pub(crate) fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        if self.is_broken {
+            return None;
+        }
+        contain(|| change(self))
+            .map_err(|reason| (self.is_broken, self.panic) = (true, Some(reason.into())))
+            .ok()
     }
 
     pub(crate) fn into_inner(self) -> Queue {
@@ -79,6 +102,8 @@ pub(crate) struct QueueMemory {
     last_small_checked: QueueId,
     /// Number of chunks being spilled.
     spilling: usize,
+    /// Queues that have panicked since the last [`Self::take_panics`].
+    panics: Vec<(QueueId, Box<str>)>,
 }
 
 impl QueueMemory {
@@ -105,11 +130,25 @@ impl QueueMemory {
     /// Counts the memory of a queue after a change.
     #[inline]
     pub(crate) fn update(&mut self, id: QueueId, queue: &mut TrackedQueue) {
-        let hot_bytes = queue.hot_bytes();
+        // A broken queue cannot be spilled. If it counted, it could leave no memory for all others.
+        let hot_bytes = if queue.is_broken {
+            self.panics.extend(queue.panic.take().map(|reason| (id, reason)));
+            0
+        } else {
+            queue.hot_bytes()
+        };
         if hot_bytes != queue.counted_bytes {
             self.queue_changed(id, queue.counted_bytes, hot_bytes);
             queue.counted_bytes = hot_bytes;
         }
+    }
+
+    pub(crate) fn take_panics(&mut self) -> Vec<(QueueId, Box<str>)> {
+        std::mem::take(&mut self.panics)
+    }
+
+    pub(crate) fn has_panics(&self) -> bool {
+        !self.panics.is_empty()
     }
 
     pub(crate) fn remove(&mut self, id: QueueId, queue: &TrackedQueue) {
@@ -170,7 +209,8 @@ impl QueueMemory {
             if is_small(bytes_before) {
                 self.last_small_checked = id;
             }
-            let chunks = queue.spill(bytes_left, pressure(self), now_ms);
+            let chunks =
+                queue.change(|queue| queue.spill(bytes_left, pressure(self), now_ms)).unwrap_or_default();
             self.spilling += chunks.len();
             self.update(id, queue);
             // A large queue may have nothing left to spill. It must not keep all smaller ones in memory.
@@ -193,7 +233,7 @@ impl QueueMemory {
     ) {
         self.spilling = self.spilling.saturating_sub(usize::from(is_spilled));
         if let Some(queue) = slots.get_mut(&id).map(AsMut::as_mut) {
-            queue.chunk_stored(first, is_spilled, now_ms);
+            queue.change(|queue| queue.chunk_stored(first, is_spilled, now_ms));
             self.update(id, queue);
         }
     }
@@ -215,11 +255,13 @@ impl CheckpointWriter {
         self.remaining.is_empty()
     }
 
-    /// Adds the next changed queues to the writes of `cold`, and returns them. Queues without a row are skipped.
+    /// Adds the next changed queues to the writes of `cold`, and returns them and the broken ones. Queues without a
+    /// row are skipped.
     pub(crate) fn write_round<S: AsMut<TrackedQueue>>(
         &mut self,
         slots: &mut Map<QueueId, S>,
-        row_of: impl Fn(&S) -> Option<Vec<u8>>,
+        has_row: impl Fn(&S) -> bool,
+        row_of: fn(&Queue) -> Vec<u8>,
         cold: &mut ColdLink,
     ) -> Vec<QueueId> {
         let (mut written, mut bytes) = (Vec::new(), 0);
@@ -227,10 +269,9 @@ impl CheckpointWriter {
             && let Some(id) = self.remaining.pop()
         {
             bytes += CHECKPOINT_QUEUE_BYTES;
-            if let Some(slot) = slots.get_mut(&id)
-                && let Some(row) = row_of(slot)
-                && let Some(queue_bytes) = slot.as_mut().write_changes(id, row, cold)
-            {
+            let Some(slot) = slots.get_mut(&id).filter(|slot| has_row(slot)) else { continue };
+            let changed = slot.as_mut().change(|queue| queue.write_changes(id, row_of(queue), cold));
+            if let Some(queue_bytes) = changed.unwrap_or(Some(0)) {
                 bytes += queue_bytes;
                 written.push(id);
             }

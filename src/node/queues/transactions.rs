@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::shard::record;
+use super::shard::{record, take_up_to};
 use crate::broker::batch::Batch;
 use crate::broker::channel::transaction::QueuePublishes;
 use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
@@ -58,6 +58,8 @@ pub(crate) struct Transactions {
     publishing: Map<u64, PendingCommit>,
     /// Commits that wait for the log, by log index.
     unsynced: VecDeque<(u64, Vec<ShardPart>, CommitReply)>,
+    /// Checkpoints that wait for the commits up to a log index.
+    checkpoints: VecDeque<(u64, oneshot::Sender<u64>)>,
     appends: Vec<Append>,
 }
 
@@ -91,6 +93,7 @@ impl Transactions {
             reserving: Map::default(),
             publishing: Map::default(),
             unsynced: VecDeque::new(),
+            checkpoints: VecDeque::new(),
             appends: Vec::new(),
         }
     }
@@ -123,8 +126,9 @@ impl Transactions {
                 }
             }
             TransactionInput::LogSynced(index) => self.on_synced(index),
-            TransactionInput::Checkpoint(reply) => drop(reply.send(self.applied)),
+            TransactionInput::Checkpoint(reply) => self.checkpoints.push_back((self.index, reply)),
         }
+        take_up_to(&mut self.checkpoints, self.applied).for_each(|reply| _ = reply.send(self.applied));
     }
 
     /// Asks the shards to reserve sequence numbers.
@@ -210,6 +214,15 @@ impl Transactions {
 
     /// Logs the durable changes of this node's queues.
     fn log_commit(&mut self, parts: Vec<ShardPart>, reply: CommitReply) {
+        // A queue may have stopped since its reservation. Its checkpoint (`broken.rs`) knows no reservations, so a restart
+        // would ignore a later record with these numbers.
+        let mut targets = parts.iter().flat_map(|part| &part.publishes).map(|publishes| publishes.target);
+        let is_local = |shard: u16| usize::from(shard) < self.shared.local_shards().len();
+        if targets
+            .any(|target| is_local(target.shard) && self.shared.admin.stopped.queue(target.id).is_some())
+        {
+            return self.reject(parts, precondition_failed("cannot commit: a queue has stopped"), reply);
+        }
         let (publishes, settled) = durable_part(&parts);
         if publishes.is_empty() && settled.is_empty() {
             return self.apply(parts, reply);

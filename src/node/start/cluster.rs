@@ -147,14 +147,14 @@ impl Node {
         // Must come before the first link, which the manager establishes at once: events of a link are
         // reported only once.
         member.dispatch.set_tasks(&self.shared);
-        self.supervise(
+        self.supervise_optional(
             "queue migration",
             queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)),
         );
         self.start_manager(member);
         if let Some(tls) = member.options.security.tls.clone() {
             let reload_task = certificates::run(Arc::clone(&self.shared), move || tls.reload_if_changed());
-            self.supervise("peer certificates", reload_task);
+            self.supervise_optional("peer certificates", reload_task);
         }
         for known in &member.membership.members {
             member.links.set_node(known.node, &known.address);
@@ -208,6 +208,11 @@ impl Node {
         // cluster was created.
         metadata_group.round(now_ms);
         for group in 1..=member.membership.groups {
+            if self.shared.config.recovery.is_without_group(group) {
+                self.shared.admin.stopped.add_group(group, "recovery.without_groups names it");
+                self.supervise("group", groups::stopped::run(Arc::clone(&member.cluster), group));
+                continue;
+            }
             let recovered = groups.take(group);
             let params = groups::GroupTaskParams {
                 shared: Arc::clone(&self.shared),

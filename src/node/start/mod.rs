@@ -34,6 +34,7 @@ use crate::node::clients::tls::Tls;
 use crate::node::clients::{certificates, listener};
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
+use crate::node::containment::QueueStop;
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::RecoveredState;
 use crate::node::resources::disk_reserve;
@@ -146,11 +147,14 @@ impl Node {
         if let Some(peers) = &peers {
             peers.check_log(&config, groups.log_ends()).await?;
         }
-        let RecoveredState { topology, queues, log, indexes, .. } = recovered;
+        let RecoveredState { topology, queues, broken_queues, log, indexes, .. } = recovered;
         let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
         let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
         let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster));
         shared.format_file.get_or_init(|| Arc::clone(directory.format()));
+        for (entry, reason) in broken_queues {
+            shared.admin.stopped.add_queue(&entry, QueueStop::Broken, &reason);
+        }
         let failure = Failure::default();
         let log = start_log(log, &shared, &failure);
         shared.statistics.set_log_metrics(log.metrics());
@@ -184,10 +188,10 @@ impl Node {
             }
             node.create_defaults(skip_default_user).await?;
         }
-        node.supervise("upgrade", upgrade::finalize_when_due(Arc::clone(&node.shared)));
+        node.supervise_optional("upgrade", upgrade::finalize_when_due(Arc::clone(&node.shared)));
         if let Some(tls) = node.tls.clone() {
             let reload = certificates::run(Arc::clone(&node.shared), move || tls.reload_if_changed());
-            node.supervise("certificates", reload);
+            node.supervise_optional("certificates", reload);
         }
         Ok(node)
     }
@@ -271,8 +275,8 @@ impl Node {
             let tls = self.tls.clone().filter(|_| is_tls);
             tokio::spawn(listener::run(Arc::clone(&self.shared), listener, tls));
         }
-        self.supervise("at-least-once", at_least_once::run(Arc::clone(&self.shared)));
-        self.supervise("shovels", supervisor::run(Arc::clone(&self.shared)));
+        self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.shared)));
+        self.supervise_optional("shovels", supervisor::run(Arc::clone(&self.shared)));
         Ok(())
     }
 
@@ -304,7 +308,7 @@ impl Node {
     pub fn set_logging(&self, logging: Arc<Logging>) {
         let lines = logging.lines.clone();
         if self.shared.admin.logging.set(logging).is_ok() {
-            self.supervise("log exchange", log_exchange::run(Arc::clone(&self.shared), lines));
+            self.supervise_optional("log exchange", log_exchange::run(Arc::clone(&self.shared), lines));
         }
     }
 

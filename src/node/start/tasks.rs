@@ -9,6 +9,7 @@ use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
 use crate::node::admin::statistics::sampler;
 use crate::node::clock_monitor;
+use crate::node::containment::describe_panic;
 use crate::node::metadata::MetadataTask;
 use crate::node::queues::checkpoint;
 use crate::node::queues::shard::{RecordSink, Shard, ShardStart};
@@ -63,20 +64,32 @@ impl Node {
         let cold = self.cold.checkpoints();
         self.supervise("checkpoint", checkpoint::run(shared, log, cold, former_shards, is_salvaged));
         self.supervise("resources", monitor::run(Arc::clone(&self.shared)));
-        self.supervise("sampler", sampler::run(Arc::clone(&self.shared)));
+        self.supervise_optional("sampler", sampler::run(Arc::clone(&self.shared)));
         self.supervise("clock", clock_monitor::run(Arc::clone(&self.shared)));
     }
 
     /// Runs a task that the node depends on. If it panics, the node stops.
-    #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     pub(super) fn supervise(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let (shared, failure) = (Arc::clone(&self.shared), self.failure.clone());
-        tokio::spawn(async move {
-            if let Err(error) = tokio::spawn(task).await
-                && error.is_panic()
-            {
-                failure.set(&shared, &format!("the {name} task panicked"));
-            }
-        });
+        spawn(task, move |reason| failure.set(&shared, &format!("the {name} task has failed: {reason}")));
     }
+
+    /// Runs a task without which the node still keeps its promises. If it panics, only the task ends.
+    pub(super) fn supervise_optional(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let shared = Arc::clone(&self.shared);
+        spawn(task, move |reason| shared.admin.stopped.add_task(name, &reason));
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "tasks are started here")]
+fn spawn(task: impl Future<Output = ()> + Send + 'static, on_panic: impl FnOnce(String) + Send + 'static) {
+    tokio::spawn(async move {
+        if let Some(panic) = tokio::spawn(task).await.err().and_then(|error| error.try_into_panic().ok()) {
+            on_panic(describe_panic(&*panic));
+        }
+    });
 }

@@ -87,6 +87,12 @@ impl LogHandle {
         self.running.table.live_bytes()
     }
 
+    /// Returns the directory of the log.
+    #[must_use]
+    pub fn dir(&self) -> &std::path::Path {
+        &self.running.table.dir
+    }
+
     /// Writes, syncs and reports all appended records, then ends the writer. Later appends are dropped.
     ///
     /// Blocks until the writer has ended. If two threads call it at the same time, only one of them waits.

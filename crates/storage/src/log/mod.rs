@@ -5,6 +5,7 @@
 //! - `segment`: header, names, creation and recycling of segment files
 //! - `scan`: reads segments that may be torn or damaged
 //! - `recover`: replays a log and returns a writer that continues it
+//! - `read`: reads all records of a running log
 //! - `frame`: arranges a group of records for one vectored write
 //! - `file`: write and sync operations, replaceable in tests; `direct_io`: the same without the page cache
 //! - `last_index`: the last index of each shard
@@ -36,6 +37,7 @@ mod handle;
 mod last_index;
 mod metrics;
 mod options;
+mod read;
 mod record;
 mod record_index;
 mod recover;

@@ -317,14 +317,14 @@ impl Recovery<'_> {
 
 /// The shared body that was read last. The records that share it are usually next to each other.
 #[derive(Default)]
-struct OriginalBody {
+pub(super) struct OriginalBody {
     offset: u64,
     bytes: Bytes,
 }
 
 impl OriginalBody {
     /// Returns the head of a payload with a reference, and the body. Returns `None` if it is damaged.
-    fn read<'a>(
+    pub(super) fn read<'a>(
         &'a mut self,
         scan: &mut Scan<'_>,
         payload: &'a [u8],

@@ -16,7 +16,7 @@ use super::rights::Rights;
 use crate::broker::arguments::describe_object;
 use crate::broker::channel::unacked::Settlement;
 use crate::management::http::{Api, ApiError, ApiResult, Caller, Monitoring, NamePattern, reply};
-use crate::node::statistics::NodeStats;
+use crate::node::statistics::{NodeStats, StoppedPart};
 use crate::node::{Control, GroupOverview, Publication, QueueOverview, QueueSpec};
 use crate::protocol::properties::Properties;
 
@@ -28,6 +28,7 @@ pub(super) fn routes() -> Router<Api> {
         .route(&check("certificate-expiration/{within}/{unit}"), get(certificate_expiration))
         .route(&check("port-listener/{port}"), get(port_listener))
         .route(&check("protocol-listener/{protocol}"), get(protocol_listener))
+        .route(&check("stopped-parts"), get(stopped_parts))
         .route(&check("virtual-hosts"), get(always_ok))
         .route(&check("node-is-quorum-critical"), get(node_is_quorum_critical))
         .route(&check("node-is-mirror-sync-critical"), get(node_is_quorum_critical))
@@ -93,6 +94,20 @@ async fn alarms(caller: Caller) -> Response {
 async fn local_alarms(caller: Caller) -> Response {
     let node = caller.control.statistics().own_node().await;
     ok_without("alarms", alarms_of(&node), "There are alarms in effect on the node")
+}
+
+/// Fails if a queue, group or task has stopped on any node. The reason names them only to users who may see all vhosts.
+async fn stopped_parts(caller: Caller) -> Response {
+    let mut stopped = Vec::new();
+    for node in &caller.control.statistics().node_list().await.value {
+        let describe = |it: &StoppedPart| format!("{} on {} ({})", it.part, node.name, it.reason);
+        stopped.extend(node.stopped.iter().map(describe));
+    }
+    match (stopped.is_empty(), caller.is_monitoring()) {
+        (true, _) => ok(),
+        (false, true) => failed(&stopped.join(", "), json!({"stopped": stopped})),
+        (false, false) => failed("a queue, group or task has stopped", json!({})),
+    }
 }
 
 async fn node_by_name(caller: Caller, Path(name): Path<String>) -> ApiResult {

@@ -43,6 +43,8 @@ pub enum QueueState {
     Minority,
     /// The queue's node does not respond.
     Down,
+    /// The queue has stopped after an internal error, or by configuration. It keeps its messages.
+    Stopped,
 }
 
 /// A queue with its statistics.
@@ -235,6 +237,7 @@ impl ClusterStatistics {
             Home::Group(group) => members.get(&group).cloned().unwrap_or_default(),
         };
         let state = match (stats.is_some(), entry.home) {
+            (true, _) if stats.as_ref().is_some_and(|stats| stats.is_stopped) => QueueState::Stopped,
             (true, _) if entry.paused => QueueState::Paused,
             (true, _) => QueueState::Running,
             (false, Home::Group(_)) => QueueState::Minority,

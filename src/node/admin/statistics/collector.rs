@@ -313,6 +313,7 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
         started_ms: shared.clock.started_ms(),
         now_ms: shared.clock.now_ms(),
         process_id: std::process::id(),
+        stopped: shared.admin.stopped.list(),
         processors: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
         resources: ResourceStats {
             memory_alarm: alarms.is_active(Resource::Memory),

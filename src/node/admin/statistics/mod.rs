@@ -25,7 +25,8 @@ pub use history::{MetricDetails, Sample, Series, Span, Spans};
 pub use model::{
     ChannelStats, Churn, ClientStats, ConnectionDetails, ConnectionState, ConnectionStats, ConsumerDetails,
     ExchangeStats, GroupStats, MemberStats, NodeStats, QueueConsumers, QueueStats, QueueTotals,
-    ResourceStats, SIZE_BOUNDS_BYTES, StorageStats, TlsDetails, Traffic, TrafficRates, VhostStats,
+    ResourceStats, SIZE_BOUNDS_BYTES, StoppedPart, StorageStats, TlsDetails, Traffic, TrafficRates,
+    VhostStats,
 };
 pub use recent_keys::RecentKeys;
 pub(crate) use registry::{

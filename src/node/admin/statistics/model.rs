@@ -210,6 +210,8 @@ pub struct QueueConsumers {
 #[serde(default)]
 pub struct QueueStats {
     pub id: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_stopped: bool,
     /// Messages ready for delivery.
     #[serde(skip_serializing_if = "is_default")]
     pub ready: u64,
@@ -442,6 +444,14 @@ pub struct NodeStats {
     pub storage: StorageStats,
     /// Groups, as seen by this node.
     pub groups: Vec<GroupStats>,
+    pub stopped: Vec<StoppedPart>,
+}
+
+/// A queue, group or task that has stopped on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoppedPart {
+    pub part: String,
+    pub reason: String,
 }
 
 impl NodeStats {

@@ -20,6 +20,7 @@ use crate::broker::ids::{Home, TargetQueue};
 use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, ConsumerSpec, GetReply};
 use crate::broker::topology::{QueueEntry, consumer_bytes};
 use crate::node::clients::replies::REPLY_TO;
+use crate::node::errors::stopped_error;
 use crate::node::queues::requests::{ConsumeError, QueueRequest, QueueResponse};
 use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::protocol::inbound::LARGE_BODY_BYTES;
@@ -355,6 +356,7 @@ impl Session {
 fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
     match reason {
         ConsumeError::QueueGone => queue_not_found(&entry.name, &entry.vhost),
+        ConsumeError::Stopped => stopped_error(entry),
         ConsumeError::TooManyNames => {
             invalid_argument("x-stream-consumer-name", entry, "too many stored offsets; delete unused ones")
         }

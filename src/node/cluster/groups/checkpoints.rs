@@ -36,6 +36,12 @@ impl Checkpoints {
         self.waiting.extend(self.running.take().into_iter().flat_map(|running| running.replies));
     }
 
+    /// Answers all requests without a checkpoint, so that the group's entries stay in the log.
+    pub(super) fn decline(&mut self, raft: &RaftDriver) {
+        self.restart();
+        self.waiting.drain(..).for_each(|reply| _ = reply.send(raft.released_index()));
+    }
+
     /// Returns whether a checkpoint is requested but not started.
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty() && self.running.is_none()
@@ -55,8 +61,7 @@ impl Checkpoints {
         let row = match stage {
             // The store already contains everything.
             Stage::AwaitsMetadata(_) | Stage::Loading => {
-                let released = raft.released_index();
-                self.waiting.drain(..).for_each(|reply| _ = reply.send(released));
+                self.decline(raft);
                 None
             }
             Stage::Replica(replica) => Some(replica.start_checkpoint()),

@@ -17,6 +17,7 @@ use crate::broker::topology::QueueEntry;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_requests::RequestBatch;
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
+use crate::node::containment::planted_panic;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{
@@ -133,11 +134,22 @@ impl Leader {
             self.delivers_from = Some(self.shard.log().append(record::STARTED, Vec::new(), Bytes::new()));
         }
         let inputs_processed = self.process_inputs(metadata_index, now_ms);
+        if self.has_panicked() {
+            return;
+        }
         let results_sent = self.send_results(inputs_processed);
         let sessions_logged = self.log_sessions(results_sent);
         let records = self.complete_records(sessions_logged, now_ms);
-        self.collect_responses(&records, out);
-        self.propose(group, metadata_index);
+        if !self.has_panicked() {
+            self.collect_responses(&records, out);
+            self.propose(group, metadata_index);
+        }
+    }
+
+    /// Whether a queue has panicked. Nothing may be proposed or answered after that: a session could count a publish as
+    /// executed although the panic has dropped it, and the next leader would confirm it.
+    pub(super) fn has_panicked(&self) -> bool {
+        self.shard.has_panicked()
     }
 
     fn process_inputs(&mut self, metadata_index: u64, now_ms: u64) -> InputsProcessed {
@@ -145,6 +157,7 @@ impl Leader {
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
         self.take_session_inputs(metadata_index, now_ms, &mut inputs);
+        planted_panic("group", &inputs);
         self.shard.process_inputs(&mut inputs.drain(..), usize::MAX, now_ms);
         self.inputs = inputs;
         InputsProcessed
@@ -255,6 +268,9 @@ impl Leader {
     }
 
     fn propose(&mut self, group: &mut Group, metadata_index: u64) {
+        if self.has_panicked() {
+            return;
+        }
         // One entry, so that the effects of session inputs and the session rows are replicated together or
         // not at all.
         let appends = self.shard.log().take_appends();

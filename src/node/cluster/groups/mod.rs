@@ -15,6 +15,7 @@
 //! - `replica_removal`: deletes the replica of a removed member
 //! - `row`: format of the group's row in the cold store
 //! - `snapshot_transfer`: snapshots for members that are too far behind
+//! - `stopped`: replaces the task after a panic
 //!
 //! Only [`GroupTask::run`] reads the clock or waits. The simulation calls [`GroupTask::round`].
 
@@ -30,6 +31,7 @@ mod replica;
 mod replica_removal;
 pub(crate) mod row;
 pub(crate) mod snapshot_transfer;
+pub(crate) mod stopped;
 #[cfg(test)]
 mod tests;
 
@@ -45,7 +47,7 @@ use self::replica::{QueueEntries, Replica};
 use self::replica_removal::RemovalState;
 use self::row::GroupRow;
 use self::snapshot_transfer::Snapshots;
-use crate::broker::ids::{GroupId, QueueId};
+use crate::broker::ids::{GroupId, Home, QueueId};
 use crate::broker::queue::Queue;
 use crate::broker::topology::QueueEntry;
 use crate::node::cluster::handle::Cluster;
@@ -54,6 +56,7 @@ use crate::node::cluster::peer::PeerMessage;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::NodeResponses;
 use crate::node::cluster::raft_driver::{OnFailure, RaftDriver};
+use crate::node::containment::contain;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::shared::Shared;
@@ -149,7 +152,7 @@ impl GroupTask {
     pub(crate) fn new(params: GroupTaskParams, now_ms: u64) -> Result<Self, StorageError> {
         let number = params.options.group;
         let mailbox = params.cluster.group(number).cloned().ok_or_else(|| no_such_group(number))?;
-        let raft = RaftDriver::new(
+        let mut raft = RaftDriver::new(
             &params.cluster,
             params.options,
             params.stored,
@@ -157,6 +160,7 @@ impl GroupTask {
             params.on_failure,
             now_ms,
         )?;
+        raft.skip_entries(&params.shared.config.recovery);
         Ok(Self {
             shared: params.shared,
             cluster: params.cluster,
@@ -188,9 +192,28 @@ impl GroupTask {
         loop {
             self.wait(&mut timer).await;
             let now_ms = self.shared.clock.now_ms();
-            self.round(now_ms);
+            if let Err(reason) = contain(|| self.round(now_ms)) {
+                let (cluster, group) = (Arc::clone(&self.cluster), self.raft.number());
+                self.give_up(reason);
+                return stopped::run(cluster, group).await;
+            }
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Ends the task after a panic outside the queues.
+    fn give_up(mut self, mut reason: String) {
+        match std::mem::replace(&mut self.stage, Stage::Loading) {
+            Stage::Replica(replica) => {
+                reason = format!("{reason}, after entry {}:{}", self.raft.number(), replica.row.applied);
+            }
+            // Without this, the sessions notice the next leader a little later.
+            Stage::Leader(leader) => drop(contain(|| leader.step_down(&mut self.responses))),
+            Stage::AwaitsMetadata(_) | Stage::Loading => {}
+        }
+        self.send_responses();
+        self.checkpoints.decline(&self.raft);
+        self.shared.admin.stopped.add_group(self.raft.number(), &reason);
     }
 
     async fn wait(&mut self, timer: &mut Timer) {
@@ -249,9 +272,17 @@ impl GroupTask {
     fn run_queues(&mut self, metadata_index: u64) {
         let result = match &mut self.stage {
             Stage::AwaitsMetadata(_) | Stage::Loading => Ok(()),
-            Stage::Replica(replica) => replica.round(&self.queues, metadata_index, self.now_ms),
+            Stage::Replica(replica) => {
+                let result = replica.round(&self.queues, metadata_index, self.now_ms);
+                replica.report_panics(&self.queues, &self.shared.admin.stopped);
+                result
+            }
             Stage::Leader(leader) => {
                 leader.round(&mut self.raft.group, metadata_index, self.now_ms, &mut self.responses);
+                if leader.has_panicked() {
+                    self.raft.group.step_down_and_campaign();
+                    self.step_down();
+                }
                 Ok(())
             }
         };
@@ -261,6 +292,13 @@ impl GroupTask {
     }
 
     fn continue_checkpoint(&mut self) {
+        // Only the log has the messages of a broken queue, so neither a checkpoint nor a snapshot may claim to have them.
+        if !self.shared.admin.stopped.broken_queues(Home::Group(self.raft.number())).is_empty() {
+            if let Stage::Replica(replica) = &mut self.stage {
+                replica.cancel_checkpoint();
+            }
+            return self.checkpoints.decline(&self.raft);
+        }
         let Self { checkpoints, stage, raft, cold, .. } = self;
         if checkpoints.has_waiting() || self.snapshots.has_requests() {
             checkpoints.start(stage, raft, self.metadata_index, self.now_ms);
@@ -318,16 +356,8 @@ impl GroupTask {
     }
 
     fn send_responses(&mut self) {
-        for (node, responses) in self.responses.drain(..) {
-            if node == self.cluster.own_node() {
-                notify_queue_client(
-                    &self.cluster,
-                    self.raft.number(),
-                    QueueClientInput::Responses(responses),
-                );
-            } else {
-                self.cluster.peers.send(node, PeerMessage::Responses(responses));
-            }
+        for responses in self.responses.drain(..) {
+            send_response(&self.cluster, self.raft.number(), responses);
         }
     }
 
@@ -371,6 +401,14 @@ impl GroupTask {
         // Replicas create queues only when they receive a record.
         digests.retain(|_, digest| digest.is_none_or(|digest| digest.alive > 0));
         Some(digests)
+    }
+}
+
+fn send_response(cluster: &Cluster, group: GroupId, (node, responses): NodeResponses) {
+    if node == cluster.own_node() {
+        notify_queue_client(cluster, group, QueueClientInput::Responses(responses));
+    } else {
+        cluster.peers.send(node, PeerMessage::Responses(responses));
     }
 }
 

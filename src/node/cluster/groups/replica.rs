@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use super::entry;
 use super::row::GroupRow;
-use crate::broker::ids::{GroupId, QueueId};
+use crate::broker::ids::{GroupId, Home, QueueId};
 use crate::broker::maps::Map;
 use crate::broker::queue::{MemoryPressure, Queue};
 use crate::broker::topology::QueueEntry;
+use crate::node::containment::{QueueStop, StoppedParts, contain};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
@@ -105,7 +106,8 @@ impl Replica {
                 self.memory.chunk_stored(&mut self.queues, id, first, is_spilled, now_ms);
             }
         }
-        while !self.is_full() && self.replay_next(declared, metadata_index)? {
+        // A panic ends the round, so that its report names the entry.
+        while !self.is_full() && !self.memory.has_panics() && self.replay_next(declared, metadata_index)? {
             self.spill(now_ms);
         }
         self.spill(now_ms);
@@ -160,8 +162,11 @@ impl Replica {
     /// Changes a queue, and deletes the chunks that it no longer needs. Their settlements are committed.
     fn change_queue(&mut self, id: QueueId, change: impl FnOnce(&mut Queue)) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
-        change(queue);
-        for first in queue.finish_replay_round() {
+        let obsolete = queue.change(|queue| {
+            change(queue);
+            queue.finish_replay_round()
+        });
+        for first in obsolete.into_iter().flatten() {
             self.cold.delete_chunk(id, first);
         }
         self.memory.update(id, queue);
@@ -194,27 +199,45 @@ impl Replica {
         self.row.clone()
     }
 
+    pub(super) fn cancel_checkpoint(&mut self) {
+        self.checkpoint = None;
+    }
+
     /// Writes the next part of the checkpoint. Returns true once, when it is complete.
     pub(super) fn continue_checkpoint(&mut self) -> bool {
         let Some(writer) = &mut self.checkpoint else { return false };
-        for id in writer.write_round(&mut self.queues, |queue| Some(queue.follower_row()), &mut self.cold) {
+        for id in writer.write_round(&mut self.queues, |_| true, Queue::follower_row, &mut self.cold) {
             self.change_queue(id, Queue::drop_empty);
         }
         self.cold.send();
-        self.checkpoint.take_if(|writer| writer.is_complete()).is_some()
+        self.checkpoint.take_if(|writer| writer.is_complete()).is_some() && !self.memory.has_panics()
+    }
+
+    /// Reports the queues that have panicked. They miss all later entries, while the other queues continue.
+    pub(super) fn report_panics(&mut self, declared: &QueueEntries, stopped: &StoppedParts) {
+        for (id, reason) in self.memory.take_panics() {
+            let Some(entry) = declared.get(&id) else { continue };
+            let group = if let Home::Group(group) = entry.home { group } else { 0 };
+            stopped.add_queue(
+                entry,
+                QueueStop::Broken,
+                &format!("{reason}, at entry {group}:{}", self.row.applied),
+            );
+        }
     }
 
     /// Applies changed queue settings.
     pub(super) fn reconfigure(&mut self, entry: &QueueEntry) {
         if let Some(queue) = self.queues.get_mut(&entry.id) {
-            queue.set_options(queue_options(entry));
+            queue.change(|queue| queue.set_options(queue_options(entry)));
+            self.memory.update(entry.id, queue);
         }
     }
 
     pub(super) fn delete(&mut self, id: QueueId) {
         if let Some(queue) = self.queues.remove(&id) {
             self.memory.remove(id, &queue);
-            self.cold.count_deleted(queue.sizes().persistent.1);
+            self.cold.count_deleted(if queue.is_broken() { 0 } else { queue.sizes().persistent.1 });
         }
         self.cold.delete_queue(id);
     }
@@ -227,15 +250,23 @@ impl Replica {
         declared: &QueueEntries,
         now_ms: u64,
     ) -> ShardStart {
+        self.report_panics(declared, &shared.admin.stopped);
         let CleanStop { is_valid, delivered_below } = std::mem::take(&mut self.clean_stop);
         let queue_of = |(id, entry): (&QueueId, &Arc<QueueEntry>)| {
             let queue = self.queues.remove(id).map(|queue| queue.into_inner());
             let mut queue = queue.unwrap_or_else(|| Queue::new(queue_options(entry), now_ms));
             let delivered_below = delivered_below.get(id).filter(|_| is_valid);
-            queue.finish_recovery(delivered_below.map(Vec::as_slice), now_ms);
-            queue.begin_consumer_recovery();
-            queue.begin_delivery_recovery();
-            for first in queue.take_obsolete_chunks() {
+            let finished = contain(|| {
+                queue.finish_recovery(delivered_below.map(Vec::as_slice), now_ms);
+                queue.begin_consumer_recovery();
+                queue.begin_delivery_recovery();
+                queue.take_obsolete_chunks()
+            });
+            let stopped = &shared.admin.stopped;
+            let obsolete = finished.map_err(|reason| stopped.add_queue(entry, QueueStop::Broken, &reason));
+            for first in
+                obsolete.into_iter().flatten().filter(|_| stopped.queue(*id) != Some(QueueStop::Broken))
+            {
                 self.cold.delete_chunk(*id, first);
             }
             (Arc::clone(entry), queue)

@@ -37,6 +37,9 @@ pub(crate) enum MetadataCommand {
     SetPlacement { node: NodeId, placement: Placement },
     /// Marks the disk of a node as slow, or removes the mark.
     SetSlowDisk { node: NodeId, is_slow: bool },
+    /// Reports that the sender has panicked at a command of an earlier entry. It changes nothing; the nodes count these
+    /// reports (`metadata/refusals.rs`).
+    Panicked { index: u64, position: usize },
 }
 
 /// Result of a successful command. Stored until the sender has received it.

@@ -16,4 +16,4 @@ mod tests;
 
 pub(crate) use command::{MetadataCommand, MetadataEntry, MetadataReply, NodeRun};
 pub(crate) use rows::{applied_row, restoring_row};
-pub(crate) use state::{EntryEffects, MetadataState};
+pub(crate) use state::{AppliedEntry, EntryEffects, MetadataState};

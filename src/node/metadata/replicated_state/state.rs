@@ -86,27 +86,25 @@ impl MetadataState {
         self.is_restoring
     }
 
-    /// Applies a log entry. Returns the effects of each command and the rows to write, which must be written
-    /// atomically.
-    ///
-    /// # Errors
-    /// If the entry cannot be decoded. The state is unchanged in this case.
+    /// Applies the commands of a log entry. `may_execute` is asked with the position of each command, just before it;
+    /// its error becomes the result of the command. Returns the effects of each command and the rows to write, which
+    /// must be written atomically.
     pub(crate) fn apply(
         &mut self,
         topology: &mut Topology,
         index: u64,
-        data: &[u8],
-    ) -> Result<AppliedEntry, DecodeError> {
-        let entries = MetadataEntry::decode_all(data)?;
+        entries: Vec<MetadataEntry>,
+        mut may_execute: impl FnMut(usize) -> Result<(), AmqpError>,
+    ) -> AppliedEntry {
         let mut changes = Vec::new();
-        let applied = entries.into_iter().map(|entry| {
-            let effects = self.execute(&entry, topology, &mut changes);
+        let applied = entries.into_iter().enumerate().map(|(position, entry)| {
+            let effects = self.execute(&entry, may_execute(position), topology, &mut changes);
             (entry, effects)
         });
         let applied = applied.collect();
         self.applied_index = index;
         changes.push(Change::Put(rows::applied_row(index)));
-        Ok((applied, changes))
+        (applied, changes)
     }
 
     /// Advances past a committed entry without content.
@@ -122,6 +120,7 @@ impl MetadataState {
     fn execute(
         &mut self,
         entry: &MetadataEntry,
+        allowed: Result<(), AmqpError>,
         topology: &mut Topology,
         changes: &mut Vec<Change>,
     ) -> EntryEffects {
@@ -138,7 +137,7 @@ impl MetadataState {
             CommandStatus::Expired => {}
             CommandStatus::Repeated(result) => context.effects.result = Some(result),
             CommandStatus::New => {
-                let result = self.execute_command(entry, &mut context);
+                let result = allowed.and_then(|()| self.execute_command(entry, &mut context));
                 if self.recent_replies.record(entry.node_run, entry.number, result.clone()) {
                     context.put(rows::reply_row(entry.node_run, entry.number, &result));
                 }
@@ -216,6 +215,7 @@ impl MetadataState {
                     self.node_up(NodeRun { node: *node, run: *run }, context);
                 }
             }
+            MetadataCommand::Panicked { .. } => {}
             MetadataCommand::NodeDown { node, run } => {
                 let member = self.members.get(*node)?;
                 if member.run == *run && member.is_up {

@@ -32,7 +32,7 @@ impl Replica {
             let entry = entry(1, number, add(name, None));
             let mut data = Vec::new();
             entry.encode(&mut data);
-            state.apply(&mut topology, number, &data).unwrap();
+            state.apply(&mut topology, number, MetadataEntry::decode_all(&data).unwrap(), |_| Ok(()));
         }
         let mut replica = Self { layout, state, topology, stored: BTreeMap::new() };
         replica.store_all();
@@ -48,7 +48,8 @@ impl Replica {
     }
 
     fn apply(&mut self, index: u64, data: &[u8]) -> Vec<(MetadataEntry, EntryEffects)> {
-        let (steps, changes) = self.state.apply(&mut self.topology, index, data).unwrap();
+        let (steps, changes) =
+            self.state.apply(&mut self.topology, index, MetadataEntry::decode_all(data).unwrap(), |_| Ok(()));
         let updates = self.topology.match_policies();
         self.topology.apply_policies(updates);
         for change in changes {

@@ -6,15 +6,13 @@ mod progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::replay::{ReplayError, ReplayQueues, replay};
-use crate::broker::batch::Batch;
+use super::replay::{ReplayError, ReplayQueues, batches_of_entry, replay};
 use crate::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
 use crate::broker::maps::Map;
 use crate::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
 use crate::broker::topology::{Change, QueueEntry, Row, Topology};
 use crate::config::Config;
+use crate::node::containment::contain;
 use crate::node::queues::cold::put_chunk;
 use crate::node::queues::shard::record;
 use crate::storage::{ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError};
@@ -32,6 +30,8 @@ pub(crate) struct RecoveredState {
     /// Cluster metadata other than the topology.
     pub(crate) cluster_rows: Vec<Row>,
     pub(crate) queues: Vec<(Arc<QueueEntry>, Queue)>,
+    /// The queues whose recovery has panicked, and the reasons. They have what could be replayed.
+    pub(crate) broken_queues: Vec<(Arc<QueueEntry>, String)>,
     pub(crate) log: LogWriter,
     /// Last log index of each shard, except those of groups.
     pub(crate) indexes: BTreeMap<u16, u64>,
@@ -109,6 +109,8 @@ struct Replay<'a> {
     queues: Map<u64, RecoveringQueue>,
     queue_rows: Map<u64, Box<[u8]>>,
     groups: GroupRecords,
+    /// The first panic of each queue. Such a queue is not spilled, so the cold store keeps what it had.
+    panics: BTreeMap<u64, String>,
 }
 
 impl<'a> Replay<'a> {
@@ -136,6 +138,7 @@ impl<'a> Replay<'a> {
             queues: Map::default(),
             queue_rows: cold.queues().collect::<Result<_, _>>()?,
             groups: GroupRecords::default(),
+            panics: BTreeMap::new(),
         })
     }
 
@@ -153,11 +156,6 @@ impl<'a> Replay<'a> {
             return Ok(());
         }
         let malformed = || StorageError::invalid_entry(entry.shard, entry.index, "the payload is malformed");
-        // Messages that several queues share are not in the payload.
-        let read_batch = |part: &[u8]| match entry.shared_body {
-            Some(records) if part.is_empty() => Batch::parse(records.clone()),
-            _ => Batch::parse(Bytes::copy_from_slice(part)),
-        };
         match entry.kind {
             record::METADATA_ROWS if entry.shard == METADATA_SHARD => self.replay_rows(&entry),
             record::METADATA_ROWS_PART if entry.shard == METADATA_SHARD => {
@@ -170,14 +168,17 @@ impl<'a> Replay<'a> {
                 self.change_queue(queue.0, |queue_state| queue_state.delivered_below = Some(below))
             }
             record::STARTED | record::CLEAN_STOP => Ok(()),
-            kind => replay(kind, entry.payload, &read_batch, self).map_err(|error| match error {
-                ReplayError::Storage(error) => error,
-                ReplayError::Malformed => malformed(),
-                ReplayError::NotAMessageRecord => {
-                    let reason = format!("unknown record kind {kind}; was it written by a newer version?");
-                    StorageError::invalid_entry(entry.shard, entry.index, reason)
-                }
-            }),
+            kind => {
+                replay(kind, entry.payload, &batches_of_entry(&entry), self).map_err(|error| match error {
+                    ReplayError::Storage(error) => error,
+                    ReplayError::Malformed => malformed(),
+                    ReplayError::NotAMessageRecord => {
+                        let reason =
+                            format!("unknown record kind {kind}; was it written by a newer version?");
+                        StorageError::invalid_entry(entry.shard, entry.index, reason)
+                    }
+                })
+            }
         }
     }
 
@@ -212,17 +213,23 @@ impl<'a> Replay<'a> {
             self.queues.insert(id, queue_state);
         }
         if let Some(queue_state) = self.queues.get_mut(&id) {
-            change(queue_state);
-            let hot_bytes = queue_state.queue.hot_bytes();
+            if let Err(reason) = contain(|| change(queue_state)) {
+                self.panics.entry(id).or_insert(reason);
+            }
+            let hot_bytes = if self.panics.contains_key(&id) { 0 } else { queue_state.queue.hot_bytes() };
             self.hot_bytes = self.hot_bytes + hot_bytes - queue_state.hot_bytes;
             queue_state.hot_bytes = hot_bytes;
         }
         Ok(())
     }
 
-    fn restore(&self, id: u64) -> Result<RecoveringQueue, StorageError> {
+    fn restore(&mut self, id: u64) -> Result<RecoveringQueue, StorageError> {
         let row = self.queue_rows.get(&id).map(|row| &row[..]);
-        Ok(RecoveringQueue { queue: restore_queue(self.cold, id, row)?, ..RecoveringQueue::default() })
+        let queue = contain(|| restore_queue(self.cold, id, row)).unwrap_or_else(|reason| {
+            self.panics.insert(id, reason);
+            Ok(Queue::default())
+        })?;
+        Ok(RecoveringQueue { queue, ..RecoveringQueue::default() })
     }
 
     /// Keeps memory use within the limit that applies to a running node.
@@ -279,7 +286,17 @@ impl<'a> Replay<'a> {
         let queues = self.finish_queues(&topology, &is_replicated)?;
         self.delete_orphans(&topology, layout.groups > 0)?;
         self.cold.write(std::mem::take(&mut self.batch))?;
-        Ok(RecoveredState { topology, cluster_rows, queues, log, indexes: self.indexes, groups })
+        let with_entry = |(id, reason)| Some((Arc::clone(topology.queue_by_id(QueueId(id))?), reason));
+        let broken_queues = self.panics.into_iter().filter_map(with_entry).collect();
+        Ok(RecoveredState {
+            topology,
+            cluster_rows,
+            queues,
+            broken_queues,
+            log,
+            indexes: self.indexes,
+            groups,
+        })
     }
 
     /// Finishes all queues, except those whose home satisfies `is_replicated`: these are loaded by their
@@ -302,9 +319,13 @@ impl<'a> Replay<'a> {
                 None => self.restore(id)?,
             };
             let delivered_below = queue_state.delivered_below.filter(|_| is_clean_stop);
-            queue_state.queue.set_options(crate::node::queues::shard::queue_options(&entry));
-            queue_state.queue.finish_recovery(delivered_below.as_deref(), self.now_ms);
-            for first in queue_state.queue.take_obsolete_chunks() {
+            let finished = contain(|| {
+                queue_state.queue.set_options(crate::node::queues::shard::queue_options(&entry));
+                queue_state.queue.finish_recovery(delivered_below.as_deref(), self.now_ms);
+                queue_state.queue.take_obsolete_chunks()
+            });
+            let obsolete = finished.map_err(|reason| _ = self.panics.entry(id).or_insert(reason));
+            for first in obsolete.into_iter().flatten().filter(|_| !self.panics.contains_key(&id)) {
                 self.batch.delete_chunk(id, first);
             }
             queues.push((entry, queue_state.queue));

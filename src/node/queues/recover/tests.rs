@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use bytes::Bytes;
 
 use super::*;
 use crate::broker::batch::{Batch, Message};

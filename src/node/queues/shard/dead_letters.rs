@@ -285,6 +285,10 @@ impl Shard {
     fn transfer_next(&mut self, now_ms: u64) {
         let is_overloaded = self.has_too_many_refused();
         let Some(pending) = self.transfers.pending.pop() else { return };
+        self.for_queue(pending.source.id, |shard| shard.transfer(pending, is_overloaded, now_ms));
+    }
+
+    fn transfer(&mut self, pending: PendingTransfer, is_overloaded: bool, now_ms: u64) {
         let PendingTransfer { source, reason, record, seq, ticket } = &pending;
         if seq.is_some() && self.is_waiting_for_target(source.id) {
             return self.return_to_queue(pending);

@@ -27,6 +27,11 @@ impl CommitConfirms {
         }
     }
 
+    /// Rejects the commits of a queue that has stopped, and so transfers nothing.
+    pub(super) fn reject(&mut self, stopped: QueueId, log: &mut ShardLog) {
+        self.0.extract_if(.., |(id, ..)| *id == stopped).for_each(|(.., reply_to)| log.reject(reply_to));
+    }
+
     /// Confirms the commits whose messages have been transferred. Their removal need not be synced, because the
     /// targets recognise a message that is sent again.
     pub(super) fn release(&mut self, slots: &Map<QueueId, Box<Slot>>, log: &mut ShardLog) {

@@ -6,25 +6,23 @@ use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
-use super::{Applied, Shard, Slot, exchange_dedup, statistics, undeliverable};
-use crate::broker::arguments::QueueType;
+use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
 use crate::broker::arguments::describe_object;
 use crate::broker::batch::{self, Batch};
 use crate::broker::channel::unacked::Settlement;
 use crate::broker::deduplication::Id;
 use crate::broker::exit::Exit;
-use crate::broker::ids::{Home, QueueId};
-use crate::broker::queue::{
-    ConsumerSpec, MigrationState, Operation, OperationResult, Options, Priorities, Queue, QueueCommand,
-    QueueCounts,
-};
+use crate::broker::ids::QueueId;
+use crate::broker::queue::{ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts};
 use crate::broker::topology::QueueEntry;
+use crate::node::errors::stopped_error;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
 use crate::node::queues::requests::{
     ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
     ReplyTo,
 };
+use crate::node::queues::spill::TrackedQueue;
 use crate::node::queues::transfer::{Origin, TransferOutcome};
 use crate::protocol::error::{AmqpError, precondition_failed};
 
@@ -65,7 +63,7 @@ impl Shard {
             let Some(input) = inputs.next() else { return };
             messages_left = messages_left.saturating_sub(INPUT_COST_MESSAGES + input.message_count());
             let Some(((id, exit), first)) = finished_transfer(&input) else {
-                self.handle(input, now_ms);
+                self.handle_input(input, now_ms);
                 continue;
             };
             let others = inputs.as_slice().iter().take(messages_left / INPUT_COST_MESSAGES);
@@ -94,10 +92,11 @@ impl Shard {
         }
     }
 
-    /// Handles one input.
-    pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
+    pub(super) fn handle_input(&mut self, input: ShardInput, now_ms: u64) {
         match input {
-            ShardInput::Request(id, request, reply_to) => self.execute(id, request, reply_to, now_ms),
+            ShardInput::Request(id, request, reply_to) => {
+                self.for_queue(id, |shard| shard.execute(id, request, reply_to, now_ms));
+            }
             ShardInput::Transferred(origin, outcome) => self.transferred(origin, outcome, now_ms),
             ShardInput::Refused(refusal) => {
                 self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
@@ -105,7 +104,7 @@ impl Shard {
             ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
             ShardInput::Reserve(reserve) => self.reserve(&reserve, now_ms),
             ShardInput::Apply(inputs, responder) => {
-                inputs.into_iter().for_each(|input| self.handle(input, now_ms));
+                inputs.into_iter().for_each(|input| self.handle_input(input, now_ms));
                 if let Some(responder) = responder {
                     // Dropping the responder answers the client of the commit.
                     self.log.hurry();
@@ -113,8 +112,10 @@ impl Shard {
                 }
             }
             ShardInput::Create(entry) => {
-                let queue = Queue::new(queue_options(&entry), now_ms);
-                self.insert(entry, queue);
+                self.for_queue(entry.id, |shard| {
+                    let queue = Queue::new(queue_options(&entry), now_ms);
+                    shard.insert(entry, queue);
+                });
                 self.shared.statistics.count_churn(|churn| churn.queue_created += 1);
             }
             ShardInput::Reconfigure(entries) => {
@@ -136,6 +137,11 @@ impl Shard {
     }
 
     fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
+        let accepted = match self.slots.get(&id).filter(|slot| slot.is_stopped) {
+            Some(slot) => slot.refuse(request, reply_to, &mut self.log),
+            None => Some((request, reply_to)),
+        };
+        let Some((request, reply_to)) = accepted else { return };
         let mut apply = |command| {
             self.apply(id, command, now_ms);
             QueueResponse::Done
@@ -262,9 +268,7 @@ impl Shard {
         }
         let source = source.without_leader();
         let count = batch.count;
-        if source == PublishSource::DeadLetters && !self.has_queue(id) {
-            return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
-        }
+        let dead_letters = (source == PublishSource::DeadLetters).then(|| batch.clone());
         self.memory.batch_received(batch.records.len());
         let command = match source {
             PublishSource::DeadLetters => QueueCommand::EnqueueDeadLetters(batch),
@@ -275,8 +279,14 @@ impl Shard {
             PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
             _ => QueueCommand::Enqueue(batch),
         };
-        let Applied { log_index, rejected, committed } = match self.apply(id, command, now_ms) {
+        let applied = self.apply(id, command, now_ms);
+        if let Some(batch) = dead_letters.filter(|_| applied.is_none()) {
+            return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
+        }
+        let Applied { log_index, rejected, committed } = match applied {
             Some(applied) => applied,
+            // A queue that has stopped while it was created or deleted has no slot, so only the list knows it.
+            None if self.shared.admin.stopped.queue(id).is_some() => return self.log.reject(reply_to),
             // The queue was deleted. Moved messages must stay in their source.
             None if source == PublishSource::Transfer => return self.log.reject(reply_to),
             // Publishes count as deleted with the queue, as if they had arrived a moment earlier.
@@ -321,6 +331,7 @@ impl Shard {
         if !request.settlements.is_empty() || targets.any(|slot| slot.entry.settings.features.is_some()) {
             self.log.flush_enqueues();
         }
+        self.stop_panicked_queues();
         let reply = TransactionInput::Reserved(request.transaction, request.part, reservation);
         self.shared.transactions.push(reply);
     }
@@ -339,9 +350,14 @@ impl Shard {
                 reserved.push(Vec::new());
                 continue;
             };
-            let batches = slot.queue.reserve(batch, *body_bytes).map_err(|reason| {
-                let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
-                precondition_failed(format!("cannot commit: {queue} {reason}"))
+            let is_stopped = slot.is_stopped;
+            let batches = slot.queue.change(|queue| (!is_stopped).then(|| queue.reserve(batch, *body_bytes)));
+            self.memory.queues.update(*id, &mut slot.queue);
+            let batches = batches.flatten().ok_or_else(|| stopped_error(&slot.entry)).and_then(|batches| {
+                batches.map_err(|reason| {
+                    let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
+                    precondition_failed(format!("cannot commit: {queue} {reason}"))
+                })
             });
             let features = slot.entry.settings.features();
             if features.tenants.is_some() || features.producers.is_some() {
@@ -458,7 +474,9 @@ impl Shard {
     pub(super) fn reconfigure(&mut self, now_ms: u64) {
         for _ in 0..QUEUES_PER_ROUND {
             match self.reconfigurations.pop_front() {
-                Some(Reconfiguration::Queue(entry)) => self.reconfigure_queue(entry, now_ms),
+                Some(Reconfiguration::Queue(entry)) => {
+                    self.for_queue(entry.id, |shard| shard.reconfigure_queue(entry, now_ms));
+                }
                 Some(Reconfiguration::Notify(reply)) => send_reply(reply, ()),
                 None => return,
             }
@@ -479,7 +497,11 @@ impl Shard {
         if condition.check_only {
             return Ok(ready);
         }
-        if let Some(slot) = self.slots.remove(&id) {
+        self.shared.admin.stopped.remove_queue(id);
+        if let Some(mut slot) = self.slots.remove(&id) {
+            if slot.queue.is_broken() {
+                slot.queue = TrackedQueue::new(Queue::default());
+            }
             slot.retain_counts(&self.shared, true);
             self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
             self.clean_up_deleted(id, *slot);
@@ -489,7 +511,7 @@ impl Shard {
 
     /// Checks whether a queue may be deleted. Returns the number of ready messages.
     fn check_delete(&self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
-        let Some(slot) = self.slots.get(&id) else { return Ok(0) };
+        let Some(slot) = self.slots.get(&id).filter(|slot| !slot.queue.is_broken()) else { return Ok(0) };
         let counts = slot.queue.counts();
         // As in RabbitMQ, the conditions do not apply to streams.
         if slot.entry.settings.is_stream() {
@@ -539,46 +561,6 @@ fn bytes_on_disk(slot: &Slot) -> u64 {
     let spilled_bytes = sizes.bytes.saturating_sub(sizes.in_memory.1);
     // Persistent messages may be spilled too, so a sum could count them twice.
     if slot.entry.durable { sizes.persistent.1.max(spilled_bytes) } else { spilled_bytes }
-}
-
-/// Returns the queue options that follow from the declaration.
-pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
-    let mut features = entry.settings.features.clone();
-    if let Some(exchange) = &entry.delay_queue_of {
-        features.get_or_insert_default().exchange = Some(Arc::clone(exchange));
-    }
-    if entry.drops_duplicates() {
-        features.get_or_insert_default().queue_name = Some(Arc::clone(&entry.name));
-    }
-    Options {
-        durable: entry.durable,
-        replicated: matches!(entry.home, Home::Group(_)),
-        auto_delete: entry.auto_delete,
-        message_ttl_ms: entry.settings.message_ttl_ms,
-        expires_ms: entry.settings.expires_ms,
-        dead_letters: entry.settings.dead_letter_exchange.is_some() || entry.delay_queue_of.is_some(),
-        is_delay_queue: entry.delay_queue_of.is_some(),
-        single_active_consumer: entry.settings.single_active_consumer,
-        is_quorum: entry.settings.queue_type == QueueType::Quorum,
-        max_length: entry.settings.max_length,
-        max_length_bytes: entry.settings.max_length_bytes,
-        overflow: entry.settings.overflow,
-        delivery_limit: entry.settings.delivery_limit,
-        retry: entry.settings.retry.schedule(),
-        priorities: match entry.settings.queue_type {
-            QueueType::Quorum => Some(Priorities::QUORUM),
-            _ => entry.settings.max_priority.map(Priorities::up_to),
-        },
-        deduplication: entry.settings.deduplication.clone(),
-        id_cache_size: entry.settings.id_cache_size,
-        paused: entry.paused,
-        features,
-        migration: match entry.migration {
-            None => MigrationState::None,
-            Some(migration) if migration.is_complete => MigrationState::Complete,
-            Some(_) => MigrationState::InProgress,
-        },
-    }
 }
 
 /// Sends a reply. The requester may be gone, which is no error.

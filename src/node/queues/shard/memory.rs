@@ -9,7 +9,7 @@ use super::Shard;
 use super::inputs::send_reply;
 use super::log::take_up_to;
 use crate::broker::ids::QueueId;
-use crate::broker::queue::{ChunkWrite, DueMessages, QueueCommand};
+use crate::broker::queue::{ChunkWrite, DueMessages, Queue, QueueCommand};
 use crate::node::queues::spill::{CheckpointWriter, QueueMemory};
 
 /// Publishers are paused when memory exceeds the limit by this amount (or by the limit, if that is smaller).
@@ -185,6 +185,7 @@ impl Shard {
     pub(super) fn chunk_stored(&mut self, id: QueueId, first: u64, is_spilled: bool, now_ms: u64) {
         self.memory.queues.chunk_stored(&mut self.slots, id, first, is_spilled, now_ms);
         self.update_slot(id);
+        self.stop_panicked_queues();
     }
 
     pub(super) fn chunk_loaded(&mut self, id: QueueId, first: u64, chunk: Option<Bytes>, now_ms: u64) {
@@ -201,7 +202,9 @@ impl Shard {
 
     fn chunk_lost(&mut self, id: QueueId, first: u64, now_ms: u64) {
         // Otherwise the chunk was purged or deleted while it was being read.
-        if let Some(slot) = self.slots.get(&id).filter(|slot| slot.queue.needs_chunk(first)) {
+        if let Some(slot) =
+            self.slots.get(&id).filter(|slot| !slot.is_stopped && slot.queue.needs_chunk(first))
+        {
             let (vhost, queue) = (&*slot.entry.vhost, &*slot.entry.name);
             tracing::error!(
                 vhost,
@@ -250,13 +253,16 @@ impl Shard {
         if !checkpoint.writer.is_complete() {
             let written = checkpoint.writer.write_round(
                 &mut self.slots,
-                |slot| slot.entry.durable.then(|| slot.queue.row()),
+                |slot| slot.entry.durable,
+                Queue::row,
                 &mut self.cold,
             );
             for id in written {
                 self.mark_as_stored(id);
                 self.update_slot(id);
             }
+            // The checkpoint task must know them when it gets the reply.
+            self.stop_panicked_queues();
             checkpoint.safe_index = self.log.last_index();
         }
         self.log.hurry_up_to(checkpoint.safe_index);

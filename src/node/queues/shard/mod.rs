@@ -1,6 +1,7 @@
 //! A shard owns queues with their consumers and timers, and applies their commands in a single order.
 //!
 //! - `inputs`: requests to the shard
+//! - `options`: the options of a queue that follow from its declaration
 //! - `effects`: effects that queues request
 //! - `dead_letters`: dead letters and other transfers between queues
 //! - `transfer_routing`: their new headers and targets
@@ -12,6 +13,7 @@
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
 //! - `statistics`: queue statistics
+//! - `stopped`: queues that have stopped after a panic
 //! - `memory`: spilling to the cold store, and checkpoints
 //! - `record`: format of queue records in the log
 //! - `log`: records, and what waits until they are durable
@@ -25,10 +27,12 @@ mod inputs;
 mod log;
 mod memory;
 mod message_ids;
+mod options;
 mod pending_transfers;
 pub(crate) mod record;
 mod reports;
 mod statistics;
+mod stopped;
 #[cfg(test)]
 mod tests;
 mod transfer_routing;
@@ -50,9 +54,10 @@ use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
 use crate::broker::report_timer::ReportTimer;
 use crate::broker::topology::{QueueEntry, VhostQueue};
-use crate::node::inputs::{ClientLink, ShardInput};
+use crate::node::containment::{QueueStop, contain, planted_panic};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::ReplyTo;
+use crate::node::queues::requests::{QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
 use dead_letters::Transfers;
@@ -60,11 +65,11 @@ use effects::Applied;
 use exchange_dedup::ExchangeDedup;
 use history_replay::HistoryReplays;
 use inputs::Reconfiguration;
-pub(crate) use inputs::queue_options;
 use log::ShardLog;
 pub(crate) use log::{RecordSink, take_up_to};
 use memory::MemoryAccount;
 use message_ids::MessageIdAccount;
+pub(crate) use options::queue_options;
 
 /// Messages handled before other tasks get their turn.
 const ROUND_MESSAGES_MAX: usize = 32 * 1024;
@@ -83,6 +88,8 @@ struct Slot {
     is_stored: bool,
     /// For the warnings about lost checks or traces.
     warnings: ReportTimer,
+    /// The queue gets no more commands; see [`stopped`].
+    is_stopped: bool,
 }
 
 impl AsMut<TrackedQueue> for Box<Slot> {
@@ -114,6 +121,10 @@ pub(crate) struct Shard {
     /// Reused buffer for queues whose timer has fired.
     due_queues: Vec<QueueId>,
     stop: Option<oneshot::Sender<()>>,
+    /// The queue for which the shard works at the moment. A panic stops this one.
+    current_queue: Option<QueueId>,
+    /// Whether a panic has interrupted the shard's work since its start.
+    has_panicked: bool,
 }
 
 /// Initial state of a shard.
@@ -153,6 +164,8 @@ impl Shard {
             reconfigurations: VecDeque::new(),
             due_queues: Vec::new(),
             stop: None,
+            current_queue: None,
+            has_panicked: false,
         };
         for (entry, queue) in start.queues {
             shard.insert(entry, queue);
@@ -167,7 +180,7 @@ impl Shard {
             // Its limits are in the configuration of this node, not in its declaration.
             self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
         }
-        let slot = Slot {
+        let mut slot = Slot {
             entry,
             queue: TrackedQueue::new(queue),
             tick_at_ms: None,
@@ -176,7 +189,9 @@ impl Shard {
             warnings: ReportTimer::default(),
             pending_gets: VecDeque::new(),
             is_stored: false,
+            is_stopped: false,
         };
+        slot.restore_stop(&self.shared);
         self.slots.insert(id, Box::new(slot));
         self.update_slot(id);
     }
@@ -216,13 +231,82 @@ impl Shard {
         messages_max: usize,
         now_ms: u64,
     ) {
-        self.handle_all(inputs, messages_max, now_ms);
-        self.reconfigure(now_ms);
-        self.retry_blocked_transfers(now_ms);
-        self.tick(now_ms);
-        for (id, bytes_max) in self.message_ids.limits(&self.shared, &self.slots) {
-            self.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+        self.contained(|shard| {
+            shard.handle_all(inputs, messages_max, now_ms);
+            shard.reconfigure(now_ms);
+            shard.retry_blocked_transfers(now_ms);
+            shard.tick(now_ms);
+            for (id, bytes_max) in shard.message_ids.limits(&shard.shared, &shard.slots) {
+                shard.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+            }
+        });
+    }
+
+    /// Handles an input outside a round.
+    pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
+        let mut input = Some(input);
+        self.contained(|shard| input.take().into_iter().for_each(|input| shard.handle_input(input, now_ms)));
+    }
+
+    /// Runs `work` again after each panic, without the queue that has caused it. A panic that belongs to no queue stops
+    /// all of them, unless the shard belongs to a group, or they have all stopped already: then the caller gets it.
+    fn contained(&mut self, mut work: impl FnMut(&mut Self)) {
+        while let Err(reason) = contain(|| work(self)) {
+            match self.current_queue.take() {
+                Some(id) => self.stop_queue(id, &reason),
+                None if self.log.is_group() || self.slots.values().all(|slot| slot.queue.is_broken()) => {
+                    std::panic::resume_unwind(Box::new(reason));
+                }
+                None => self.queue_ids().into_iter().for_each(|id| self.stop_queue(id, &reason)),
+            }
         }
+        self.stop_panicked_queues();
+    }
+
+    /// Runs work whose panic stops this queue.
+    #[inline]
+    fn for_queue<T>(&mut self, id: QueueId, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.current_queue.replace(id);
+        let result = work(self);
+        self.current_queue = outer;
+        result
+    }
+
+    /// Stops the queues that have panicked while they were spilled or written.
+    fn stop_panicked_queues(&mut self) {
+        self.memory.queues.take_panics().into_iter().for_each(|(id, reason)| self.stop_queue(id, &reason));
+    }
+
+    fn stop_queue(&mut self, id: QueueId, reason: &str) {
+        let stopped = &self.shared.admin.stopped;
+        let stop = match stopped.queue(id) {
+            // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
+            // the other.
+            None if self.log.is_group() => QueueStop::Intact,
+            _ => QueueStop::Broken,
+        };
+        self.has_panicked |= stopped.queue(id) != Some(QueueStop::Broken);
+        let entry = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry));
+        if let Some(entry) = entry.or_else(|| self.shared.topology().queue_by_id(id).cloned()) {
+            stopped.add_queue(&entry, stop, reason);
+        }
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        slot.is_stopped = true;
+        slot.queue.mark_broken();
+        slot.pending_gets.drain(..).for_each(|reply_to| _ = reply_to.respond(QueueResponse::Stopped));
+        for consumer in contain(|| slot.queue.consumer_ids()).unwrap_or_default() {
+            if let Some(client) = self.consumers.remove(&consumer) {
+                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
+            }
+        }
+        self.transfers.pending.take_back(id);
+        self.commit_confirms.reject(id, &mut self.log);
+        self.update_slot(id);
+    }
+
+    /// For groups: whether the state of the shard must be discarded, because a panic has interrupted its work.
+    pub(crate) fn has_panicked(&self) -> bool {
+        self.has_panicked
     }
 
     /// Returns the time of the next round if no input arrives, in Unix milliseconds. It may be in the past.
@@ -263,12 +347,19 @@ impl Shard {
         self.due_queues = ids;
     }
 
-    /// Applies a command and executes its effects. Returns `None` if the queue does not exist.
+    /// Applies a command and executes its effects. Returns `None` if the queue does not exist or has stopped. A panic is
+    /// caught here already, so that the caller can still answer its requester.
     fn apply(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
-        let slot = self.slots.get_mut(&id)?;
+        let applied = contain(|| self.apply_to_slot(id, command, now_ms));
+        applied.map_err(|reason| self.stop_queue(id, &reason)).ok().flatten()
+    }
+
+    fn apply_to_slot(&mut self, id: QueueId, command: QueueCommand, now_ms: u64) -> Option<Applied> {
+        let slot = self.slots.get_mut(&id).filter(|slot| !slot.is_stopped)?;
         let mut effects = std::mem::take(&mut self.effects);
         let evicted_before = undeliverable::evicted(slot);
         slot.queue.apply(command, now_ms, &mut effects);
+        planted_panic("queue", &effects);
         let evicted = undeliverable::evicted(slot) - evicted_before;
         if evicted > 0 {
             self.transfers.undeliverable.report_evicted(&self.shared, &slot.entry, evicted);
@@ -285,7 +376,7 @@ impl Shard {
     /// Updates the queue's timer and its memory usage.
     fn update_slot(&mut self, id: QueueId) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
-        let tick_at_ms = slot.queue.next_due_at_ms();
+        let tick_at_ms = if slot.is_stopped { None } else { slot.queue.next_due_at_ms() };
         if tick_at_ms != slot.tick_at_ms {
             if let Some(old_tick_ms) = slot.tick_at_ms {
                 self.timers.remove(&(old_tick_ms, id));
@@ -294,14 +385,17 @@ impl Shard {
             slot.tick_at_ms = tick_at_ms;
         }
         self.memory.queues.update(id, &mut slot.queue);
-        let id_bytes = slot.queue.id_bytes();
+        let id_bytes = if slot.is_stopped { 0 } else { slot.queue.id_bytes() };
         if id_bytes != slot.id_bytes {
             self.message_ids.queue_changed(slot.id_bytes, id_bytes);
             slot.id_bytes = id_bytes;
         }
         // Publishers do not wait for a target that is not available. Replicated queues have most publishers on other
         // nodes.
-        let is_full = slot.queue.is_outpaced() && !self.transfers.is_blocked(id) && !self.log.is_group();
+        let is_full = !slot.is_stopped
+            && slot.queue.is_outpaced()
+            && !self.transfers.is_blocked(id)
+            && !self.log.is_group();
         if is_full != slot.is_full {
             self.shared.resources.full_queues.set_full(id, is_full);
             slot.is_full = is_full;
@@ -310,6 +404,10 @@ impl Shard {
 
     /// Second part of a round: writes the log, and sends replies and confirms.
     pub(crate) fn finish_round(&mut self, now_ms: u64) {
+        self.contained(|shard| shard.write_and_reply(now_ms));
+    }
+
+    fn write_and_reply(&mut self, now_ms: u64) {
         self.transfer_pending(now_ms);
         self.send_undeliverable(now_ms);
         self.send_transfers(now_ms);
@@ -346,7 +444,10 @@ impl Shard {
 
     /// Adds the counters of all queues to the node's totals, before the shard is dropped.
     pub(crate) fn retain_all_counts(&self) {
-        self.slots.values().for_each(|slot| slot.retain_counts(&self.shared, false));
+        self.slots
+            .values()
+            .filter(|slot| !slot.is_stopped)
+            .for_each(|slot| slot.retain_counts(&self.shared, false));
     }
 
     /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
@@ -360,7 +461,8 @@ impl Shard {
 
     /// Records which messages were never delivered, so that a restart does not mark them as redelivered.
     pub(crate) fn log_clean_stop(&mut self) {
-        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable) {
+        for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.entry.durable && !slot.queue.is_broken())
+        {
             let head = record::changes(*id, &slot.queue.delivered_below());
             self.log.append(record::DELIVERED, head, bytes::Bytes::new());
         }

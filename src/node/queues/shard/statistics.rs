@@ -7,6 +7,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::node::admin::statistics::{QueueConsumers, QueueStats, TotalsByType, type_index};
 use crate::node::clock::Clock;
+use crate::node::containment::contain;
 use crate::node::inputs::{QueueStatsReplyTo, QueueStatsRequest};
 use crate::node::shared::Shared;
 
@@ -33,11 +34,16 @@ pub(super) fn reply(slots: &Map<QueueId, Box<Slot>>, clock: &Clock, request: Que
 }
 
 impl Slot {
+    /// Reading changes nothing, so a panic costs only the numbers.
     fn stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
-        let Self { entry, queue, .. } = self;
+        let stats = contain(|| self.read_stats(clock, now_ms, with_consumers)).unwrap_or_default();
+        QueueStats { id: self.entry.id.0, is_stopped: self.is_stopped, ..stats }
+    }
+
+    fn read_stats(&self, clock: &Clock, now_ms: u64, with_consumers: bool) -> QueueStats {
+        let queue = &self.queue;
         let (counts, sizes) = (queue.counts(), queue.sizes());
         QueueStats {
-            id: entry.id.0,
             ready: counts.ready,
             ready_bytes: sizes.ready_bytes,
             unacked: counts.unacked,
@@ -59,8 +65,8 @@ impl Slot {
             active_ms: queue.last_active_ms().max(queue.last_used_ms()),
             counts: queue.message_counts(),
             flow: queue.flow(),
-            rates: None,
             features: queue.feature_stats(now_ms, &|at_ms| clock.to_unix_ms(at_ms)),
+            ..QueueStats::default()
         }
     }
 

@@ -306,6 +306,8 @@ pub(super) struct Queues {
     next_id: u64,
     /// Ids below this number are reserved in the persisted counter.
     reserved_below: u64,
+    /// Whether transient objects have rows.
+    has_transient_rows: bool,
 }
 
 impl Queues {
@@ -318,6 +320,7 @@ impl Queues {
             group_load: GroupLoad::new(layout.groups),
             next_id: 1,
             reserved_below: 1,
+            has_transient_rows: layout.groups > 0,
         }
     }
 
@@ -328,7 +331,11 @@ impl Queues {
     /// Returns whether a durable or transient object has a row. In a cluster both have, because the other
     /// nodes keep transient objects while one node restarts, and it must come back with the same state.
     pub(super) fn persists(&self, durable: bool) -> bool {
-        durable || self.is_clustered()
+        durable || self.has_transient_rows
+    }
+
+    pub(super) fn give_transient_objects_rows(&mut self) {
+        self.has_transient_rows = true;
     }
 
     pub(super) fn is_clustered(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Restoring a topology from its rows after a restart.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
 
@@ -65,6 +66,25 @@ impl Topology {
         }
         topology.vhosts.values_mut().for_each(|vhost| vhost.restore_exchange_policies(&mut topology.queues));
         (topology, errors)
+    }
+
+    /// Gives up a single node's topology in which a command has panicked, and returns the rows of its transient objects,
+    /// which are not stored. Omits the queues from `first_new` on, with their exchanges: the command has created them,
+    /// and their shards will never know them. The topology must be replaced afterwards.
+    pub fn take_transient_rows(&mut self, first_new: QueueId) -> Vec<Row> {
+        let durable: BTreeSet<_> = self.rows().iter().map(Row::key).collect();
+        self.queues.give_transient_objects_rows();
+        let is_new = |row: &Row| match row {
+            Row::Queue { id, .. }
+            | Row::InternalQueue { id, .. }
+            | Row::HalfQueue { id, .. }
+            | Row::VhostQueue { id, .. } => *id >= first_new,
+            Row::Exchange { vhost, name, .. } => self
+                .exchange(vhost, name)
+                .is_some_and(|exchange| exchange.own_queues().any(|queue| queue.id >= first_new)),
+            _ => false,
+        };
+        self.rows().into_iter().filter(|row| !durable.contains(&row.key()) && !is_new(row)).collect()
     }
 
     fn restore_row(&mut self, row: Row) -> Result<(), Reason> {
