@@ -83,6 +83,8 @@ mod migration;
 mod shovels;
 
 // Startup, shutdown and crashes
+mod backup;
+mod backup_files;
 mod crash_recovery;
 mod damaged_files;
 mod dead_letter_kills;

@@ -3,6 +3,7 @@
 
 use serde_json::json;
 
+use crate::support::backup::BackupFile;
 use crate::support::wire::*;
 
 const GUIDE: &str = include_str!("../docs/ways-into-a-queue.md");
@@ -114,6 +115,16 @@ fn enter(way: &str, ch: Channel<'_>, api: &HttpApi, is_refusal_expected: bool) -
     false
 }
 
+/// Restores the message `new` to the queue `q`. Returns true if it was refused.
+fn restore(broker: &Broker) -> bool {
+    let other = Broker::own().expect("a second broker");
+    let conn = other.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().ok();
+    ch.offer("q", [("new".to_owned(), headers("a"))]);
+    BackupFile::of(other.management()).run("restore", broker.management(), &["--append"]).code == 6
+}
+
 fn check_cell(way: &str, check: Check) {
     let row = GUIDE.lines().find_map(|line| line.strip_prefix(&format!("| {way} |"))).expect("a row");
     let expected = row.split('|').nth(check as usize).expect("a cell").trim();
@@ -126,7 +137,8 @@ fn check_cell(way: &str, check: Check) {
     assert!(
         !ch.offer("q", tenants.iter().map(|tenant| ("old".to_owned(), headers(tenant)))).contains(&false)
     );
-    let is_refused = enter(way, ch, &api, expected == "refused");
+    let is_refused =
+        if way == "restore" { restore(&broker) } else { enter(way, ch, &api, expected == "refused") };
     let bodies = ch.pull_all("q");
     let count = |body: &str| bodies.iter().filter(|other| *other == body).count();
     let has_limit = !matches!(check, Check::Deduplication | Check::Sequences);
@@ -158,7 +170,7 @@ macro_rules! cells {
     )*};
 }
 
-cells!(publish: "publish", transaction: "transaction", shovel: "shovel", job: "job", delay: "delay", dead_lettering: "dead-lettering", commit: "commit");
+cells!(publish: "publish", transaction: "transaction", shovel: "shovel", job: "job", restore: "restore", delay: "delay", dead_lettering: "dead-lettering", commit: "commit");
 
 #[test]
 fn a_dead_letter_that_returns_is_no_duplicate() {

@@ -19,7 +19,7 @@
 //! - `ordering`: streams, message groups, tenants and producer sequences
 //! - `waiting_messages`: named delayed messages and transactional messages
 //! - `http_api`: client of the nodes' HTTP API
-//! - `events`, `message_jobs`, `metrics`, `permissions`: administration of several nodes
+//! - `backup`, `events`, `message_jobs`, `metrics`, `permissions`: administration of several nodes
 //!
 //! `WARREN_CLUSTER_ROUNDS` sets how often each list of faults is run; the default is once. If it is set, a
 //! node is also paused for 30 seconds.
@@ -29,6 +29,7 @@
 )]
 #![expect(clippy::disallowed_methods, reason = "tests read clocks and the environment; src/ may not")]
 
+mod backup;
 mod consumers;
 mod dead_letters;
 mod declarations;

@@ -32,7 +32,7 @@ async fn publish(channel: &Channel, queue: &str, count: usize, properties: Basic
 }
 
 /// Returns the index of the node that leads a queue, as reported by this node.
-fn leader_index(api: &HttpApi, queue: &str) -> Option<usize> {
+pub(super) fn leader_index(api: &HttpApi, queue: &str) -> Option<usize> {
     let (_, shown) = api.get(&format!("/queues/%2F/{queue}"));
     let name = shown["leader"].as_str()?;
     name.strip_prefix("node")?.parse::<usize>().ok()?.checked_sub(1)

@@ -7,7 +7,10 @@ use serde_json::{Value, json};
 use super::http::Http;
 use crate::support::broker::Broker;
 
-const PATHS: [(&str, &str); 26] = [
+const PATHS: [(&str, &str); 29] = [
+    ("POST", "/backup/messages"),
+    ("POST", "/restore/check"),
+    ("POST", "/restore/messages?vhost=%2F&queue=f"),
     ("PUT", "/queues/%2F/s/offsets/f"),
     ("POST", "/queues/%2F/s/messages/search"),
     ("PUT", "/queues/%2F/f"),

@@ -109,7 +109,7 @@ fn hash_warning(file: &Value) -> Option<String> {
 }
 
 /// Returns a warning about shovels that another broker cannot run, because their passwords are hidden.
-fn shovel_warning(file: &Value) -> Option<String> {
+pub(super) fn shovel_warning(file: &Value) -> Option<String> {
     let parameters = items(&file["parameters"]).iter();
     let hidden =
         parameters.filter(|parameter| parameter.to_string().contains(&format!(":{HIDDEN_PASSWORD}@")));
@@ -208,6 +208,15 @@ fn definitions_path(vhost: Option<&str>) -> String {
     vhost.map_or_else(|| "definitions".to_owned(), |vhost| format!("definitions/{}", encode_segment(vhost)))
 }
 
+/// Names an object of an import's report, with the reason for its outcome if there is one.
+pub(super) fn describe_object(object: &Value) -> String {
+    let [kind, vhost, name, reason] =
+        ["kind", "vhost", "name", "reason"].map(|part| field_text(object, part));
+    let vhost_text = if vhost.is_empty() { String::new() } else { format!(" in vhost '{vhost}'") };
+    let reason_text = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    format!("{kind} '{name}'{vhost_text}{reason_text}")
+}
+
 fn print_report(report: &Value, import: &Import) {
     if import.access.output == Output::Json {
         print_json(report);
@@ -215,15 +224,12 @@ fn print_report(report: &Value, import: &Import) {
     }
     let objects = items(&report["objects"]);
     for object in objects.iter().filter(|object| import.all || object.get("reason").is_some()) {
-        let parts = ["outcome", "kind", "vhost", "name", "reason"].map(|part| field_text(object, part));
-        let [outcome, kind, vhost, name, reason] = parts;
         if import.access.output == Output::Tsv {
-            print_line(&[outcome, kind, vhost, name, reason].join("\t"));
-            continue;
+            let parts = ["outcome", "kind", "vhost", "name", "reason"].map(|part| field_text(object, part));
+            print_line(&parts.join("\t"));
+        } else {
+            print_line(&format!("{:9}  {}", field_text(object, "outcome"), describe_object(object)));
         }
-        let vhost_text = if vhost.is_empty() { String::new() } else { format!(" in vhost '{vhost}'") };
-        let reason_text = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-        print_line(&format!("{outcome:9}  {kind} '{name}'{vhost_text}{reason_text}"));
     }
     if import.access.output == Output::Text {
         let counts = report["counts"].as_object().into_iter().flatten();

@@ -28,6 +28,17 @@ pub(crate) struct ApiResponse {
     pub(crate) body: Value,
 }
 
+impl ApiResponse {
+    fn new(status: StatusCode, bytes: &[u8]) -> Self {
+        let body = match serde_json::from_slice(bytes) {
+            Ok(json) => json,
+            Err(_) if bytes.is_empty() => Value::Null,
+            Err(_) => String::from_utf8_lossy(bytes).into(),
+        };
+        Self { status, body }
+    }
+}
+
 impl ApiClient {
     pub(crate) fn new(target: Target) -> Self {
         let mut config =
@@ -115,6 +126,18 @@ impl ApiClient {
         self.send(method, path, None, body)
     }
 
+    /// Sends a request whose body or response need not be JSON. Returns the body of a successful response, or else the
+    /// response.
+    pub(crate) fn request_bytes(
+        &self,
+        method: &str,
+        path: &str,
+        body: &[u8],
+    ) -> Result<Result<Vec<u8>, ApiResponse>, CliError> {
+        let (status, bytes) = self.send_bytes(method, path, None, body)?;
+        Ok(if status.is_success() { Ok(bytes) } else { Err(ApiResponse::new(status, &bytes)) })
+    }
+
     fn send(
         &self,
         method: &str,
@@ -122,6 +145,18 @@ impl ApiClient {
         reason: Option<&str>,
         body: Option<&Value>,
     ) -> Result<ApiResponse, CliError> {
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let (status, bytes) = self.send_bytes(method, path, reason, body.as_bytes())?;
+        Ok(ApiResponse::new(status, &bytes))
+    }
+
+    fn send_bytes(
+        &self,
+        method: &str,
+        path: &str,
+        reason: Option<&str>,
+        body: &[u8],
+    ) -> Result<(StatusCode, Vec<u8>), CliError> {
         let Target { node, socket, token, user, password, .. } = &self.target;
         let url = format!("{}/api/{path}", if socket.is_some() { "http://localhost" } else { node });
         let mut request = Request::builder().method(method).uri(&url);
@@ -134,18 +169,12 @@ impl ApiClient {
         if let Some(reason) = reason {
             request = request.header("x-reason", reason);
         }
-        let bytes = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
-        let request = request.body(bytes).map_err(|error| CliError::usage(format!("{url}: {error}")))?;
+        let request = request.body(body).map_err(|error| CliError::usage(format!("{url}: {error}")))?;
         let sent = request.with_agent(&self.agent).configure().allow_non_standard_methods(true).run();
         let mut response = sent.map_err(|error| self.unreachable(&error.to_string()))?;
         let read = response.body_mut().with_config().limit(BODY_BYTES_MAX).read_to_vec();
         let bytes = read.map_err(|error| self.unreachable(&error.to_string()))?;
-        let body = match serde_json::from_slice(&bytes) {
-            Ok(json) => json,
-            Err(_) if bytes.is_empty() => Value::Null,
-            Err(_) => String::from_utf8_lossy(&bytes).into(),
-        };
-        Ok(ApiResponse { status: response.status(), body })
+        Ok((response.status(), bytes))
     }
 
     fn unreachable(&self, reason: &str) -> CliError {

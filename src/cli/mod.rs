@@ -5,9 +5,11 @@
 //! - `output`: tables, JSON and tab-separated lines
 //! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
 //!   `status`, `log_level`: the subcommands
+//! - `backup`: `warren backup` and `warren restore`
 //! - `cluster`, `cluster_table`: `warren cluster`
 
 mod access;
+mod backup;
 mod cluster;
 mod cluster_table;
 mod control_socket;
@@ -156,6 +158,17 @@ pub(crate) enum ClientCommand {
         after_help = "Examples:\n  warren import definitions.json --dry-run\n  warren import prod.json --vhost test"
     )]
     Import(definitions::Import),
+    /// Saves the definitions and messages of a running broker or cluster in a file
+    #[command(
+        after_help = "Examples:\n  warren backup all.backup\n  warren backup prod.backup --vhost prod --rate 50\n  \
+        warren backup - | zstd > all.backup.zst"
+    )]
+    Backup(backup::Backup),
+    /// Restores definitions and messages from a backup
+    #[command(after_help = "Examples:\n  warren restore all.backup --dry-run\n  \
+        warren restore all.backup --vhost prod --queues '^orders$' --append\n  \
+        warren restore prod.backup --into-vhost test\n  zstd -dc all.backup.zst | warren restore -")]
+    Restore(backup::Restore),
     /// Moves a running RabbitMQ to Warren: definitions, then consumers, then publishers
     #[command(
         after_help = "Examples:\n  warren migrate amqp://admin:secret@old --http http://old:15672 --dry-run\n  \
@@ -198,6 +211,8 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::LogLevel(args) => log_level::run(&args),
         ClientCommand::Export(args) => definitions::export(&args),
         ClientCommand::Import(args) => definitions::import(&args),
+        ClientCommand::Backup(args) => backup::backup(&args),
+        ClientCommand::Restore(args) => backup::restore(&args),
         ClientCommand::Migrate(args) => migrate::run(&args),
         ClientCommand::Completions { shell } => {
             let mut script = Vec::new();

@@ -216,12 +216,18 @@ fn padded(text: &str, width: usize) -> String {
 
 /// Returns the width of the terminal; `None` if standard output is not a terminal.
 pub(crate) fn terminal_width() -> Option<usize> {
-    if !std::io::stdout().is_terminal() {
-        return None;
-    }
+    std::io::stdout().is_terminal().then(|| width_of(Stdio::inherit())).flatten()
+}
+
+/// Returns the width of the terminal that standard error is. Standard input and output may be pipes.
+pub(crate) fn stderr_width() -> usize {
+    width_of(std::io::stderr().into()).filter(|width| *width > 0).unwrap_or(80)
+}
+
+fn width_of(terminal: Stdio) -> Option<usize> {
     let variable = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
     variable.or_else(|| {
-        let size = Command::new("stty").arg("size").stdin(Stdio::inherit()).stderr(Stdio::null()).output();
+        let size = Command::new("stty").arg("size").stdin(terminal).stderr(Stdio::null()).output();
         String::from_utf8(size.ok()?.stdout).ok()?.split_whitespace().nth(1)?.parse().ok()
     })
 }

@@ -22,7 +22,7 @@ pub(super) async fn log_changes(request: Request, next: Next) -> Response {
     response
 }
 
-/// Returns whether a request changes declared objects. Imports, message jobs and changes of the
+/// Returns whether a request changes declared objects. Imports, backups, message jobs and changes of the
 /// log level write their own log lines.
 fn is_change(method: &Method, path: &str) -> bool {
     let parts: Vec<_> = path.trim_start_matches("/api/").split('/').collect();
@@ -32,7 +32,7 @@ fn is_change(method: &Method, path: &str) -> bool {
             | ["queues", _, _, "get"]
             | ["queues", _, _, "messages", ..]
             | ["messages", "search"]
-            | ["definitions" | "all-configuration" | "log-level", ..]
+            | ["definitions" | "all-configuration" | "log-level" | "backup" | "restore", ..]
     );
     !has_own_log_line && ![Method::GET, Method::HEAD, Method::OPTIONS].contains(method)
 }

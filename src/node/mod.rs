@@ -44,10 +44,14 @@ pub use admin::events::log_lines::{LineWriter, LogLines};
 pub use admin::logging::{
     ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
 };
+pub use admin::message_jobs::backup::BackupSource;
+pub use admin::message_jobs::backup::plan::BackupPlan;
+pub use admin::message_jobs::backup::read::ReadPosition;
+pub use admin::message_jobs::backup::saved_message::{SAVED_BYTES_MAX, SavedMessage};
 pub use admin::message_jobs::filter::MessageFilter;
 pub use admin::message_jobs::found_message::FoundMessage;
 pub use admin::message_jobs::handle::{
-    FetchedMessage, GET_BYTES_MAX, Messages, Publication, VhostSearchResult,
+    Backups, FetchedMessage, GET_BYTES_MAX, Messages, Publication, RestoreOutcome, VhostSearchResult,
 };
 pub use admin::message_jobs::job_request::{
     JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,

@@ -1,5 +1,6 @@
 //! Handlers for all paths below `/api` (RabbitMQ: HTTP API Reference).
 
+mod backup;
 mod bindings;
 mod channels;
 mod cluster;
@@ -36,6 +37,7 @@ use super::http::Api;
 /// Returns the routes of all paths below `/api`.
 pub(super) fn routes() -> Router<Api> {
     Router::new()
+        .merge(backup::routes())
         .merge(bindings::routes())
         .merge(channels::routes())
         .merge(cluster::routes())

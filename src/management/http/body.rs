@@ -134,8 +134,16 @@ impl<S: Send + Sync> FromRequest<S> for Body {
 /// # Errors
 /// 400 if it is too large or incomplete.
 pub async fn read_body(request: Request) -> Result<Bytes, ApiError> {
+    read_body_up_to(request, BODY_BYTES_MAX).await
+}
+
+/// Reads a complete request body with a limit of its own.
+///
+/// # Errors
+/// 400 if it is too large or incomplete.
+pub async fn read_body_up_to(request: Request, bytes_max: usize) -> Result<Bytes, ApiError> {
     let mut body = request.into_body();
-    match Limited::new(&mut body, BODY_BYTES_MAX).collect().await {
+    match Limited::new(&mut body, bytes_max).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<http_body_util::LengthLimitError>() => {
             // A client that is still sending would see a broken connection instead of the response.

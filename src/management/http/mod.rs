@@ -29,7 +29,7 @@ mod websocket_stream;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-pub use body::{BODY_BYTES_MAX, Body, read_body};
+pub use body::{BODY_BYTES_MAX, Body, read_body, read_body_up_to};
 pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker};
 pub use error::{ApiError, ApiResult};
 pub use list::{ListQuery, Parameters};

@@ -188,9 +188,18 @@ pub(crate) enum PublishSource {
         leadership: Leadership,
         are_dead_letters: bool,
     },
+    /// Like [`Self::Transfer`], from a backup. Messages of a stream name the offset that the first of them must get.
+    Restore {
+        first_offset: Option<u64>,
+    },
 }
 
 impl PublishSource {
+    /// Whether an operator sends the messages, and still has them if the queue is full or deleted.
+    pub(crate) fn is_operator(self) -> bool {
+        matches!(self, Self::Transfer | Self::Restore { .. })
+    }
+
     /// Returns the source that decides how a queue treats the messages.
     pub(crate) fn without_leader(self) -> Self {
         match self {

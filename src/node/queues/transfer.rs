@@ -1,5 +1,5 @@
 //! The one way of a message from a queue to others. Dead letters, delayed and refused messages, exchanges with
-//! deduplication or history, moves, copies and migrations all use it.
+//! deduplication or history, moves, copies, restores and migrations all use it.
 //!
 //! 1. The source finds the target queues.
 //! 2. [`TransferBatches`] collects the messages for each target.
@@ -300,6 +300,11 @@ impl TaskTransfers {
             reports: Arc::new(Mailbox::new(usize::MAX)),
             outcomes: Vec::new(),
         }
+    }
+
+    /// Sets the source of the following messages. Another source begins a new batch.
+    pub(crate) fn set_source(&mut self, source: PublishSource) {
+        self.source = source;
     }
 
     /// Adds a message with at least one target.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::backup::read::{ReadRequest, RecordPage};
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;
 use super::undeliverable::UndeliverableGroup;
@@ -271,6 +272,8 @@ pub(crate) enum JobRequest {
     Cancel(String),
     /// Counts undeliverable messages for a short time, from this message ID on.
     Groups(QueueName, MessageFilter, u64),
+    /// Reads records for a backup.
+    Read(QueueName, ReadRequest),
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -283,4 +286,5 @@ pub(crate) enum JobResponse {
     Rejected(String),
     /// With the ID at which to continue; `None` at the end of the queue.
     Groups(Vec<UndeliverableGroup>, Option<u64>),
+    Records(RecordPage),
 }

@@ -9,8 +9,10 @@
 //! - `transfers`: prepares messages for their destination
 //! - `undeliverable`: selects and counts undeliverable messages; `retry`: sends them the way that has failed;
 //!   `at_least_once`: does so automatically for dead letters
+//! - `backup`: reads all messages for a backup, and restores them
 
 pub(crate) mod at_least_once;
+pub(crate) mod backup;
 pub(crate) mod filter;
 pub(crate) mod found_message;
 pub(crate) mod handle;
@@ -72,6 +74,10 @@ async fn try_request(shared: &Arc<Shared>, request: JobRequest) -> Result<JobRes
             let counted = undeliverable::count(shared, own_queue(shared, &name).await?, &filter, from).await;
             let (groups, next) = counted.map_err(|error| JobResponse::Rejected(error.into()))?;
             Ok(JobResponse::Groups(groups, next))
+        }
+        JobRequest::Read(name, request) => {
+            let page = backup::read::read(shared, own_queue(shared, &name).await?, request).await;
+            page.map(JobResponse::Records).map_err(JobResponse::Rejected)
         }
         JobRequest::Jobs => {
             Ok(JobResponse::Jobs(jobs.list().iter().map(|job| status(shared, job)).collect()))

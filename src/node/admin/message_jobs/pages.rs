@@ -48,6 +48,10 @@ pub(super) struct MessagePages {
     remaining_ids: Option<VecDeque<u64>>,
     /// Present in a queue of undeliverable messages.
     selection: Option<Box<Selection>>,
+    /// Number of messages that left the queue after it had listed them, and before their records were read.
+    gone_count: u64,
+    /// The first message that was skipped because its chunk cannot be read.
+    first_unreadable: Option<u64>,
 }
 
 impl MessagePages {
@@ -62,6 +66,8 @@ impl MessagePages {
             bytes: 0,
             remaining_ids: None,
             selection: None,
+            gone_count: 0,
+            first_unreadable: None,
         }
     }
 
@@ -101,6 +107,14 @@ impl MessagePages {
     /// For each lane, the next sequence number at the time of the first page.
     pub(super) fn end_seqs(&self) -> &[u64] {
         self.end_seqs.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn gone_count(&self) -> u64 {
+        self.gone_count
+    }
+
+    pub(super) fn first_unreadable(&self) -> Option<u64> {
+        self.first_unreadable
     }
 
     /// Returns the next page, or `None` at the end. With `ids`, only messages with these IDs.
@@ -217,9 +231,13 @@ impl MessagePages {
             Some(RecordLocation::InMemory(record)) => Ok(Some(record)),
             Some(RecordLocation::InChunk(first, _)) => {
                 tracing::warn!(queue = queue.0, seq, first, "cannot read a message: its chunk is missing");
+                self.first_unreadable.get_or_insert(seq);
                 Ok(None)
             }
-            None => Ok(None),
+            None => {
+                self.gone_count += 1;
+                Ok(None)
+            }
         }
     }
 }

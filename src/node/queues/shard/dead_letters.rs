@@ -129,7 +129,7 @@ impl Shard {
         let passes_on = |slot: &&Slot| {
             slot.entry.settings.overflow == Overflow::RejectPublishDlx
                 && slot.entry.settings.dead_letter_exchange.is_some()
-                && source != PublishSource::Transfer
+                && !source.is_operator()
         };
         let records = runs.into_iter().flat_map(batch::split_records);
         let Some(queue) =

@@ -277,6 +277,7 @@ impl Shard {
                 QueueCommand::Enqueue(batch)
             }
             PublishSource::Transfer => QueueCommand::EnqueueMoved(batch),
+            PublishSource::Restore { first_offset } => QueueCommand::EnqueueRestored(batch, first_offset),
             _ => QueueCommand::Enqueue(batch),
         };
         let applied = self.apply(id, command, now_ms);
@@ -288,7 +289,7 @@ impl Shard {
             // A queue that has stopped while it was created or deleted has no slot, so only the list knows it.
             None if self.shared.admin.stopped.queue(id).is_some() => return self.log.reject(reply_to),
             // The queue was deleted. Moved messages must stay in their source.
-            None if source == PublishSource::Transfer => return self.log.reject(reply_to),
+            None if source.is_operator() => return self.log.reject(reply_to),
             // Publishes count as deleted with the queue, as if they had arrived a moment earlier.
             None => {
                 self.shared.statistics.count_deleted_with_queue(count.into());

@@ -30,6 +30,8 @@ pub enum QueueCommand {
     EnqueueDeadLetters(Batch),
     /// Enqueue messages that an operator moves or copies. They never push out others.
     EnqueueMoved(Batch),
+    /// Enqueue messages from a backup. In a stream they begin at this offset, or are rejected if it was used.
+    EnqueueRestored(Batch, Option<u64>),
     /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
     RecordId(Id, u64, bool),
     /// Forget the oldest IDs until the others need at most this much memory in bytes.
@@ -99,7 +101,10 @@ impl QueueCommand {
     #[inline]
     pub(super) fn new_messages(&mut self) -> Option<&mut Batch> {
         match self {
-            Self::Enqueue(batch) | Self::EnqueueDeadLetters(batch) | Self::EnqueueMoved(batch) => Some(batch),
+            Self::Enqueue(batch)
+            | Self::EnqueueDeadLetters(batch)
+            | Self::EnqueueMoved(batch)
+            | Self::EnqueueRestored(batch, _) => Some(batch),
             _ => None,
         }
     }
@@ -160,6 +165,9 @@ impl Queue {
             QueueCommand::Enqueue(batch) => self.enqueue_published(batch, now_ms, effects),
             QueueCommand::EnqueueDeadLetters(batch) => self.enqueue_transferred(batch, now_ms, effects),
             QueueCommand::EnqueueMoved(batch) => self.admit(Way::Job, &batch, 0, now_ms, effects),
+            QueueCommand::EnqueueRestored(batch, offset) => {
+                self.enqueue_restored(batch, offset, now_ms, effects);
+            }
             QueueCommand::FillReservation(first, batch) => {
                 self.counters.messages.publish += u64::from(batch.count);
                 self.fill_reservation(first, &batch, now_ms, effects);

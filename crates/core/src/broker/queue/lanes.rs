@@ -24,6 +24,11 @@ pub(super) fn is_same_lane(one: u64, other: u64) -> bool {
     one >> COUNT_BITS == other >> COUNT_BITS
 }
 
+/// Returns the lowest number that [`is_same_lane`] as `seq`.
+pub(super) fn start_of_lane(seq: u64) -> u64 {
+    seq & !COUNT_MAX
+}
+
 /// Returns the highest number of each lane before that of `seq`.
 pub(super) fn ends_of_earlier_lanes(seq: u64) -> impl Iterator<Item = u64> {
     (0..seq >> COUNT_BITS).map(|lane| (lane << COUNT_BITS) | COUNT_MAX)

@@ -83,7 +83,10 @@ mod ways;
 
 use serde::{Deserialize, Serialize};
 
-pub use browse::{BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, is_before_ends};
+pub use browse::{
+    BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
+    is_before_ends,
+};
 pub use chunk::{ChunkData, join_parts, part_count, records_in_chunk};
 pub use cold_storage::{ChunkWrite, MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;

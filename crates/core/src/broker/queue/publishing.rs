@@ -54,6 +54,29 @@ impl Queue {
         }
     }
 
+    /// Enqueues messages from a backup. The log record has the number of the first one, so a gap in the offsets of a stream
+    /// needs no record of its own.
+    pub(super) fn enqueue_restored(
+        &mut self,
+        batch: Batch,
+        first_offset: Option<u64>,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(offset) = first_offset {
+            if !self.options.is_stream() || offset < self.states.lanes().get(0).next_seq {
+                let Batch { count, records, .. } = batch;
+                return effects.push(Effect::PublishRejected { position: 0, count, records });
+            }
+            self.states.messages.lanes.raise_floor(offset);
+        }
+        // New messages are offered to consumers before they can expire, but these may have expired long ago.
+        self.has_overdue_messages = true;
+        self.admit(Way::Restore, &batch, 0, now_ms, effects);
+        self.expire(now_ms, effects);
+        self.serve_consumers(effects);
+    }
+
     /// Enqueues the messages of a batch, and executes its requests.
     fn enqueue_named(&mut self, mut rest: Batch, now_ms: u64, effects: &mut Vec<Effect>) {
         let (count, hashes, mut in_run) = (rest.count, self.named().hashes(&rest), Set::default());

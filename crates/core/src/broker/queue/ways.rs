@@ -20,6 +20,9 @@ pub(super) enum Way {
     Commit,
     /// An operator's move, copy or redrive.
     Job,
+    /// From a backup. A tenant's share does not apply: it was checked when the messages first arrived, and a tenant may
+    /// have had the queue to itself then.
+    Restore,
 }
 
 /// The fate of a message for which a length limit leaves no room.
@@ -49,6 +52,7 @@ impl Way {
             Self::Publish | Self::Transaction => (WhenFull::Overflow, true, true),
             Self::DeadLetter => (WhenFull::Overflow, false, false),
             Self::Job => (WhenFull::Refuse, true, false),
+            Self::Restore => (WhenFull::Refuse, false, false),
             Self::Commit => (WhenFull::Store, false, false),
         };
         Rules { when_full, limits_tenants, drops_duplicates }

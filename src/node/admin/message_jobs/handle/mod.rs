@@ -1,10 +1,12 @@
 //! Publishes, fetches, searches and moves messages for operators.
 //!
+//! - `backup`: reads and restores the messages of a backup
 //! - `get`: fetches messages as `basic.get` does
 //! - `jobs`: deletes, moves and copies messages
 //! - `permissions`: checks for searches and jobs
 //! - `search`: browses and searches queues
 
+mod backup;
 mod get;
 mod jobs;
 mod permissions;
@@ -13,6 +15,7 @@ mod search;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+pub use backup::{Backups, RestoreOutcome};
 pub use get::{FetchedMessage, GET_BYTES_MAX};
 pub use search::VhostSearchResult;
 
@@ -54,6 +57,12 @@ impl Messages {
         control: Control,
     ) -> Self {
         Self { shared, identity, control }
+    }
+
+    /// Returns the handle for this user's backups.
+    #[must_use]
+    pub fn backups(self) -> Backups {
+        Backups(self)
     }
 
     /// Publishes a message on behalf of this user and waits for its confirm, like a mandatory publish.

@@ -1,0 +1,95 @@
+//! Selects and changes the objects of an export for a backup or a restore.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use warren::broker::shovel;
+
+use super::Selection;
+use crate::cli::output::items;
+
+/// The sections whose objects an import would overwrite. Other objects stay as they are if they exist.
+const OVERWRITTEN: [&str; 7] =
+    ["vhosts", "users", "permissions", "topic_permissions", "parameters", "global_parameters", "policies"];
+
+/// Keeps the objects for which `keeps` returns true. It gets the name of the section too.
+fn retain(definitions: &mut Value, mut keeps: impl FnMut(&str, &Value) -> bool) {
+    for (section, objects) in definitions.as_object_mut().into_iter().flatten() {
+        objects
+            .as_array_mut()
+            .into_iter()
+            .for_each(|objects| objects.retain(|object| keeps(section, object)));
+    }
+}
+
+fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+    object[field].as_str().unwrap_or_default()
+}
+
+pub(super) fn is_shovel(section: &str, object: &Value) -> bool {
+    section == "parameters" && object["component"] == shovel::COMPONENT
+}
+
+pub(super) fn vhosts(definitions: &Value) -> Vec<String> {
+    items(&definitions["vhosts"]).iter().map(|vhost| text(vhost, "name").to_owned()).collect()
+}
+
+/// Removes transient queues, and everything that the options do not select.
+pub(super) fn select(definitions: &mut Value, selection: &Selection) {
+    let is_selected = |queue: &&Value| queue["durable"] == true && selection.has_name(text(queue, "name"));
+    let key = |object: &Value, field| (text(object, "vhost").to_owned(), text(object, field).to_owned());
+    let queues: BTreeSet<_> =
+        items(&definitions["queues"]).iter().filter(is_selected).map(|queue| key(queue, "name")).collect();
+    retain(definitions, |section, object| match section {
+        "users" | "global_parameters" => selection.vhost.is_none(),
+        "vhosts" => selection.has_vhost(text(object, "name")),
+        _ if !selection.has_vhost(text(object, "vhost")) => false,
+        "queues" => queues.contains(&key(object, "name")),
+        "bindings" if object["destination_type"] == "queue" => queues.contains(&key(object, "destination")),
+        // A shovel would declare its queues, with other arguments than they had.
+        _ => selection.queues.is_none() || !is_shovel(section, object),
+    });
+}
+
+/// Moves all objects to another vhost. They must belong to one.
+pub(super) fn rename_vhost(definitions: &mut Value, vhost: &str) {
+    retain(definitions, |section, _| !["users", "global_parameters"].contains(&section));
+    for (section, objects) in definitions.as_object_mut().into_iter().flatten() {
+        let field = if section == "vhosts" { "name" } else { "vhost" };
+        let objects = objects.as_array_mut().into_iter().flatten();
+        objects.filter_map(|object| object.get_mut(field)).for_each(|name| *name = json!(vhost));
+    }
+}
+
+/// Removes the objects that would overwrite those of the broker, and the permissions of users that would not exist.
+/// Restoring one queue must not reset passwords and policies to those of last week.
+pub(super) fn keep_missing(definitions: &mut Value, existing: &Value) {
+    let key = |section: &str, object: &Value| {
+        (
+            section.to_owned(),
+            ["vhost", "name", "user", "exchange", "component"].map(|it| text(object, it).to_owned()),
+        )
+    };
+    let keys_of =
+        |section: &'static str| items(&existing[section]).iter().map(move |object| key(section, object));
+    let keys: BTreeSet<_> = OVERWRITTEN.into_iter().flat_map(keys_of).collect();
+    let users = items(&existing["users"]).iter().chain(items(&definitions["users"]));
+    let users: BTreeSet<_> = users.map(|user| text(user, "name").to_owned()).collect();
+    retain(definitions, |section, object| {
+        !keys.contains(&key(section, object))
+            && (!section.ends_with("permissions") || users.contains(text(object, "user")))
+    });
+}
+
+/// Removes and returns the objects for which `is_taken` returns true.
+pub(super) fn take(definitions: &mut Value, is_taken: impl Fn(&str, &Value) -> bool) -> Value {
+    let mut taken = definitions.clone();
+    retain(&mut taken, &is_taken);
+    retain(definitions, |section, object| !is_taken(section, object));
+    taken
+}
+
+/// Whether an object is the password or a permission of this user.
+pub(super) fn is_of_user(section: &str, object: &Value, user: &str) -> bool {
+    section == "users" && object["name"] == user || section.ends_with("permissions") && object["user"] == user
+}

@@ -1,0 +1,361 @@
+//! `warren restore`: checks the file and the broker, imports the definitions, and sends the messages block by block.
+//!
+//! Some definitions wait until the messages are stored. A shovel would publish to streams before they have their
+//! offsets back, or end because its queue is still empty. And the password and permissions that the restoring user had
+//! at the time of the backup could lock that user out halfway.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+use warren::node::{BackupSource, MessageSource, RestoreOutcome, SavedMessage};
+
+use super::file::{Block, Contents, FileReader};
+use super::progress::ProgressBar;
+use super::{Selection, definitions, now_unix_ms, parse_response, queue_path, row_of};
+use crate::cli::access::Access;
+use crate::cli::definitions::{describe_object, send_import};
+use crate::cli::error::CliError;
+use crate::cli::http::{ApiClient, encode_segment};
+use crate::cli::output::{items, print_progress, print_result, print_rows, print_warning};
+
+/// Number of sources that one request checks.
+const CHECKED_SOURCES_MAX: usize = 200;
+/// Number of obstacles that are printed.
+const OBSTACLES_MAX: usize = 20;
+const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Args, Debug)]
+pub(crate) struct Restore {
+    /// Input file; -: standard input
+    file: PathBuf,
+    #[command(flatten)]
+    selection: Selection,
+    /// Restore into this virtual host instead of the original one
+    #[arg(long, value_name = "VHOST")]
+    into_vhost: Option<String>,
+    /// Add to queues that have messages
+    #[arg(long)]
+    append: bool,
+    /// Let the time to live of all messages in queues begin again
+    #[arg(long)]
+    restart_ttl: bool,
+    /// Check the file and the broker without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    access: Access,
+}
+
+/// A source of the file that is restored, under its name in the broker.
+struct Target {
+    source: BackupSource,
+    /// Messages that were read from the file, and how many of them have expired or are overdue.
+    messages: u64,
+    late: u64,
+    restored: u64,
+    /// Why the queue takes no more blocks.
+    failure: Option<String>,
+}
+
+/// By the position in the contents; `None` for sources that are not selected.
+type Targets = Vec<Option<Target>>;
+
+pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
+    let refused =
+        |reason: String| CliError::usage(format!("{} is refused: {reason}", restore.file.display()));
+    let unreadable = |error: io::Error| CliError::usage(format!("{}: {error}", restore.file.display()));
+    let (mut checked, mut length) = (None, None);
+    let input: Box<dyn Read> = if restore.file.as_os_str() == "-" {
+        Box::new(io::stdin().lock())
+    } else {
+        let mut file = File::open(&restore.file).map_err(unreadable)?;
+        // A named pipe can be read only once, like standard input.
+        length = Some(file.metadata().map_err(unreadable)?).filter(|it| it.is_file()).map(|it| it.len());
+        if length.is_some() {
+            let (reader, contents) = FileReader::begin(BufReader::new(&file)).map_err(refused)?;
+            checked = Some(count_messages(reader, restore.targets(&contents), length).map_err(refused)?);
+            file.rewind().map_err(unreadable)?;
+        }
+        Box::new(BufReader::new(file))
+    };
+    let (mut reader, contents) = FileReader::begin(input).map_err(refused)?;
+    let mut targets = restore.targets(&contents);
+    let node = restore.access.client()?;
+    let existing = node.get("definitions")?;
+    let mut definitions = restore.definitions(contents.definitions, &existing)?;
+    restore.check_broker(&node, checked.as_ref().unwrap_or(&targets), checked.is_some())?;
+    if restore.dry_run {
+        let targets = checked.map_or_else(|| count_messages(reader, targets, None).map_err(refused), Ok)?;
+        restore.report_late(&targets);
+        let failures = import(&node, &definitions, true)?;
+        restore.print_counts(&targets, &["messages", "late"]);
+        print_result("dry run, nothing was changed", restore.access.output);
+        return result_of(&failures);
+    }
+    checked.iter().for_each(|targets| restore.report_late(targets));
+    let user = node.login().map(|(user, _)| user);
+    let deferred = definitions::take(&mut definitions, |section, object| {
+        definitions::is_shovel(section, object)
+            || user.is_some_and(|it| definitions::is_of_user(section, object, it))
+    });
+    let existing = definitions::vhosts(&existing);
+    for vhost in definitions::vhosts(&definitions).iter().filter(|vhost| !existing.contains(vhost)) {
+        // Unlike an import, this gives the user permissions in the vhost.
+        node.call("PUT", &format!("vhosts/{}", encode_segment(vhost)), None)?;
+    }
+    let mut failures = import(&node, &definitions, false)?;
+    for Target { source, .. } in targets.iter().flatten().filter(|target| target.source.is_paused) {
+        let paused = node.call("PUT", &format!("{}/pause", queue_path(&source.name)), None);
+        failures.extend(paused.err().map(|error| format!("{} is not paused: {}", source.name, error.text)));
+    }
+    let sent = restore.send_messages(&node, &mut reader, &mut targets, length);
+    if checked.is_none() {
+        restore.report_late(&targets);
+    }
+    restore.print_counts(&targets, &["messages", "restored", "refused", "late"]);
+    sent.map_err(|error| CliError::new(error.code, format!("the restore is incomplete: {}", error.text)))?;
+    for target in targets.iter().flatten() {
+        failures.extend(target.describe_refused());
+        failures.extend(restore.set_offsets(&node, &target.source).err());
+    }
+    failures.extend(import(&node, &deferred, false)?);
+    result_of(&failures)
+}
+
+/// Reads the file to its end, which checks it.
+fn count_messages(
+    mut reader: FileReader<impl Read>,
+    mut targets: Targets,
+    length: Option<u64>,
+) -> Result<Targets, String> {
+    let mut progress = ProgressBar::new("checking", || length);
+    while let Some(block) = reader.next_block()? {
+        targets[block.source].iter_mut().for_each(|target| target.count(&block));
+        progress.show(reader.position(), reader.position(), "");
+    }
+    Ok(targets)
+}
+
+/// Imports definitions, and warns about those that differ afterwards. Returns the objects that have failed.
+fn import(node: &ApiClient, definitions: &Value, dry_run: bool) -> Result<Vec<String>, CliError> {
+    let (report, _) = send_import(node, definitions, None, dry_run)?;
+    let objects = |outcome: &'static str| {
+        let objects = items(&report["objects"]).iter().filter(move |object| object["outcome"] == outcome);
+        objects.map(move |object| format!("{outcome}: {}", describe_object(object)))
+    };
+    objects("skipped").for_each(|line| print_warning(&line));
+    Ok(objects("failed").collect())
+}
+
+fn result_of(failures: &[String]) -> Result<(), CliError> {
+    failures.iter().for_each(|failure| print_warning(failure));
+    if failures.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::new(CliError::INCOMPLETE, "not everything in the backup can be restored, see above"))
+}
+
+impl Restore {
+    fn targets(&self, contents: &Contents) -> Targets {
+        let target = |source: &BackupSource| {
+            let mut source = source.clone();
+            self.into_vhost.iter().for_each(|vhost| source.name.vhost.clone_from(vhost));
+            Target { source, messages: 0, late: 0, restored: 0, failure: None }
+        };
+        contents
+            .sources
+            .iter()
+            .map(|source| self.selection.contains(&source.name).then(|| target(source)))
+            .collect()
+    }
+
+    /// Returns the definitions to import. `existing` are those of the broker.
+    fn definitions(&self, mut definitions: Value, existing: &Value) -> Result<Value, CliError> {
+        definitions::select(&mut definitions, &self.selection);
+        let vhosts = definitions::vhosts(&definitions);
+        if let Some(vhost) = self.selection.vhost.as_ref().filter(|_| vhosts.is_empty()) {
+            return Err(CliError::new(CliError::NOT_FOUND, format!("the backup has no vhost '{vhost}'")));
+        }
+        if let Some(vhost) = &self.into_vhost {
+            if vhosts.len() != 1 {
+                let vhosts = vhosts.join("', '");
+                return Err(CliError::usage(format!("--into-vhost needs --vhost with one of '{vhosts}'")));
+            }
+            if !items(&definitions::take(&mut definitions, definitions::is_shovel)["parameters"]).is_empty() {
+                print_warning("shovels are left out, because their URIs may lead to the original queues");
+            }
+            definitions::rename_vhost(&mut definitions, vhost);
+        }
+        // A backup of one vhost has no users, but their permissions.
+        let is_partial = items(&definitions["users"]).is_empty() || self.selection.queues.is_some();
+        if is_partial {
+            definitions::keep_missing(&mut definitions, existing);
+        }
+        Ok(definitions)
+    }
+
+    /// Fails if a queue must not be restored. `is_counted` says whether the targets know their messages.
+    fn check_broker(&self, node: &ApiClient, targets: &Targets, is_counted: bool) -> Result<(), CliError> {
+        // Each backup lists the undeliverable messages of its vhosts, even if these never had any.
+        let is_unused =
+            |it: &&Target| is_counted && it.messages == 0 && it.source.name.source.is_undeliverable();
+        let sources: Vec<_> = targets.iter().flatten().filter(|target| !is_unused(target)).collect();
+        let mut obstacles = Vec::<String>::new();
+        for targets in sources.chunks(CHECKED_SOURCES_MAX) {
+            let without_offsets =
+                |it: &&Target| BackupSource { offsets: Default::default(), ..it.source.clone() };
+            let sources: Vec<_> = targets.iter().map(without_offsets).collect();
+            let request = json!({"sources": sources, "append": self.append});
+            let response = self.selection.call(node, "POST", "restore/check", &request)?;
+            obstacles.extend(parse_response::<Vec<String>>(&response)?);
+        }
+        obstacles.iter().take(OBSTACLES_MAX).for_each(|obstacle| print_warning(obstacle));
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        let text = format!("nothing was changed, because of {} of the queues, see above", obstacles.len());
+        Err(CliError::new(CliError::REJECTED, text))
+    }
+
+    fn send_messages(
+        &self,
+        node: &ApiClient,
+        reader: &mut FileReader<impl Read>,
+        targets: &mut Targets,
+        length: Option<u64>,
+    ) -> Result<(), CliError> {
+        let mut progress = ProgressBar::new("restoring", || length);
+        let unreadable = |reason| CliError::usage(format!("{}: {reason}", self.file.display()));
+        while let Some(block) = reader.next_block().map_err(unreadable)? {
+            let Some(target) = &mut targets[block.source] else { continue };
+            target.count(&block);
+            if target.failure.is_none() {
+                self.send_block(node, &block, target, &mut progress)?;
+            }
+            progress.show(reader.position(), reader.position(), target.source.name.object_name());
+        }
+        Ok(())
+    }
+
+    /// A block without a response is not sent again, because the queue may have stored a part of it.
+    fn send_block(
+        &self,
+        node: &ApiClient,
+        block: &Block,
+        target: &mut Target,
+        progress: &mut ProgressBar,
+    ) -> Result<(), CliError> {
+        let name = &target.source.name;
+        let path = format!(
+            "restore/messages?vhost={}&queue={}&source={}&restart_ttl={}",
+            encode_segment(&name.vhost),
+            encode_segment(&name.queue),
+            json!(name.source).as_str().unwrap_or_default(),
+            self.restart_ttl
+        );
+        let mut has_warned = false;
+        loop {
+            match node.request_bytes("POST", &path, &block.messages)? {
+                Ok(response) => {
+                    if let RestoreOutcome::Done { stored, .. } = parse_response(&response)? {
+                        target.restored += stored;
+                        return Ok(());
+                    }
+                }
+                // The other queues are restored all the same.
+                Err(response) => {
+                    target.failure = Some(node.rejection("POST", &path, &response).text);
+                    return Ok(());
+                }
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                progress.warn("the restore waits for disk space or the end of an alarm (warren status)");
+            }
+            std::thread::sleep(ALARM_CHECK_INTERVAL);
+        }
+    }
+
+    fn set_offsets(&self, node: &ApiClient, source: &BackupSource) -> Result<(), String> {
+        let mut failure = Ok(());
+        for (name, offset) in &source.offsets {
+            let path = format!("{}/offsets/{}", queue_path(&source.name), encode_segment(name));
+            if let Err(error) = self.selection.call(node, "PUT", &path, &json!({"offset": offset})) {
+                failure =
+                    Err(format!("the offset of '{name}' in {} is not set: {}", source.name, error.text));
+                // A consumer that uses one name is no reason to give up the others.
+                if error.code != CliError::REJECTED {
+                    break;
+                }
+            }
+        }
+        failure
+    }
+
+    fn report_late(&self, targets: &Targets) {
+        let late = |is_counted: &dyn Fn(&BackupSource) -> bool| {
+            targets.iter().flatten().filter(|it| is_counted(&it.source)).map(|it| it.late).sum::<u64>()
+        };
+        let overdue = late(&|source| source.name.source == MessageSource::Delayed);
+        let too_old = late(&|source| source.is_stream);
+        let expired = late(&|_| true) - overdue - too_old;
+        let remedy = if self.restart_ttl {
+            "their time to live begins again"
+        } else {
+            "they are dead-lettered or dropped at once, unless --restart-ttl is given"
+        };
+        for (count, text) in [
+            (expired, format!("messages have expired: {remedy}")),
+            (overdue, "delayed messages are overdue: they are routed at once".to_owned()),
+            (too_old, "messages are older than their stream allows: its retention removes them".to_owned()),
+        ] {
+            if count > 0 {
+                print_progress(&format!("{count} {text}"));
+            }
+        }
+    }
+
+    fn print_counts(&self, targets: &Targets, columns: &[&str]) {
+        let is_shown = |it: &&Target| it.messages > 0 || !it.source.name.source.is_undeliverable();
+        let rows = targets.iter().flatten().filter(is_shown).map(|target| {
+            let Target { source, messages, late, restored, .. } = target;
+            let mut row = row_of(source);
+            let counts = json!({"messages": messages, "late": late, "restored": restored, "refused": messages - restored});
+            columns.iter().for_each(|column| row[column] = counts[column].clone());
+            row
+        });
+        let columns = [&["vhost", "name", "kind"], columns].concat();
+        print_rows(&rows.collect::<Vec<_>>(), &columns, false, self.access.output);
+    }
+}
+
+impl Target {
+    fn count(&mut self, block: &Block) {
+        let (now_ms, ttl_ms) = (now_unix_ms(), self.source.ttl_ms);
+        let is_late = |message: &SavedMessage<'_>| {
+            // An undeliverable message does not expire by itself, but is kept only for a limited time.
+            let (since_ms, due_at_ms) = match &message.undeliverable {
+                Some(description) => (description.at_ms, None),
+                None => (message.arrived_ms, message.due_at_ms),
+            };
+            let by_queue_ms = ttl_ms.map(|ttl_ms| since_ms.saturating_add(ttl_ms));
+            by_queue_ms.into_iter().chain(due_at_ms).any(|at_ms| at_ms <= now_ms)
+        };
+        self.messages += block.count;
+        self.late += SavedMessage::decode_all(&block.messages).flatten().filter(is_late).count() as u64;
+    }
+
+    fn describe_refused(&self) -> Option<String> {
+        let reason = self.failure.as_deref().unwrap_or(if self.source.is_stream {
+            "other messages have taken their offsets, they exceed limits.message_bytes_max, or the stream was not \
+             available"
+        } else {
+            "they exceed a length limit or limits.message_bytes_max, or the queue was not available"
+        });
+        let refused = self.messages - self.restored;
+        (refused > 0).then(|| format!("{}: {refused} messages were refused: {reason}", self.source.name))
+    }
+}
