@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 use super::deletion::{DeleteCheck, DeleteRequester};
 use super::group::MetadataGroup;
 use super::reply::CommandReplyTo;
-use super::rollback::refusal;
+use super::rollback;
 use crate::broker::ids::Home;
 use crate::broker::topology::Command;
 use crate::node::cluster::placement::check_requested_replicas;
@@ -34,7 +34,7 @@ impl MetadataGroup {
             // It changes nothing, so a panic leaves nothing to undo.
             let outcome = contain(|| self.shared.topology_mut().apply(command)).unwrap_or_else(|reason| {
                 tracing::error!(reason, "a passive declaration has failed because of an internal error");
-                Err(refusal())
+                Err(rollback::refusal())
             });
             drop(reply.send(outcome.map(|outcome| AppliedCommand { outcome, log_index: None })));
         } else if let Command::DeleteExclusiveQueues { owner } = command
