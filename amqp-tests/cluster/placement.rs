@@ -25,30 +25,39 @@ fn voters(nodes: &Nodes, through: usize) -> Option<Vec<BTreeSet<String>>> {
 }
 
 #[test]
-fn a_queue_or_policy_that_asks_for_more_replicas_than_it_would_get_is_refused() {
+fn a_queue_or_policy_gets_the_replicas_that_it_asks_for_or_is_refused() {
     let _alone = alone();
-    let mut nodes = Nodes::on_loopback(3);
+    let mut nodes = Nodes::not_started(3);
+    (0..3).for_each(|index| nodes.start_program(index, &program(), &[("WARREN_CLUSTER__REPLICAS", "1")]));
     nodes.await_healthy();
     let api = HttpApi::at(&nodes.management()[1]);
     let queue =
         |kind, key: &str, size| json!({"durable": true, "arguments": {"x-queue-type": kind, key: size}});
-    let policy = |definition| json!({"pattern": "^none$", "definition": definition});
+    let policy = |pattern: &str, definition: Value| json!({"pattern": pattern, "definition": definition});
     let requests = |size: u16| {
         [
             ("/queues/%2f/quorum", queue("quorum", "x-quorum-initial-group-size", size)),
             ("/queues/%2f/stream", queue("stream", "x-initial-cluster-size", size)),
-            ("/policies/%2f/target", policy(json!({"target-group-size": size}))),
-            ("/policies/%2f/mirrors", policy(json!({"ha-mode": "exactly", "ha-params": size}))),
+            ("/policies/%2f/target", policy("^targeted$", json!({"target-group-size": size}))),
+            ("/policies/%2f/mirrors", policy("^mirrored$", json!({"ha-mode": "exactly", "ha-params": size}))),
         ]
     };
     for (path, body) in requests(5) {
         let (status, answer) = api.request("PUT", path, &body);
         assert_eq!((status, api.get(path).0), (400, 404), "{path}: {answer}");
-        assert!(answer.to_string().contains("asks for 5 replicas, but queues get 3"), "{answer}");
+        assert!(answer.to_string().contains("asks for 5 replicas, but the number of nodes is 3"), "{answer}");
     }
     for (path, body) in requests(3) {
         assert_eq!(api.request("PUT", path, &body).0, 201, "{path}");
     }
+    // Each of the four groups gets one queue, which asks for its replicas in another way than the others.
+    for (name, kind) in [("targeted", "quorum"), ("mirrored", "classic")] {
+        let body = json!({"durable": true, "arguments": {"x-queue-type": kind}});
+        assert_eq!(api.request("PUT", &format!("/queues/%2f/{name}"), &body).0, 201, "{name}");
+    }
+    nodes.await_healthy();
+    let groups = eventually("the voters", || voters(&nodes, 0));
+    assert!(groups.iter().all(|voters| voters.len() == 3), "{groups:?}");
     // In a cluster that has become smaller, only new objects are refused.
     nodes.kill(2);
     nodes.forget(2);

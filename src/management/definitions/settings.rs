@@ -12,8 +12,8 @@ use crate::management::json::table_from_json;
 
 const MIRRORING: &str = "ha-mode";
 /// Settings of classic mirroring that have no effect in Warren.
-const MIRRORING_DETAILS: [&str; 5] =
-    ["ha-params", "ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown", "ha-promote-on-failure"];
+const MIRRORING_DETAILS: [&str; 4] =
+    ["ha-sync-mode", "ha-sync-batch-size", "ha-promote-on-shutdown", "ha-promote-on-failure"];
 
 pub(super) fn policy(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
     let (vhost, name) = (fields.vhost(context)?, fields.required("name")?.to_owned());

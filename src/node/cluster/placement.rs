@@ -1,4 +1,5 @@
-//! Decides how many replicas the groups of a cluster have, and refuses declarations that ask for more.
+//! Decides how many replicas the groups of a cluster have, and refuses declarations that ask for more than the nodes
+//! can provide. A group has `cluster.replicas`, or as many as one of its queues asks for if that is more.
 //!
 //! Each node publishes its zone and its `cluster.replicas` in the replicated list of members. The planner, the status
 //! and the check of declarations all derive the number from that list, so they agree even if the configuration files
@@ -6,22 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use amq_protocol::types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 
 use super::members::{ClusterMembers, MemberNode};
-use crate::broker::arguments::{describe_object, integer};
+use crate::broker::arguments::describe_object;
 use crate::broker::ids::NodeId;
-use crate::broker::topology::{Command, Topology};
+use crate::broker::topology::{Command, ReplicaRequest, Topology};
 use crate::config::ClusterConfig;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// With fewer zones, one of them always holds half of a group or more.
 const ZONES_MIN: usize = 3;
-
-/// Queue arguments and policy keys that ask for a number of replicas.
-const SIZE_ARGUMENTS: [&str; 2] = ["x-quorum-initial-group-size", "x-initial-cluster-size"];
-const SIZE_POLICY_KEYS: [&str; 2] = ["target-group-size", "initial-cluster-size"];
 
 /// The part of a node's configuration that decides where replicas are placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,29 +103,14 @@ impl<'a> Capacity<'a> {
         &self.zones
     }
 
-    /// Returns the number of replicas of each group that holds queues.
-    pub(crate) fn replicas(&self) -> usize {
-        self.zones.group_size(self.configured_replicas)
+    /// Returns the number of replicas of a group whose queues ask for at most `requested`.
+    pub(crate) fn replicas(&self, requested: usize) -> usize {
+        self.zones.group_size(self.configured_replicas.max(requested))
     }
 
     /// Returns whether groups have fewer replicas than configured only because the zones differ too much in size.
     pub(crate) fn is_limited_by_zones(&self) -> bool {
-        self.replicas() < self.configured_replicas.min(self.zones.nodes())
-    }
-
-    /// Returns why groups do not have `requested` replicas, and the remedy.
-    fn obstacle(&self, requested: usize) -> String {
-        let (configured, nodes) = (self.configured_replicas, self.zones.nodes());
-        match (configured < requested, nodes < requested) {
-            (true, true) => format!(
-                "the number of nodes is {nodes} and cluster.replicas is {configured}. Add nodes and raise it"
-            ),
-            (true, false) => format!("cluster.replicas is {configured}. Raise it on all nodes"),
-            (false, true) => format!("the number of nodes is {nodes}. Add nodes"),
-            (false, false) => {
-                "more would not survive the loss of the largest zone. Add nodes to the other zones".to_owned()
-            }
-        }
+        self.replicas(0) < self.configured_replicas.min(self.zones.nodes())
     }
 }
 
@@ -147,30 +128,29 @@ pub(crate) fn check_requested_replicas(
         Command::DeclareQueue { vhost, name, arguments, passive: false, .. }
             if topology.queue(vhost, name).is_none() =>
         {
-            (("queue", name, vhost), largest_request(arguments, SIZE_ARGUMENTS))
+            (("queue", name, vhost), ReplicaRequest::in_arguments(arguments))
         }
         Command::SetPolicy { vhost, scope, name, spec }
             if topology
                 .policy(vhost, *scope, name)
                 .is_none_or(|policy| policy.definition != spec.definition) =>
         {
-            let mode = spec.definition.inner().get("ha-mode");
-            let is_exact = matches!(mode, Some(AMQPValue::LongString(mode)) if mode.as_bytes() == b"exactly");
-            let keys = SIZE_POLICY_KEYS.into_iter().chain(is_exact.then_some("ha-params"));
-            (("policy", name, vhost), largest_request(&spec.definition, keys))
+            (("policy", name, vhost), ReplicaRequest::in_policy(&spec.definition))
         }
         _ => return Ok(()),
     };
-    let Some((requested, key)) = request else { return Ok(()) };
+    let Some(ReplicaRequest { replicas, key }) = request else { return Ok(()) };
     let capacity = Capacity::of(staying(&members.nodes));
-    if requested <= capacity.replicas() {
+    if capacity.replicas(replicas) >= replicas {
         return Ok(());
     }
+    let obstacle = match capacity.zones.nodes() {
+        nodes if nodes < replicas => format!("the number of nodes is {nodes}. Add nodes"),
+        _ => "they would lose their majority with the largest zone. Add nodes to the other zones".to_owned(),
+    };
     // The object comes last, because a long name would push the remedy out of the 255 bytes of a reply text.
     Err(precondition_failed(format!(
-        "'{key}' asks for {requested} replicas, but queues get {}: {}, or ask for fewer in {}",
-        capacity.replicas(),
-        capacity.obstacle(requested),
+        "'{key}' asks for {replicas} replicas, but {obstacle}, or ask for fewer in {}",
         describe_object(object.0, object.1, object.2)
     )))
 }
@@ -180,15 +160,6 @@ pub(crate) fn staying(members: &BTreeMap<NodeId, MemberNode>) -> impl Iterator<I
     members.values().filter(|member| !member.is_leaving).map(|member| &member.placement)
 }
 
-/// Returns the largest number that the table has under one of the keys, and that key.
-fn largest_request(
-    table: &FieldTable,
-    keys: impl IntoIterator<Item = &'static str>,
-) -> Option<(usize, &'static str)> {
-    let request = |key| Some((usize::try_from(integer(table.inner().get(key)?)?).ok()?, key));
-    keys.into_iter().filter_map(request).max()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -196,7 +167,7 @@ mod tests {
     /// Returns the replicas for nodes whose zones are the characters of `zones`; `-` means no zone.
     fn replicas(zones: &str, configured: u16) -> usize {
         let node = |zone: char| Placement { zone: (zone != '-').then(|| zone.into()), replicas: configured };
-        Capacity::of(zones.chars().map(node).collect::<Vec<_>>().iter()).replicas()
+        Capacity::of(zones.chars().map(node).collect::<Vec<_>>().iter()).replicas(0)
     }
 
     #[test]
@@ -212,6 +183,6 @@ mod tests {
     #[test]
     fn a_node_that_is_configured_with_fewer_replicas_takes_none_away() {
         let nodes = [5, 5, 3, 5, 5].map(|replicas| Placement { zone: None, replicas });
-        assert_eq!(Capacity::of(nodes.iter()).replicas(), 5);
+        assert_eq!(Capacity::of(nodes.iter()).replicas(0), 5);
     }
 }

@@ -17,7 +17,7 @@ pub struct ClusterStatus {
     pub cluster: String,
     /// The node that collected the status.
     pub reporting_node: NodeId,
-    /// Expected number of replicas per group, given the nodes and their zones.
+    /// Expected number of replicas per group, given the nodes and their zones. Queues may ask for more.
     pub replicas: u16,
     pub nodes: Vec<NodeStatus>,
     /// Group 0 is the metadata group; the others hold replicated queues.
@@ -76,6 +76,9 @@ pub struct GroupOverview {
     /// Log index of the entry that set these members; 0 during a change.
     #[serde(default)]
     pub members_version: u64,
+    /// The most replicas that one of its queues asks for; 0 if none does.
+    #[serde(default)]
+    pub requested_replicas: usize,
 }
 
 /// A member of a group.
@@ -138,7 +141,8 @@ impl ClusterStatus {
             let has_copies = if group.group == METADATA_GROUP {
                 voters.len() >= usize::from(self.replicas).min(METADATA_VOTERS_MAX)
             } else {
-                voters.len() >= usize::from(self.replicas) && voters.len() == group.members.len()
+                let expected = zones.group_size(group.requested_replicas).max(self.replicas.into());
+                voters.len() >= expected && voters.len() == group.members.len()
             };
             let voting = staying().filter(|node| voters.contains(&node.node));
             let in_one_zone = Zones::of(voting.map(|node| node.zone.as_deref())).largest();
@@ -185,6 +189,7 @@ impl From<&GroupStatus> for GroupOverview {
             queues: status.queues,
             members: status.members.clone(),
             members_version: status.members_version,
+            requested_replicas: 0,
         }
     }
 }

@@ -196,6 +196,10 @@ impl Environment for NodeEnvironment {
         remaining
     }
 
+    fn requested_replicas(&self, group: GroupId) -> usize {
+        self.shared.topology().requested_replicas(group)
+    }
+
     fn replicated_queues(&self) -> Vec<QueueOverview> {
         let queues = self.shared.topology().all_queues();
         let overview = |queue: &Arc<QueueEntry>| {

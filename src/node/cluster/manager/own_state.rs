@@ -37,7 +37,7 @@ impl<E: Environment> Manager<E> {
             let capacity = Capacity::of(staying(&members));
             if capacity.is_limited_by_zones() && !was_limited_by_zones {
                 tracing::warn!(
-                    replicas = capacity.replicas(),
+                    replicas = capacity.replicas(0),
                     "queues have fewer replicas than cluster.replicas, because more would not survive the loss \
                      of the largest zone; add nodes to the other zones"
                 );

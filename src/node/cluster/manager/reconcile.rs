@@ -11,7 +11,7 @@ use super::requests::RequestSource;
 use super::{Environment, KnownNodes, Manager, ManagerOptions};
 use crate::broker::ids::{METADATA_GROUP, NodeId};
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
-use crate::node::cluster::manager::cluster_status::{GroupOverview, merge_groups};
+use crate::node::cluster::manager::cluster_status::GroupOverview;
 use crate::node::cluster::manager::planner::{ClusterView, NodeIntent, NodeView, PlanStep};
 use crate::replication::MembersChange;
 
@@ -140,7 +140,7 @@ impl<E: Environment> Manager<E> {
                 report.is_some_and(|report| report.disk_delay_ms < self.local.own.election_ms);
             (node, NodeView { is_up: report.is_some(), intent, placement: known.placement, syncs_in_time })
         });
-        let groups = merge_groups(self.local.own.groups, reports.values());
+        let groups = self.merged_groups(reports);
         ClusterView { nodes: nodes.collect(), next_node, groups }
     }
 

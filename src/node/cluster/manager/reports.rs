@@ -96,15 +96,24 @@ impl<E: Environment> Manager<E> {
         answers
     }
 
+    /// Returns all groups as their leaders see them, with the replicas that their queues ask for.
+    pub(super) fn merged_groups(&self, reports: &Reports) -> Vec<GroupOverview> {
+        let mut groups = merge_groups(self.local.own.groups, reports.values());
+        for group in &mut groups {
+            group.requested_replicas = self.local.environment.requested_replicas(group.group);
+        }
+        groups
+    }
+
     /// Returns the status of the cluster.
     pub(crate) async fn status(self: &Arc<Self>, queues: bool) -> ClusterStatus {
         let reports = self.reports().await;
-        let groups = merge_groups(self.local.own.groups, reports.values());
+        let groups = self.merged_groups(&reports);
         let count = |matches: &dyn Fn(&GroupOverview) -> bool| {
             groups.iter().filter(|group| matches(group)).count() as u64
         };
         let members = self.local.environment.members();
-        let replicas = u16::try_from(Capacity::of(staying(&members)).replicas()).unwrap_or(u16::MAX);
+        let replicas = u16::try_from(Capacity::of(staying(&members)).replicas(0)).unwrap_or(u16::MAX);
         let nodes = members.into_iter().map(|(node, known)| {
             let report = reports.get(&node);
             NodeStatus {

@@ -1,36 +1,88 @@
-//! Chooses the Raft group of a new replicated queue: the one with the fewest queues.
+//! Counts the queues of each Raft group and the replicas that they ask for. A new replicated queue goes to the group
+//! with the fewest queues.
 //!
 //! The choice depends only on the declared queues, so all nodes make the same one. The ID of a queue always tells its
 //! group, because a node that deletes its replica of a group must recognize stored queues whose declarations it has
 //! not received. A new queue therefore gets the next ID that belongs to the chosen group, and the IDs before it are
 //! never used.
 
+use std::collections::BTreeMap;
+
+use amq_protocol::types::FieldTable;
+
+use super::QueueEntry;
+use crate::broker::arguments::{number, text};
 use crate::broker::ids::{GroupId, Home, QueueId, group_of};
 
-/// The number of queues in the groups 1, 2, ...
+/// A number of replicas that a queue or policy asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReplicaRequest {
+    pub replicas: usize,
+    /// The argument or policy key with the number.
+    pub key: &'static str,
+}
+
+impl ReplicaRequest {
+    /// Returns the request in the arguments of a queue.
+    #[must_use]
+    pub fn in_arguments(arguments: &FieldTable) -> Option<Self> {
+        Self::largest(arguments, ["x-quorum-initial-group-size", "x-initial-cluster-size"])
+    }
+
+    /// Returns the largest request in the definition of a policy.
+    #[must_use]
+    pub fn in_policy(definition: &FieldTable) -> Option<Self> {
+        let mirrors = text(definition, "ha-mode").filter(|mode| mode == "exactly").map(|_| "ha-params");
+        Self::largest(definition, ["target-group-size", "initial-cluster-size"].into_iter().chain(mirrors))
+    }
+
+    fn of_queue(queue: &QueueEntry) -> Option<Self> {
+        let by_policy =
+            queue.effective_policy.as_ref().and_then(|policy| Self::in_policy(&policy.definition));
+        Self::in_arguments(&queue.arguments).max(by_policy)
+    }
+
+    fn largest(table: &FieldTable, keys: impl IntoIterator<Item = &'static str>) -> Option<Self> {
+        let request = |key| Some(Self { replicas: usize::try_from(number(table, key)?).ok()?, key });
+        keys.into_iter().filter_map(request).max()
+    }
+}
+
+/// For the groups 1, 2, ...: the number of queues by the replicas that they ask for, which are 0 for most queues.
 #[derive(Debug)]
-pub(super) struct GroupLoad(Vec<u64>);
+pub(super) struct GroupLoad(Vec<BTreeMap<usize, u64>>);
 
 impl GroupLoad {
     pub(super) fn new(groups: u16) -> Self {
-        Self(vec![0; usize::from(groups)])
+        Self(vec![BTreeMap::new(); usize::from(groups)])
     }
 
-    pub(super) fn add(&mut self, home: Home) {
-        if let Some(count) = self.count_mut(home) {
-            *count += 1;
+    pub(super) fn add(&mut self, queue: &QueueEntry) {
+        self.change_count(queue, 1);
+    }
+
+    pub(super) fn remove(&mut self, queue: &QueueEntry) {
+        self.change_count(queue, -1);
+    }
+
+    fn change_count(&mut self, queue: &QueueEntry, change: i64) {
+        let Home::Group(group) = queue.home else { return };
+        let Some(counts) = self.0.get_mut(usize::from(group).wrapping_sub(1)) else { return };
+        let replicas = ReplicaRequest::of_queue(queue).map_or(0, |request| request.replicas);
+        let count = counts.entry(replicas).or_default();
+        *count = count.saturating_add_signed(change);
+        if *count == 0 {
+            counts.remove(&replicas);
         }
     }
 
-    pub(super) fn remove(&mut self, home: Home) {
-        if let Some(count) = self.count_mut(home) {
-            *count = count.saturating_sub(1);
-        }
+    fn counts(&self, group: GroupId) -> Option<&BTreeMap<usize, u64>> {
+        self.0.get(usize::from(group.checked_sub(1)?))
     }
 
-    fn count_mut(&mut self, home: Home) -> Option<&mut u64> {
-        let Home::Group(group) = home else { return None };
-        self.0.get_mut(usize::from(group.checked_sub(1)?))
+    /// Returns the most replicas that a queue of the group asks for; 0 if none does.
+    pub(super) fn requested_replicas(&self, group: GroupId) -> usize {
+        self.counts(group).and_then(BTreeMap::last_key_value).map_or(0, |(replicas, _)| *replicas)
     }
 
     /// Returns the first ID from `next_id` on that belongs to the least loaded group; `next_id` without a cluster.
@@ -42,7 +94,7 @@ impl GroupLoad {
         let groups = u16::try_from(self.0.len()).unwrap_or(u16::MAX);
         let rank = |id: &u64| {
             let group = group_of(QueueId(*id), groups)?;
-            let count = *self.0.get(usize::from(group - 1))?;
+            let count: u64 = self.counts(group)?.values().sum();
             Some((count, turn(count, group)))
         };
         (next_id..next_id + u64::from(groups)).min_by_key(rank).unwrap_or(next_id)

@@ -8,7 +8,7 @@ use super::{
     Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostQueue,
     VhostSettings, shovels, vhost_queues, without_line_breaks,
 };
-use crate::broker::ids::{ConnectionId, QueueId};
+use crate::broker::ids::{ConnectionId, GroupId, QueueId};
 use crate::broker::policy::{EffectivePolicy, ObjectKind, Policy, PolicyScope, RankedPolicies};
 use crate::broker::shovel::Shovel;
 use crate::protocol::error::AmqpError;
@@ -50,7 +50,13 @@ impl Topology {
         vhost_queues::keeps_undeliverable(policy)
     }
 
-    /// Returns the ID of the next queue to be declared.
+    /// Returns the most replicas that a queue of the group asks for by an argument or a policy; 0 if none does.
+    #[must_use]
+    pub fn requested_replicas(&self, group: GroupId) -> usize {
+        self.queues.group_load().requested_replicas(group)
+    }
+
+    /// Returns the lowest ID that the next declared queue can get.
     #[must_use]
     pub fn next_queue_id(&self) -> QueueId {
         self.queues.peek_next_id()

@@ -11,7 +11,7 @@
 //! - `policies`: policies for queues and exchanges
 //! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
 //!   successors of queues
-//! - `group_load`: chooses the Raft group of a new replicated queue
+//! - `group_load`: the group of a new replicated queue, and the replicas that queues ask for
 //! - `route`: from exchange, routing keys and headers to queues
 //! - `row`, `restore`: persisted form, and restoring it after a restart
 //! - `listing`: finds objects, and lists them in order
@@ -52,6 +52,7 @@ use crate::protocol::error::{AmqpError, not_found, precondition_failed};
 pub use command::{Command, Destination, Outcome};
 pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
+pub use group_load::ReplicaRequest;
 pub use internal_queues::{DedupCheck, HistoryReplay, ReplayTarget};
 pub use listing::BindingEntry;
 pub use memory::consumer_bytes;

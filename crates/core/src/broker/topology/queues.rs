@@ -373,6 +373,10 @@ impl Queues {
         QueueId(self.next_id)
     }
 
+    pub(super) fn group_load(&self) -> &GroupLoad {
+        &self.group_load
+    }
+
     pub(super) fn get(&self, id: QueueId) -> Option<&Arc<QueueEntry>> {
         self.by_id.get(&id)
     }
@@ -386,8 +390,8 @@ impl Queues {
         if let Some(owner) = queue.exclusive {
             self.by_owner.entry(owner).or_default().insert(queue.id);
         }
-        self.group_load.add(queue.home);
-        self.by_id.insert(queue.id, Arc::clone(queue)).inspect(|old| self.group_load.remove(old.home))
+        self.group_load.add(queue);
+        self.by_id.insert(queue.id, Arc::clone(queue)).inspect(|old| self.group_load.remove(old))
     }
 
     /// Returns the entry of a transient queue without arguments, as the base for others.
@@ -433,7 +437,7 @@ impl Queues {
 
     pub(super) fn remove(&mut self, queue: &QueueEntry) {
         if let Some(old) = self.by_id.remove(&queue.id) {
-            self.group_load.remove(old.home);
+            self.group_load.remove(&old);
         }
         let Some(owner) = queue.exclusive else { return };
         let Some(ids) = self.by_owner.get_mut(&owner) else { return };

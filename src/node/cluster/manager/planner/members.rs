@@ -16,7 +16,7 @@ impl Planner {
             if self.changes.contains_key(&group.group) || !has_known_members(group, view) {
                 continue;
             }
-            let target = selection.target(group.group, &GroupMembers::of(group), &load);
+            let target = selection.target(group, &GroupMembers::of(group), &load);
             match next_step(group, view, &selection, &target) {
                 NextStep::Nothing => {}
                 NextStep::TransferLeadership(to) => {
@@ -92,7 +92,7 @@ fn replica_move<'a>(
             }
             members.learners.insert(idle);
             // The zones decide which voter the learner would replace, if any.
-            let target = selection.target(group.group, &members, &load_after);
+            let target = selection.target(group, &members, &load_after);
             let relieved = members.voters.difference(&target.voters).copied().find(is_busier)?;
             target.voters.contains(&idle).then(|| (replicas_of(&relieved), group, members))
         });

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ClusterView, GroupMembers, METADATA_VOTERS_MAX, is_metadata_group};
+use super::{ClusterView, GroupMembers, GroupOverview, METADATA_VOTERS_MAX, is_metadata_group};
 use crate::broker::ids::{GroupId, NodeId};
 use crate::node::cluster::placement::Capacity;
 
@@ -43,9 +43,16 @@ impl<'a> Selection<'a> {
 
     /// Returns the members that a group should have. Only the metadata group keeps learners: all nodes replicate it,
     /// but only some vote.
-    pub(super) fn target(&self, group: GroupId, now: &GroupMembers, load: &ReplicaCounts) -> GroupMembers {
+    pub(super) fn target(
+        &self,
+        overview: &GroupOverview,
+        now: &GroupMembers,
+        load: &ReplicaCounts,
+    ) -> GroupMembers {
+        let group = overview.group;
         if !is_metadata_group(group) {
-            let voters = self.choose_voters(group, now, load, self.capacity.replicas());
+            let voters =
+                self.choose_voters(group, now, load, self.capacity.replicas(overview.requested_replicas));
             return GroupMembers { voters, learners: BTreeSet::new() };
         }
         let size = self.capacity.zones().group_size(METADATA_VOTERS_MAX);

@@ -57,6 +57,10 @@ impl Environment for FakeEnvironment {
         self.state().unmigrated_queues
     }
 
+    fn requested_replicas(&self, _: GroupId) -> usize {
+        0
+    }
+
     fn replicated_queues(&self) -> Vec<QueueOverview> {
         vec![QueueOverview { vhost: "/".to_owned(), name: "q".to_owned(), group: 1 }]
     }

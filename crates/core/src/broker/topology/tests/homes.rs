@@ -1,5 +1,7 @@
 //! Tests of the homes of queues, which must be the same on every node.
 
+use amq_protocol::types::AMQPValue;
+
 use crate::broker::ids::{Home, QueueId, group_of};
 use crate::protocol::reply_code::ReplyCode;
 
@@ -120,6 +122,25 @@ fn the_first_queues_of_equal_applications_are_in_different_groups() {
         let first_queues = homes.iter().step_by(GROUPS.into()).filter(|home| **home == Home::Group(group));
         assert!((1..16).contains(&first_queues.count()), "{homes:?}");
     }
+}
+
+#[test]
+fn a_group_needs_the_most_replicas_that_an_argument_or_a_policy_asks_for() {
+    let mut topology = topology_on(1);
+    let arguments =
+        table(&[("x-queue-type", string("quorum")), ("x-quorum-initial-group-size", AMQPValue::LongInt(5))]);
+    let queue = topology.apply(with_flag(queue_with("q", arguments), "durable")).unwrap().queue.unwrap();
+    let group = group_of(queue.id, GROUPS).unwrap();
+    assert_eq!([group, group + 1].map(|group| topology.requested_replicas(group)), [5, 0]);
+    for (size, expected) in [(7, 7), (3, 5)] {
+        let definition = table(&[("target-group-size", AMQPValue::LongInt(size))]);
+        let spec = PolicySpec { pattern: "q".to_owned(), definition, ..PolicySpec::default() };
+        let (vhost, scope) = ("/".to_owned(), PolicyScope::User);
+        topology.apply(Command::SetPolicy { vhost, scope, name: "p".to_owned(), spec }).unwrap();
+        assert_eq!(topology.requested_replicas(group), expected);
+    }
+    topology.apply(Command::DeleteQueueById { id: queue.id }).unwrap();
+    assert_eq!(topology.requested_replicas(group), 0);
 }
 
 #[test]

@@ -28,13 +28,14 @@ struct Group {
     members: GroupMembers,
     /// Remaining rounds until a learner is in sync.
     behind: BTreeMap<NodeId, u32>,
+    requested_replicas: usize,
 }
 
 impl Model {
     /// Creates a cluster with one node and this number of groups besides the metadata group.
     fn new(groups: usize) -> Self {
         let first_node = GroupMembers { voters: BTreeSet::from([1]), learners: BTreeSet::new() };
-        let group = Group { leader: 1, members: first_node, behind: BTreeMap::new() };
+        let group = Group { leader: 1, members: first_node, behind: BTreeMap::new(), requested_replicas: 0 };
         let mut model = Self {
             planner: Planner::new(OPTIONS),
             now_ms: 0,
@@ -94,6 +95,7 @@ impl Model {
             leader: group.leader,
             members,
             members_version: 1,
+            requested_replicas: group.requested_replicas,
             ..GroupOverview::default()
         }
     }

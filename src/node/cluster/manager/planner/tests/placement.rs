@@ -68,6 +68,17 @@ proptest! {
 }
 
 #[test]
+fn a_group_has_as_many_replicas_as_its_queues_ask_for() {
+    let mut model = Model::in_zones("aabbcc", 3);
+    for (requested, expected) in [(5, 5), (1, 3)] {
+        model.groups[7].requested_replicas = requested;
+        model.settle();
+        assert!((1..=16).all(|group| model.voters(group).len() == if group == 7 { expected } else { 3 }));
+        model.assert_survives_each_zone();
+    }
+}
+
+#[test]
 fn five_replicas_need_zones_of_similar_size() {
     let mut model = Model::in_zones("aaabc", 5);
     assert!(model.all_voters().iter().all(|voters| voters.len() == 3));
