@@ -118,13 +118,13 @@ fn each_missing_or_damaged_file_is_reported_and_salvage_keeps_the_rest() {
 }
 
 /// A fifth of the body cannot be compressed. Otherwise the chunks would be too small for blob files.
-fn body(number: usize) -> Vec<u8> {
+pub(crate) fn body(number: usize) -> Vec<u8> {
     let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
     let noise = std::iter::successors(Some(number as u64), next).map(|state| state.to_be_bytes()[0]);
     [format!("message {number:06} ").into_bytes(), noise.take(8000).collect(), vec![b'x'; 32_000]].concat()
 }
 
-fn number_of(content: &[u8]) -> usize {
+pub(crate) fn number_of(content: &[u8]) -> usize {
     let number = std::str::from_utf8(&content[8..14]).expect("digits").parse().expect("a number");
     assert!(content == body(number), "message {number} is damaged");
     number
@@ -151,7 +151,7 @@ fn damage_stored_message(data: &Path) {
 }
 
 /// Returns the newest table of a column family, whose name is in its properties.
-fn newest_table(data: &Path, family: &str) -> PathBuf {
+pub(crate) fn newest_table(data: &Path, family: &str) -> PathBuf {
     let property = format!("name{family}");
     let is_of_family = |table: &PathBuf| {
         let bytes = std::fs::read(table).expect("a table");
@@ -165,7 +165,7 @@ fn newest_segment(data: &Path) -> PathBuf {
 }
 
 /// Returns the files of a directory whose names contain `part`, sorted.
-fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
+pub(crate) fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
     let all = std::fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file").path());
     let mut files: Vec<_> = all.filter(|path| path.display().to_string().contains(part)).collect();
     files.sort();
@@ -181,7 +181,7 @@ fn truncate(path: impl AsRef<Path>, bytes: u64) {
     file.set_len(bytes).expect("a shorter file");
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs");
     assert!(copied.success(), "cp failed");
 }

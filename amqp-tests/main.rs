@@ -86,6 +86,7 @@ mod shovels;
 mod backup;
 mod backup_files;
 mod crash_recovery;
+mod damage_limits;
 mod damaged_files;
 mod dead_letter_kills;
 mod message_jobs_kills;

@@ -1,5 +1,6 @@
 //! The `warren` command.
 
+mod check;
 #[expect(
     clippy::disallowed_methods,
     reason = "the commands are clients of a node: they read the clock and environment"
@@ -65,6 +66,12 @@ struct Arguments {
 enum Command {
     /// Runs a broker until SIGTERM or SIGINT
     Server(ServerArgs),
+    /// Looks for damage in the data directory of a stopped node or in a copy, and says what --salvage would lose;
+    /// changes nothing
+    #[command(
+        after_help = "Examples:\n  warren check /var/lib/warren/data\n  warren check --config /etc/warren/warren.toml"
+    )]
+    Check(check::CheckArgs),
     /// Validates or shows a configuration without starting a broker
     Config {
         #[command(subcommand)]
@@ -94,6 +101,7 @@ fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Client(client) => cli::run(*client, Arguments::command()),
         Command::Server(server) => run_server(server).map_err(CliError::usage),
+        Command::Check(arguments) => check::run(arguments),
         Command::Config { command } => {
             let text = settings::run_config_command(&command).map_err(CliError::usage)?;
             print_line(&text);

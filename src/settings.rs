@@ -33,7 +33,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "FORMAT", value_parser = log_format)]
     log_format: Option<String>,
     /// Start although data is damaged: skip and report damaged log records, and accept a missing log/ or
-    /// cold/ directory
+    /// cold/ directory. `warren check` says beforehand what is lost
     #[arg(long)]
     pub(crate) salvage: bool,
 }

@@ -255,7 +255,13 @@ impl Broker {
 
     /// Like [`Self::restart`], with the flag `--salvage`.
     pub(crate) fn salvage(&mut self) {
+        self.salvage_with(&[]);
+    }
+
+    /// Like [`Self::salvage`], with these environment variables.
+    pub(crate) fn salvage_with(&mut self, variables: &[(&str, &str)]) {
         let mut command = Command::new("sh");
+        command.envs(variables.iter().copied());
         command.args(["-c", "exec \"$@\" --salvage", "sh"]).arg(program());
         self.restart_command(command);
     }

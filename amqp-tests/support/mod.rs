@@ -1,6 +1,7 @@
 //! Shared by all tests: the broker under test, a raw AMQP client, and helpers for waiting.
 
 pub(crate) mod backup;
+pub(crate) mod bad_sector;
 pub(crate) mod broker;
 pub(crate) mod call;
 pub(crate) mod certificates;

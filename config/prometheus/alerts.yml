@@ -34,6 +34,21 @@ groups:
           summary: The disk of node {{ $labels.instance }} will be full within a day
           description: Look for growing queues, and for streams without a limit.
 
+      - alert: WarrenStorageDamaged
+        expr: warren_storage_damaged_places > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Stored data on node {{ $labels.instance }} is damaged and was not repaired
+          description: Its log names the queues and the remedy. Check the disk.
+
+      - alert: WarrenDiskLosesData
+        expr: increase(warren_storage_damage_found_total[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of node {{ $labels.instance }} has lost data within the last day
+          description: The node may have repaired it, but more damage is likely. Replace the disk.
+
       - alert: WarrenSlowDisk
         expr: histogram_quantile(0.99, rate(warren_log_sync_duration_seconds_bucket[5m])) > 0.1
         for: 10m

@@ -2,7 +2,8 @@
 
 /// Exit codes, as shown by `--help`.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success; 1 invalid usage or another error; 2 rejected by the node; \
-     3 node unreachable; 4 object not found; 5 health check failed; 6 import, restore or job incomplete.";
+     3 node unreachable; 4 object not found; 5 health check failed or data damaged; \
+     6 import, restore or job incomplete.";
 
 /// Why a command failed.
 #[derive(Debug)]

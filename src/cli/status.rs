@@ -11,14 +11,14 @@ use super::output::{field_text, items, print_json, print_line, print_object};
 #[derive(Args, Debug)]
 pub(crate) struct Health {
     /// Checks such as alarms, local-alarms, virtual-hosts, port-listener/5672, certificate-expiration/4/weeks
-    /// [default: alarms, stopped-parts, virtual-hosts, node-is-quorum-critical, is-in-service]
+    /// [default: alarms, stopped-parts, storage, virtual-hosts, node-is-quorum-critical, is-in-service]
     checks: Vec<String>,
     #[command(flatten)]
     access: Access,
 }
 
-const DEFAULT_CHECKS: [&str; 5] =
-    ["alarms", "stopped-parts", "virtual-hosts", "node-is-quorum-critical", "is-in-service"];
+const DEFAULT_CHECKS: [&str; 6] =
+    ["alarms", "stopped-parts", "storage", "virtual-hosts", "node-is-quorum-critical", "is-in-service"];
 
 pub(crate) fn status(access: &Access) -> Result<(), CliError> {
     let node = access.client()?;

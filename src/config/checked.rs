@@ -222,6 +222,10 @@ pub struct Storage {
     pub sync: SyncPolicy,
     /// Time after which a write or sync that has not returned counts as a disk failure.
     pub stall_timeout_ms: u64,
+    /// Speed at which stored data is read to find damage; 0 if it is not.
+    pub scrub_bytes_per_s: u64,
+    /// Pause between two passes through the stored data.
+    pub scrub_interval_s: u64,
 }
 
 impl Storage {
@@ -241,6 +245,8 @@ impl Storage {
             log_bytes_max: section.number("log_bytes_max", 2 * segment_bytes..=1 << 40)?,
             sync,
             stall_timeout_ms: section.number("stall_timeout_ms", 100..=3_600_000)?,
+            scrub_bytes_per_s: section.number("scrub_bytes_per_s", 0..=16 << 30)?,
+            scrub_interval_s: section.number("scrub_interval_s", 1..=31_536_000)?,
         })
     }
 }

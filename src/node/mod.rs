@@ -72,9 +72,10 @@ pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,
 };
 pub use cluster::manager::join_command::join_cluster;
+pub use queues::recover::{Loss, SalvageReport};
 pub use resources::machine::FileLimits;
 pub use shovels::status::{ShovelState, ShovelStatus};
-pub use start::{Node, StartError};
+pub use start::{CheckResult, Node, StartError, check_directory};
 pub use upgrade::NodeVersions;
 
 /// Locks a mutex, also after a thread has panicked while holding it.

@@ -91,7 +91,7 @@ impl NodeProcess for MetadataNode {
         let store = Arc::new(ColdStore::in_memory(Arc::clone(&host.cold_files), &host.dir.join("cold"))?);
         let clock = host.clock.of_node();
         let now_ms = clock.now_ms();
-        let mut recovered = recover(&config, &directory, &store, layout, now_ms, false)?;
+        let mut recovered = recover(&config, &directory, &store, layout, now_ms, None)?;
         let stored = recovered.groups.remove(&METADATA_GROUP).map(|group| group.stored);
         let stored = stored.filter(|stored| !stored.is_empty());
         let is_new_cluster = stored.is_none();

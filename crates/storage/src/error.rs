@@ -29,6 +29,9 @@ pub enum StorageError {
     /// The log or the cold store is missing, but not both.
     #[error("'{path}' is missing or empty, and with it {content}")]
     MissingPart { path: PathBuf, content: &'static str },
+    /// Log and cold store are not from the same node and moment.
+    #[error("log/ and cold/ in '{dir}' do not fit together: {reason}")]
+    PartsDiffer { dir: PathBuf, reason: &'static str },
     /// A record exceeds the maximum size.
     #[error("log record of {bytes} bytes is larger than the limit of {bytes_max} bytes")]
     RecordTooLarge { bytes: usize, bytes_max: usize },
@@ -82,6 +85,7 @@ impl StorageError {
                 | Self::DamagedStore { .. }
                 | Self::MissingSegment { .. }
                 | Self::MissingPart { .. }
+                | Self::PartsDiffer { .. }
         )
     }
 

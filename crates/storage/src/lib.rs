@@ -5,6 +5,8 @@
 //! - `shared_buffers`: large messages of several queues, which are written once
 //! - `state_file`: a small file with facts about other files
 //! - `unreadable`: reads around sectors that the disk cannot return
+//! - `marks`: proves that log and cold store are from the same moment
+//! - `scratch_copy`: lets a salvage be tried without changing the data directory
 //! - `log`: the append-only log that receives all durable changes first
 //! - `cold`: RocksDB, for data that outlives its log segment
 
@@ -17,6 +19,8 @@ mod format_file;
 #[path = "../../../tests/golden.rs"]
 mod golden;
 pub mod log;
+mod marks;
+mod scratch_copy;
 pub mod shared_buffers;
 mod state_file;
 mod unreadable;
@@ -33,7 +37,18 @@ pub use log::{
     Append, Entry, Log, LogHandle, LogOptions, LogPosition, LogWriter, PAYLOAD_BYTES_MAX, READABLE_SHARDS,
     ReadableLog, StoredRecord, SyncPolicy,
 };
+pub use marks::{SharedMarks, StoreMark};
+pub use scratch_copy::ScratchCopy;
 pub use state_file::StateFile;
+
+/// Counts damaged places: log segments, or chunks of the cold store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DamageCount {
+    /// Places that still exist.
+    pub present: u64,
+    /// Places that were found since the start, including those that are gone.
+    pub found: u64,
+}
 
 /// Locks a mutex, also after a thread has panicked while holding it.
 #[inline]

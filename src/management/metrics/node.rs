@@ -80,6 +80,10 @@ const GLOBAL_FAMILIES: &[NodeFamily] = &[
 const WARREN_FAMILIES: &[NodeFamily] = &[
     ("log_bytes", Kind::Gauge, "Bytes of the log that a restart would read", |node| node.storage.log_bytes),
     ("cold_store_bytes", Kind::Gauge, "Size of the cold store in bytes", |node| node.storage.cold_bytes),
+    ("storage_damaged_places", Kind::Gauge, "Log segments and parts of the cold store that are known to be damaged",
+        |node| node.storage.damaged_places),
+    ("storage_damage_found_total", Kind::Counter, "Damaged places that were found, including repaired ones",
+        |node| node.storage.damaged_places_found),
     ("alarms_majority_missing", Kind::Gauge, "1 while publishers of this node are affected by a missing cluster majority",
         |node| node.resources.majority_alarm.into()),
     ("stopped_parts", Kind::Gauge, "Queues, groups and tasks that have stopped on this node",

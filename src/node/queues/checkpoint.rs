@@ -1,5 +1,6 @@
 //! Checkpoints: live messages move to the cold store, and the log is released. They begin when the log
-//! exceeds its size limit, when many messages were deleted, or during a disk alarm, so that disk space is freed.
+//! exceeds its size limit, when many messages were deleted, or during a disk alarm, so that disk space is freed. A
+//! damaged log segment causes one too: its content is still in memory, and a restart must not need it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,11 @@ const CHECKS_PER_FLUSH: u32 = 25;
 const DELETED_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Minimum number of checks between a checkpoint and the next one for deleted messages.
 const CHECKS_PER_DELETION: u32 = 150;
+/// Minimum number of checks between a checkpoint and the next one for a damaged segment. A replicated group may keep the
+/// segment for a while.
+const CHECKS_PER_REPAIR: u32 = 10;
+/// Minimum number of checks between two flushes for new declarations.
+const CHECKS_PER_DECLARATIONS: u32 = 25;
 
 /// Watches the size of the log until the node ends. `former_shards` are log positions of shards that no
 /// longer exist. If the log `is_damaged`, begins with a checkpoint: the next start must not find the damage
@@ -40,8 +46,12 @@ pub(crate) async fn run(
         return;
     }
     let (mut schedule, mut checks_since_flush) = (Schedule::default(), 0);
+    let mut declarations = DeclarationCopies { index: shared.metadata_sync.index(), checks_left: 0 };
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        if declarations.update(&shared, &cold).await.is_none() {
+            return;
+        }
         let is_disk_short = shared.resources.alarms.is_active(Resource::Disk);
         checks_since_flush = if is_disk_short { checks_since_flush + 1 } else { 0 };
         let live_bytes = log.live_bytes();
@@ -55,6 +65,7 @@ pub(crate) async fn run(
                 return;
             }
         }
+        is_due |= schedule.may_repair() && log.damage().present > 0 && log.close_damaged_segment();
         if is_due {
             cold.reset_deleted_bytes();
             if checkpoint(&shared, &log, &cold, &former_shards).await.is_none() {
@@ -63,6 +74,30 @@ pub(crate) async fn run(
             schedule.checkpoint_done(log.live_bytes(), shared.config.storage.segment_bytes);
             tracing::debug!(log_bytes_before = live_bytes, log_bytes = log.live_bytes(), "checkpoint done");
         }
+    }
+}
+
+/// Makes the cold store's copy of new declarations durable soon.
+///
+/// Otherwise a declaration would exist only as one log record until the next checkpoint, which may be weeks away. One
+/// damaged sector would then cost a queue its name, its arguments and its bindings. In a cluster, the other nodes have
+/// copies.
+struct DeclarationCopies {
+    /// Index of the last metadata record that is flushed.
+    index: u64,
+    checks_left: u32,
+}
+
+impl DeclarationCopies {
+    /// Performs one check. Returns `None` if the node is stopping or the cold store has failed.
+    async fn update(&mut self, shared: &Shared, cold: &CheckpointLink) -> Option<()> {
+        self.checks_left = self.checks_left.saturating_sub(1);
+        if shared.cluster.is_some() || self.checks_left > 0 || shared.metadata_sync.index() <= self.index {
+            return Some(());
+        }
+        self.index = request_index(&shared.metadata, MetadataInput::Checkpoint).await?;
+        self.checks_left = CHECKS_PER_DECLARATIONS;
+        cold.flush(vec![(METADATA_SHARD, self.index)]).await.then_some(())
     }
 }
 
@@ -87,6 +122,10 @@ impl Schedule {
 
     fn has_log_grown(&self, log_bytes: u64) -> bool {
         log_bytes > self.log_bytes_left
+    }
+
+    fn may_repair(&self) -> bool {
+        self.checks_since_checkpoint >= CHECKS_PER_REPAIR
     }
 
     fn checkpoint_done(&mut self, log_bytes: u64, segment_bytes: u64) {

@@ -453,6 +453,9 @@ fn execute_read(store: &ColdStore, read: ReadRequest) -> Result<bool, StorageErr
         }
         ReadRequest::DueMessages(shard, queue, request) => {
             let messages = request.load(|part| read_part(store, queue, part))?;
+            for first in &messages.lost_chunks {
+                store.verify_chunk(queue.0, *first, part_count)?;
+            }
             shard.push(ShardInput::DueMessagesLoaded(queue, Box::new(messages)));
         }
         ReadRequest::Browse(queue, first, reply_to) => {
@@ -463,12 +466,21 @@ fn execute_read(store: &ColdStore, read: ReadRequest) -> Result<bool, StorageErr
     Ok(true)
 }
 
-/// Reads a chunk. If it has several parts, they are joined.
+/// Reads a chunk. If it has several parts, they are joined. Returns `None` if it is deleted or damaged.
 pub(crate) fn read_chunk(
     store: &ColdStore,
     queue: QueueId,
     first: u64,
 ) -> Result<Option<Bytes>, StorageError> {
+    let chunk = read_parts(store, queue, first)?;
+    if chunk.is_none() {
+        // The store distinguishes the two cases, and counts the damage for metrics and health checks.
+        store.verify_chunk(queue.0, first, part_count)?;
+    }
+    Ok(chunk)
+}
+
+fn read_parts(store: &ColdStore, queue: QueueId, first: u64) -> Result<Option<Bytes>, StorageError> {
     let Some(chunk) = read_part(store, queue, first)? else { return Ok(None) };
     let count = part_count(&chunk);
     if count == 1 {

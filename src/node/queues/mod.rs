@@ -9,6 +9,7 @@
 //! - `cold`: the threads of the cold store
 //! - `checkpoint`: keeps the log within its size limit
 //! - `broken`: the checkpoint of queues that have panicked
+//! - `scrub`: looks for damage in log and cold store
 //! - `recover`, `replay`: restore the state from disk
 //!
 //! The thread that writes the log is in `storage/log`.
@@ -20,6 +21,7 @@ pub(crate) mod full_queues;
 pub(crate) mod recover;
 pub(crate) mod replay;
 pub(crate) mod requests;
+pub(crate) mod scrub;
 pub(crate) mod shard;
 pub(crate) mod spill;
 pub(crate) mod transactions;

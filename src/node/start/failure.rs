@@ -37,7 +37,12 @@ fn listen_reason(setting: &str, error: &io::Error) -> String {
 fn remedy(error: &StorageError) -> &'static str {
     match error {
         StorageError::Corrupt { .. } => {
-            "; restore a backup of the data directory, or start with --salvage to skip the damaged records"
+            "; restore a backup of the data directory (a copy made while the node ran is none), or start with \
+             --salvage to skip the damaged records; `warren check` says what that would lose"
+        }
+        StorageError::PartsDiffer { .. } => {
+            "; a copy made while the node ran is no backup. Restore one of a stopped node, or start with \
+             --salvage to accept the loss of confirmed messages"
         }
         StorageError::MissingPart { .. } => {
             "; is its file system mounted? Mount it or restore a backup of the data directory, or start with \

@@ -1,19 +1,18 @@
 //! Opens log and cold store and recovers the state that the tasks start with.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::failure::{Failure, StartError};
-use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, QueueId};
+use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
 use crate::config::Config;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::queues::cold::ColdThreads;
-use crate::node::queues::recover::{RecoveredState, recover};
+use crate::node::queues::recover::{RecoveredState, Salvage, recover};
 use crate::node::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
 use crate::replication::shard_of;
-use crate::storage::log::READABLE_SHARDS;
+use crate::storage::log::{LostRecords, READABLE_SHARDS};
 use crate::storage::{
     ColdBatch, ColdOptions, ColdStore, DirectoryLock, Log, LogHandle, LogPosition, LogWriter, StorageError,
     open_directory,
@@ -44,16 +43,19 @@ pub(super) fn load(
 ) -> Result<(ColdStore, RecoveredState), StartError> {
     let (log_dir, cold_dir) = (directory.log_dir(), directory.cold_dir());
     let has_log = Log::exists(&log_dir)?;
-    let (cold, damaged_queues) = open_cold_store(&cold_dir, cold, has_log, salvage)?;
+    let mut salvage = salvage.then(Salvage::default);
+    let cold = open_cold_store(&cold_dir, cold, has_log, salvage.as_mut())?;
     let cold = cold.with_log_sync(config.storage.sync);
     let is_new = cold.applied()?.is_empty() && cold.metadata().next().is_none();
     if !has_log && !is_new {
-        require_salvage(log_dir, "changes confirmed since the last checkpoint", salvage)?;
+        let content = "changes confirmed since the last checkpoint";
+        require_salvage(log_dir, content, LostRecords::Unknown, salvage.as_mut())?;
     }
     let recovered = recover(config, directory, &cold, layout, now_ms, salvage)?;
-    for entry in damaged_queues.into_iter().filter_map(|id| recovered.topology.queue_by_id(QueueId(id))) {
-        let (vhost, queue) = (&*entry.vhost, &*entry.name);
-        tracing::warn!(vhost, queue, "salvage: messages of a queue are lost");
+    // This also flushes the decisions of a salvage, before clients can rely on them.
+    cold.follow_log(recovered.log.marks())?;
+    for loss in &recovered.salvage_report.losses {
+        tracing::warn!("salvage: {loss}");
     }
     if is_new {
         record_log_exists(&cold)?;
@@ -61,21 +63,21 @@ pub(super) fn load(
     Ok((cold, recovered))
 }
 
-/// Also returns the queues that have lost messages in a salvage.
 #[cfg(feature = "rocksdb")]
 fn open_cold_store(
     dir: &Path,
     options: &ColdOptions,
     has_log: bool,
-    salvage: bool,
-) -> Result<(ColdStore, BTreeSet<u64>), StorageError> {
+    mut salvage: Option<&mut Salvage>,
+) -> Result<ColdStore, StorageError> {
     if has_log && !ColdStore::exists(dir) {
-        require_salvage(dir.to_path_buf(), "metadata and messages older than the log", salvage)?;
+        let content = "metadata and messages older than the log";
+        require_salvage(dir.to_path_buf(), content, LostRecords::Released, salvage.as_deref_mut())?;
     }
-    if salvage {
-        return ColdStore::salvage(dir, options, crate::broker::queue::part_count);
-    }
-    Ok((ColdStore::open(dir, options)?, BTreeSet::new()))
+    let Some(salvage) = salvage else { return ColdStore::open(dir, options) };
+    let (store, losses) = ColdStore::salvage(dir, options, crate::broker::queue::part_count)?;
+    salvage.add_cold_losses(losses);
+    Ok(store)
 }
 
 #[cfg(not(feature = "rocksdb"))]
@@ -83,8 +85,8 @@ fn open_cold_store(
     _: &Path,
     _: &ColdOptions,
     _: bool,
-    _: bool,
-) -> Result<(ColdStore, BTreeSet<u64>), StorageError> {
+    _: Option<&mut Salvage>,
+) -> Result<ColdStore, StorageError> {
     Err(StorageError::Cold {
         action: "open its files",
         reason: "built without the feature rocksdb".to_owned(),
@@ -93,12 +95,16 @@ fn open_cold_store(
 
 /// Fails, or warns if `salvage` is set. Without the missing part, the node would start as if it were new, and
 /// its next checkpoint would make the loss permanent.
-fn require_salvage(path: PathBuf, content: &'static str, salvage: bool) -> Result<(), StorageError> {
+fn require_salvage(
+    path: PathBuf,
+    content: &'static str,
+    lost: LostRecords<'_>,
+    salvage: Option<&mut Salvage>,
+) -> Result<(), StorageError> {
     let missing = StorageError::MissingPart { path, content };
-    if !salvage {
-        return Err(missing);
-    }
+    let Some(salvage) = salvage else { return Err(missing) };
     tracing::warn!("salvage: {missing}");
+    salvage.add_damage(&missing, lost, |_| false);
     Ok(())
 }
 
@@ -142,11 +148,11 @@ fn group_synced(shared: &Shared, group: GroupId, index: u64) {
 }
 
 pub(super) fn start_cold(
-    cold: ColdStore,
+    cold: Arc<ColdStore>,
     shared: &Arc<Shared>,
     failure: &Failure,
 ) -> Result<ColdThreads, StartError> {
     let (shared, failure) = (Arc::clone(shared), failure.clone());
-    ColdThreads::start(Arc::new(cold), move |error| failure.set(&shared, &error))
+    ColdThreads::start(cold, move |error| failure.set(&shared, &error))
         .map_err(|error| StartError::System(format!("cannot start the cold store's threads: {error}")))
 }

@@ -1,10 +1,12 @@
 //! Starts and stops a node.
 //!
 //! - `load`: recovers the state from disk
+//! - `check`: finds out what a salvage would lose, without starting
 //! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
 //! - `tasks`: starts the node's tasks
 //! - `failure`: errors that prevent a start or stop the node
 
+mod check;
 mod cluster;
 mod cluster_creation;
 mod failure;
@@ -37,10 +39,12 @@ use crate::node::cluster::inputs::{GroupControl, GroupInput};
 use crate::node::containment::QueueStop;
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::RecoveredState;
+use crate::node::queues::scrub::Scrubber;
 use crate::node::resources::disk_reserve;
 use crate::node::resources::machine::FileLimits;
 use crate::node::shovels::supervisor;
 use crate::storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
+pub use check::{CheckResult, check_directory};
 use cluster::{ClusterMember, RecoveredGroups};
 use failure::Failure;
 pub use failure::StartError;
@@ -99,6 +103,7 @@ pub struct Node {
     tls: Option<Arc<Tls>>,
     log: LogHandle,
     cold: ColdThreads,
+    scrubber: Scrubber,
     failure: Failure,
     /// Cluster state, if the node is clustered.
     cluster_member: Option<ClusterMember>,
@@ -159,6 +164,9 @@ impl Node {
         let log = start_log(log, &shared, &failure);
         shared.statistics.set_log_metrics(log.metrics());
         watch_disk_stalls(&log, &shared)?;
+        let cold = Arc::new(cold);
+        let scrubber = Scrubber::start(Arc::clone(&shared), log.clone(), Arc::clone(&cold))
+            .map_err(|error| StartError::System(format!("cannot start the thread for scrubbing: {error}")))?;
         let cold = start_cold(cold, &shared, &failure)?;
         let mut node = Self {
             shared,
@@ -167,6 +175,7 @@ impl Node {
             tls,
             log,
             cold,
+            scrubber,
             failure,
             cluster_member,
             is_new: false,
@@ -333,8 +342,9 @@ impl Node {
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, done).await;
         }
         self.stop_groups().await;
-        let Self { log, cold, failure, _directory: directory, .. } = self;
+        let Self { log, cold, scrubber, failure, _directory: directory, .. } = self;
         let stopped = tokio::task::spawn_blocking(move || {
+            scrubber.stop();
             log.stop();
             cold.stop();
             let failure = failure.take();

@@ -26,6 +26,10 @@ pub(super) trait Engine: View + Send + Sync {
     /// Makes all earlier writes durable.
     fn flush(&self) -> Result<(), StorageError>;
 
+    /// Reads everything except the bytes of chunks from the disk, not from a cache. Later reads of chunks do
+    /// not use earlier content of a cache either.
+    fn verify_rows(&self) -> Result<(), StorageError>;
+
     /// Frees the space of deleted chunks.
     fn compact(&self) -> Result<(), StorageError>;
 }

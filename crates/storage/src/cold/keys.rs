@@ -28,6 +28,9 @@ pub(super) fn queue_end(queue: u64) -> [u8; QUEUE_END_BYTES] {
     key
 }
 
+/// Key of the mark that ties the store to its log.
+pub(super) const MARK: &[u8] = b"mark";
+
 /// Prefix of the keys for applied indexes.
 pub(super) const APPLIED_PREFIX: &[u8; 8] = b"applied/";
 /// End of these keys: `0` follows `/`.

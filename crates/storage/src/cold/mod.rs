@@ -3,6 +3,7 @@
 //! - `keys`: keys of each column family
 //! - `batch`: atomic batches of changes
 //! - `read`: queries
+//! - `damage`: chunks that cannot be read
 //! - `compression`: the stored form of chunks
 //! - `large_chunks`: chunks stored as files
 //! - `snapshot`, `restore`: snapshots of queues for other nodes
@@ -13,6 +14,7 @@
 
 mod batch;
 mod compression;
+mod damage;
 mod engine;
 mod keys;
 mod large_chunks;
@@ -30,16 +32,20 @@ mod snapshot_tests;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 pub use batch::ColdBatch;
+pub use damage::{ChunkState, ColdLosses};
 pub use restore::SnapshotRestore;
 pub use simulated::MemoryFiles;
 pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};
 
 use super::error::StorageError;
 use super::log::SyncPolicy;
+use super::marks::{SharedMarks, StoreMark};
+use crate::lock;
 use batch::Family;
+use damage::DamagedChunks;
 use engine::Engine;
 use large_chunks::LargeChunks;
 
@@ -52,11 +58,14 @@ pub struct ColdOptions {
     pub write_buffer_bytes: usize,
     /// Maximum number of open files.
     pub open_files_max: i32,
+    /// Whether the store is opened only to see what a salvage would lose. A salvage then copies only the beginning of
+    /// each chunk, so that it needs little disk space.
+    pub is_trial: bool,
 }
 
 impl Default for ColdOptions {
     fn default() -> Self {
-        Self { cache_bytes: 8 << 20, write_buffer_bytes: 24 << 20, open_files_max: 256 }
+        Self { cache_bytes: 8 << 20, write_buffer_bytes: 24 << 20, open_files_max: 256, is_trial: false }
     }
 }
 
@@ -65,6 +74,15 @@ pub struct ColdStore {
     engine: Box<dyn Engine>,
     dir: PathBuf,
     large_chunks: LargeChunks,
+    damaged_chunks: Mutex<DamagedChunks>,
+    /// Locked while a batch is written, so that the numbers of the batches are in their order.
+    followed_log: Mutex<Option<FollowedLog>>,
+}
+
+/// The log whose marks the store writes with each batch.
+struct FollowedLog {
+    marks: Arc<SharedMarks>,
+    last_batch: u64,
 }
 
 impl std::fmt::Debug for ColdStore {
@@ -85,7 +103,26 @@ impl ColdStore {
     fn with_engine(engine: impl Engine + 'static, dir: &Path) -> Result<Self, StorageError> {
         let is_listed = |queue, first| Ok(engine.get(Family::Chunks, &keys::chunk(queue, first))?.is_some());
         let large_chunks = LargeChunks::open(dir.join("large"), is_listed)?;
-        Ok(Self { engine: Box::new(engine), dir: dir.to_path_buf(), large_chunks })
+        Ok(Self {
+            engine: Box::new(engine),
+            dir: dir.to_path_buf(),
+            large_chunks,
+            damaged_chunks: Mutex::default(),
+            followed_log: Mutex::default(),
+        })
+    }
+
+    /// Ties the store to a recovered log, durably. From now on, a start notices if one of the two is replaced by a
+    /// copy from another moment.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written.
+    pub fn follow_log(&self, marks: Arc<SharedMarks>) -> Result<(), StorageError> {
+        // After a salvage, the log may remember a batch that this store has never had.
+        let last_batch = self.mark()?.map_or(0, |mark| mark.batch).max(marks.flushed_batch());
+        *lock(&self.followed_log) = Some(FollowedLog { marks, last_batch });
+        self.write(ColdBatch::new())?;
+        self.flush()
     }
 
     /// Tells the store when the log is synced. If a power failure can undo a reported settlement, the file of a
@@ -104,7 +141,15 @@ impl ColdStore {
         batch.compress_chunks();
         let write_lock = self.large_chunks.lock_for_write();
         self.large_chunks.write(batch.large_chunks())?;
+        let mut followed_log = lock(&self.followed_log);
+        if let Some(log) = &mut *followed_log {
+            log.last_batch += 1;
+            let mark = StoreMark { batch: log.last_batch, log: log.marks.synced() };
+            batch.put_row(Family::Default, keys::MARK, &mark.encode());
+        }
         self.engine.write(&batch)?;
+        drop(followed_log);
+        lock(&self.damaged_chunks).remove_deleted(batch.deleted_chunks());
         self.large_chunks.remove(batch.deleted_chunks(), batch.large_chunks())?;
         // A flush takes the lock exclusively.
         drop(write_lock);
@@ -117,7 +162,11 @@ impl ColdStore {
     /// When RocksDB cannot write its files.
     pub fn flush(&self) -> Result<(), StorageError> {
         let deleted = self.large_chunks.take_kept_chunks();
+        let written = lock(&self.followed_log).as_ref().map(|log| (Arc::clone(&log.marks), log.last_batch));
         self.engine.flush()?;
+        if let Some((marks, batch)) = written {
+            marks.raise_flushed_batch(batch);
+        }
         self.large_chunks.remove_kept_chunks(&deleted)
     }
 

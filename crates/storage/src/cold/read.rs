@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
+use super::damage::{ChunkState, PartCount};
 use super::engine::{ColdRow, ColdRows, KeyRange};
 use super::{ColdStore, batch::Family, compression, keys, malformed};
-use crate::error::StorageError;
+use crate::{DamageCount, error::StorageError, lock, marks::StoreMark};
 
 impl ColdStore {
     /// Returns the bytes of a chunk.
@@ -115,6 +116,96 @@ impl ColdStore {
             shard.zip(keys::number(&value, 0)).ok_or_else(|| malformed(Family::Default))
         };
         self.rows(Family::Default, between(keys::APPLIED_PREFIX, keys::APPLIED_END)).map(parse).collect()
+    }
+
+    /// Returns the mark of the last batch, if the store has followed a log.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn mark(&self) -> Result<Option<StoreMark>, StorageError> {
+        let row = self.row(Family::Default, keys::MARK)?;
+        row.map(|row| StoreMark::decode(&row).ok_or_else(|| malformed(Family::Default))).transpose()
+    }
+
+    /// Returns queue and first sequence number of the next chunk after this one, or of the first of all.
+    ///
+    /// # Errors
+    /// When the descriptors cannot be read.
+    pub fn chunk_after(&self, previous: Option<(u64, u64)>) -> Result<Option<(u64, u64)>, StorageError> {
+        let from = previous.map(|(queue, first)| [&keys::chunk(queue, first)[..], &[0]].concat());
+        let range = from.map(|from| (from, keys::queue_end(u64::MAX).to_vec()));
+        let Some(row) = self.rows(Family::Chunks, range).next() else { return Ok(None) };
+        keys::split_chunk_key(&row?.0).map(Some).ok_or_else(|| malformed(Family::Chunks))
+    }
+
+    /// Reads all parts of a chunk. A damaged chunk counts in [`Self::damage`] until it is deleted or read successfully.
+    ///
+    /// # Errors
+    /// When the store cannot be read for another reason than damage to this chunk.
+    pub fn verify_chunk(
+        &self,
+        queue: u64,
+        first: u64,
+        part_count: PartCount,
+    ) -> Result<ChunkState, StorageError> {
+        let exists =
+            || Ok::<_, StorageError>(self.row(Family::Chunks, &keys::chunk(queue, first))?.is_some());
+        // A snapshot can delete a chunk and write it again, so only a second failure proves damage.
+        for _ in 0..2 {
+            if let Some(bytes) = self.readable_bytes(queue, first, part_count)? {
+                lock(&self.damaged_chunks).remove(queue, first);
+                return Ok(ChunkState::Intact(bytes));
+            }
+            if !exists()? {
+                return Ok(ChunkState::Deleted);
+            }
+        }
+        // Under the lock, because a deletion between the check and the insertion would leave the key forever.
+        let mut damaged = lock(&self.damaged_chunks);
+        if !exists()? {
+            return Ok(ChunkState::Deleted);
+        }
+        damaged.add(queue, first);
+        Ok(ChunkState::Damaged)
+    }
+
+    /// Reads all rows and descriptors with their second copies, and the list of files, from the disk.
+    ///
+    /// # Errors
+    /// When one of them is damaged or cannot be read.
+    pub fn verify_rows(&self) -> Result<(), StorageError> {
+        self.engine.verify_rows()
+    }
+
+    /// Counts the chunks that [`Self::verify_chunk`] has found damaged.
+    #[must_use]
+    pub fn damage(&self) -> DamageCount {
+        lock(&self.damaged_chunks).count()
+    }
+
+    /// Returns the length of a chunk, or `None` if a part is missing or damaged.
+    fn readable_bytes(
+        &self,
+        queue: u64,
+        first: u64,
+        part_count: PartCount,
+    ) -> Result<Option<u64>, StorageError> {
+        let Some(first_part) = self.readable_part(queue, first)? else { return Ok(None) };
+        let mut bytes = first_part.len();
+        for number in 1..part_count(&first_part) {
+            let Some(part) = self.readable_part(queue, first.saturating_add(number))? else {
+                return Ok(None);
+            };
+            bytes += part.len();
+        }
+        Ok(Some(bytes as u64))
+    }
+
+    pub(super) fn readable_part(&self, queue: u64, number: u64) -> Result<Option<Bytes>, StorageError> {
+        match self.get_chunk(queue, number) {
+            Err(StorageError::Corrupt { .. }) => Ok(None),
+            read => read,
+        }
     }
 
     pub(super) fn row(&self, family: Family, key: &[u8]) -> Result<Option<Box<[u8]>>, StorageError> {

@@ -73,6 +73,10 @@ impl Engine for Arc<MemoryFiles> {
         Ok(lock(&self.0).visible[family as usize].get(key).cloned())
     }
 
+    fn verify_rows(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     fn compact(&self) -> Result<(), StorageError> {
         Ok(())
     }

@@ -11,9 +11,10 @@ use std::{
 
 use super::metrics::LogMetrics;
 use super::{
-    Append, LogPosition, ReadableLog, StoredRecord, segment_table::SegmentTable, stall::DiskActivity,
+    Append, LogPosition, LogScrub, ReadableLog, StoredRecord, segment_table::SegmentTable,
+    stall::DiskActivity,
 };
-use crate::{error::StorageError, lock};
+use crate::{DamageCount, error::StorageError, lock};
 
 /// A running log. Clones share it; dropping the last one stops it.
 #[derive(Clone)]
@@ -73,6 +74,34 @@ impl LogHandle {
         let watch = thread::Builder::new().name("log-watch".to_owned());
         let watch = watch.spawn(move || disk_activity.watch(limit, on_stall));
         watch.map(drop).map_err(StorageError::io("start the stall detection of", &self.running.table.dir))
+    }
+
+    /// Verifies the next megabyte of synced records. Returns the number of bytes read, or `None` at the end of the pass.
+    ///
+    /// # Errors
+    /// When a segment is damaged or cannot be read. The pass can continue with the next one. Damage is reported once
+    /// for each segment, and counts in [`Self::damage`] until the segment is released.
+    pub fn scrub(&self, pass: &mut LogScrub) -> Result<Option<u64>, StorageError> {
+        pass.step(&self.running.table)
+    }
+
+    /// Counts the segments in which a read, a salvage or [`Self::scrub`] has found damage.
+    #[must_use]
+    pub fn damage(&self) -> DamageCount {
+        self.running.table.record_index.damage()
+    }
+
+    /// Makes the writer begin a new segment if the current one is damaged, because only closed segments can be
+    /// released. Returns true if there is nothing to close, so call it until then.
+    #[must_use]
+    pub fn close_damaged_segment(&self) -> bool {
+        let RunningLog { table, queue, .. } = &*self.running;
+        let is_damaged = table.record_index.is_damaged(table.marks.synced().number);
+        if is_damaged {
+            lock(&queue.state).has_damaged_segment = true;
+            queue.wake.notify_one();
+        }
+        !is_damaged
     }
 
     /// Returns the metrics of the log. They remain readable after it has stopped.
@@ -156,6 +185,8 @@ struct AppendQueueState {
     pending: Vec<Vec<Append>>,
     /// The writer sleeps and must be woken by the next push.
     is_writer_idle: bool,
+    /// The writer must check whether its segment is damaged.
+    has_damaged_segment: bool,
     is_stopped: bool,
 }
 
@@ -165,6 +196,8 @@ pub(super) enum WakeReason {
     Appends,
     /// The deadline for a sync or for an update of the state file has passed.
     Due,
+    /// Damage was found in the segment that was being written.
+    Damage,
     /// The log was stopped, and all records are written.
     Stopped,
 }
@@ -211,6 +244,9 @@ impl AppendQueue {
     pub(super) fn take(&self, group: &mut Vec<Vec<Append>>, due: Option<Instant>) -> WakeReason {
         let mut state = lock(&self.state);
         loop {
+            if std::mem::take(&mut state.has_damaged_segment) {
+                return WakeReason::Damage;
+            }
             if !state.pending.is_empty() {
                 std::mem::swap(&mut state.pending, group);
                 return WakeReason::Appends;

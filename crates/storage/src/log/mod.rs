@@ -6,6 +6,7 @@
 //! - `scan`: reads segments that may be torn or damaged
 //! - `recover`: replays a log and returns a writer that continues it
 //! - `read`: reads all records of a running log
+//! - `scrub`: verifies the records of a running log
 //! - `frame`: arranges a group of records for one vectored write
 //! - `file`: write and sync operations, replaceable in tests; `direct_io`: the same without the page cache
 //! - `last_index`: the last index of each shard
@@ -42,6 +43,7 @@ mod record;
 mod record_index;
 mod recover;
 mod scan;
+mod scrub;
 mod segment;
 mod segment_table;
 pub mod simulated;
@@ -58,7 +60,8 @@ pub use handle::LogHandle;
 pub use metrics::{LogMetrics, LogStats, SYNC_BUCKETS_US};
 pub use options::{LogOptions, SyncPolicy};
 pub use record::PAYLOAD_BYTES_MAX;
-pub use recover::Log;
+pub use recover::{Log, LogReader, LostRecords};
+pub use scrub::LogScrub;
 pub use writer::LogWriter;
 
 use super::error::StorageError;

@@ -9,7 +9,10 @@ use std::{
     fs::File,
     ops::RangeInclusive,
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -21,7 +24,7 @@ use super::{
     scan::Scan,
     segment::{SegmentHeader, segment_path},
 };
-use crate::{error::StorageError, lock};
+use crate::{DamageCount, error::StorageError, lock};
 
 /// Maximum number of positions fetched at a time.
 const POSITIONS_MAX: usize = 512;
@@ -44,12 +47,15 @@ pub(super) struct RecordIndex {
     dir: PathBuf,
     /// Oldest first.
     segments: Mutex<VecDeque<IndexedSegment>>,
+    /// Number of segments in which damage was found, including released ones.
+    damage_found: AtomicU64,
 }
 
 #[derive(Debug)]
 struct IndexedSegment {
     number: u64,
     seed: u32,
+    is_damaged: bool,
     shards: BTreeMap<u16, ShardPositions>,
 }
 
@@ -71,7 +77,7 @@ struct RecordRun {
 
 impl RecordIndex {
     pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, segments: Mutex::default() }
+        Self { dir, segments: Mutex::default(), damage_found: AtomicU64::new(0) }
     }
 
     /// Adds a new segment at the end.
@@ -82,6 +88,7 @@ impl RecordIndex {
         segments.push_back(IndexedSegment {
             number: header.number,
             seed: header.seed(),
+            is_damaged: false,
             shards: BTreeMap::new(),
         });
     }
@@ -104,6 +111,26 @@ impl RecordIndex {
         if let Some(at) = position(&segments, segment) {
             segments.remove(at);
         }
+    }
+
+    /// Notes damage in a segment. Returns false if the segment was released: its file is then gone or has other
+    /// content, so a failed read means nothing.
+    pub(super) fn note_damage(&self, segment: u64) -> bool {
+        let mut segments = lock(&self.segments);
+        let Some(at) = position(&segments, segment) else { return false };
+        let was_damaged = std::mem::replace(&mut segments[at].is_damaged, true);
+        self.damage_found.fetch_add(u64::from(!was_damaged), Ordering::Relaxed);
+        true
+    }
+
+    pub(super) fn is_damaged(&self, segment: u64) -> bool {
+        let segments = lock(&self.segments);
+        position(&segments, segment).is_some_and(|at| segments[at].is_damaged)
+    }
+
+    pub(super) fn damage(&self) -> DamageCount {
+        let present = lock(&self.segments).iter().filter(|segment| segment.is_damaged).count() as u64;
+        DamageCount { present, found: self.damage_found.load(Ordering::Relaxed) }
     }
 
     /// Returns the last index of each shard.
@@ -132,6 +159,9 @@ impl RecordIndex {
             let path = segment_path(&self.dir, run.segment);
             let is_full = run.read(&path, &mut progress).map_err(|error| {
                 // If the segment was released in the meantime, its file is gone or was reused.
+                if error.is_damage() {
+                    self.note_damage(run.segment);
+                }
                 let is_indexed = position(&lock(&self.segments), run.segment).is_some();
                 if is_indexed { error } else { StorageError::NotInLog { shard, index: progress.next } }
             })?;

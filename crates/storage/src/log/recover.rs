@@ -12,17 +12,59 @@ use bytes::Bytes;
 use super::{
     Entry, LogOptions, LogWriter, READABLE_SHARDS,
     last_index::LastIndexes,
-    record::BodyReference,
+    record::{BodyReference, RECORD_HEADER_LEN},
     record_index::RecordPosition,
     scan::Scan,
     segment::{self, SEGMENT_HEADER_LEN, SegmentFiles, SegmentHeader, segment_path, spare_path},
     segment_table::{ClosedSegment, SegmentTable},
     state::{KnownState, LogState},
 };
-use crate::{directory::create_dir, error::StorageError, shared_buffers::share, unreadable::read_around};
+use crate::{
+    directory::create_dir, error::StorageError, marks::StoreMark, shared_buffers::share,
+    unreadable::read_around,
+};
 
 /// Number of segments that are read from disk ahead of the replay.
 const PREFETCHED_SEGMENTS: usize = 3;
+
+/// Reason in the error for a record that cannot be verified.
+pub(super) const DAMAGED_RECORD: &str = "a synced record is unreadable or does not match its checksum";
+
+/// Receives the content of a log, in its order.
+pub trait LogReader {
+    /// Replays an intact record.
+    ///
+    /// # Errors
+    /// An error ends the recovery.
+    fn record(&mut self, entry: Entry<'_>) -> Result<(), StorageError>;
+
+    /// Notes damage that a salvage has accepted, at its place among the records.
+    fn damage(&mut self, error: &StorageError, lost: LostRecords<'_>);
+}
+
+/// The records that are lost with some damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LostRecords<'a> {
+    /// The damage has not hit a record.
+    None,
+    /// One record. Shard, index and kind are verified, but any byte of the payload may be wrong.
+    One(Entry<'a>),
+    /// Any number of records of any shard.
+    Unknown,
+    /// The cold store is not the one that the log relies on. It may lack any record that the log has released.
+    Released,
+}
+
+/// A reader that wants only the intact records.
+struct IntactRecords<'r>(&'r mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>);
+
+impl LogReader for IntactRecords<'_> {
+    fn record(&mut self, entry: Entry<'_>) -> Result<(), StorageError> {
+        (self.0)(entry)
+    }
+
+    fn damage(&mut self, _: &StorageError, _: LostRecords<'_>) {}
+}
 
 /// A log on disk.
 #[derive(Debug)]
@@ -52,6 +94,20 @@ impl Log {
         replay: &mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>,
         salvage: bool,
     ) -> Result<LogWriter, StorageError> {
+        Self::recover_beside(None, dir, options, &mut IntactRecords(replay), salvage)
+    }
+
+    /// Like [`Self::recover`], for a log that must fit a cold store with the mark `store`.
+    ///
+    /// # Errors
+    /// Also when log and store are not from the same node and moment.
+    pub fn recover_beside(
+        store: Option<StoreMark>,
+        dir: &Path,
+        options: &LogOptions,
+        reader: &mut dyn LogReader,
+        salvage: bool,
+    ) -> Result<LogWriter, StorageError> {
         create_dir(dir)?;
         let files = SegmentFiles::list(dir)?;
         let state_file = LogState::open(dir)?;
@@ -63,12 +119,13 @@ impl Log {
             );
         }
         let table = SegmentTable::new(dir.to_path_buf(), options, state_file);
+        table.marks.raise_flushed_batch(known.required_batch);
         let next = if files.segments.is_empty() {
             first_header(dir, &files)?
         } else {
             table.adopt_spares(&files)?;
             let last_indexes = LastIndexes::default();
-            Recovery { dir, table: &table, replay, salvage, known, last_indexes }.run(&files)?
+            Recovery { dir, table: &table, reader, salvage, known, last_indexes }.run(&files, store)?
         };
         let writer = LogWriter::begin(options, table, next)?;
         // Remove segments without records, so that restarts do not accumulate them.
@@ -91,7 +148,7 @@ fn first_header(dir: &Path, files: &SegmentFiles) -> Result<SegmentHeader, Stora
 struct Recovery<'r> {
     dir: &'r Path,
     table: &'r SegmentTable,
-    replay: &'r mut dyn FnMut(Entry<'_>) -> Result<(), StorageError>,
+    reader: &'r mut dyn LogReader,
     salvage: bool,
     known: KnownState,
     /// The last index of each readable shard.
@@ -109,23 +166,40 @@ struct ScannedSegment {
 
 impl Recovery<'_> {
     /// Replays all segments. Returns the header of the next segment.
-    fn run(mut self, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
-        self.check_gaps(&files.segments)?;
+    fn run(mut self, files: &SegmentFiles, store: Option<StoreMark>) -> Result<SegmentHeader, StorageError> {
         let headers = self.read_headers(&files.segments)?;
         let salt = headers.iter().flatten().next().map(|header| header.salt);
         let Some(salt) = salt.or_else(|| self.known.newest.map(|newest| newest.salt)) else {
             return self.set_aside(files);
         };
+        if let Some(store) = store {
+            self.check_store(store, salt)?;
+        }
+        let mut expected =
+            self.known.oldest.into_iter().chain(files.segments.first().copied()).min().unwrap_or(0);
+        let known_end = self.known.newest.map_or(0, |newest| newest.number + 1);
+        let found_end = files.segments.last().map_or(0, |last| last + 1);
+        if !self.salvage {
+            // Before the replay, which would cut off a segment that only seems to be the last one.
+            self.check_gap(found_end, known_end)?;
+        }
         let mut previous_end = 0;
         files.segments.iter().take(PREFETCHED_SEGMENTS).for_each(|number| self.prefetch(*number));
         for (position, number) in files.segments.iter().enumerate() {
             if let Some(ahead) = files.segments.get(position + PREFETCHED_SEGMENTS) {
                 self.prefetch(*ahead);
             }
+            self.check_gap(expected, *number)?;
+            expected = number + 1;
             let header = SegmentHeader { number: *number, salt, previous_end: 0 };
             let next = headers.get(position + 1);
-            let end = next.and_then(|next| next.as_ref().map(|next| next.previous_end));
+            // After a gap, the next header names the end of a missing segment.
+            let successor = next.and_then(Option::as_ref).filter(|next| next.number == expected);
+            let end = successor.map(|next| next.previous_end);
             self.table.record_index.begin_segment(&header);
+            if headers.get(position).is_some_and(Option::is_none) {
+                self.table.record_index.note_damage(*number);
+            }
             let scanned = self.replay_segment(&header, end, next.is_none())?;
             self.table.add_live(scanned.end);
             self.table.push_closed(ClosedSegment {
@@ -135,7 +209,27 @@ impl Recovery<'_> {
             });
             previous_end = scanned.end;
         }
+        self.check_gap(found_end, known_end)?;
         Ok(SegmentHeader { number: files.next_number(), salt, previous_end })
+    }
+
+    /// Checks that the cold store belongs to this log and has all that the log has released. Its mark also proves a
+    /// sync of the log, so the replay treats a log that ends before the mark as damaged.
+    fn check_store(&mut self, store: StoreMark, salt: u32) -> Result<(), StorageError> {
+        let dir = self.dir.parent().unwrap_or(self.dir);
+        let differ = |reason| StorageError::PartsDiffer { dir: dir.to_path_buf(), reason };
+        if store.log.salt != salt {
+            return self
+                .salvage_or_fail(differ("they are from different data directories"), LostRecords::Released);
+        }
+        if self.known.newest.is_none_or(|newest| newest.position() < store.log.position()) {
+            self.known.newest = Some(store.log);
+        }
+        if store.batch < self.known.required_batch {
+            let reason = "cold/ is older than log/, and lacks what a checkpoint has moved there since";
+            return self.salvage_or_fail(differ(reason), LostRecords::Released);
+        }
+        Ok(())
     }
 
     /// Asks the system to read a segment soon. Segments written with direct I/O are not cached, and the disk
@@ -152,9 +246,12 @@ impl Recovery<'_> {
 
     /// Without the salt no record can be verified. `salvage` keeps the segments under another name and begins
     /// a new log.
-    fn set_aside(&self, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
+    fn set_aside(&mut self, files: &SegmentFiles) -> Result<SegmentHeader, StorageError> {
         let last = segment_path(self.dir, files.next_number() - 1);
-        self.salvage_or_fail(StorageError::corrupt(&last, 0, "no segment has a readable header"))?;
+        self.salvage_or_fail(
+            StorageError::corrupt(&last, 0, "no segment has a readable header"),
+            LostRecords::Unknown,
+        )?;
         for number in &files.segments {
             let path = segment_path(self.dir, *number);
             let damaged = path.with_extension("damaged");
@@ -164,29 +261,23 @@ impl Recovery<'_> {
         first_header(self.dir, files)
     }
 
-    /// Checks that no segment is missing: at the beginning, in the middle or at the end.
-    fn check_gaps(&self, numbers: &[u64]) -> Result<(), StorageError> {
-        let mut expected = self.known.oldest.into_iter().chain(numbers.first().copied()).min().unwrap_or(0);
-        let end = self.known.newest.map(|newest| newest.number + 1);
-        for number in numbers.iter().copied().chain(end) {
-            if number > expected {
-                self.salvage_or_fail(StorageError::MissingSegment {
-                    path: segment_path(self.dir, expected),
-                })?;
-            }
-            expected = expected.max(number + 1);
+    /// Checks that no segment is missing from `expected` up to the one that was `found`.
+    fn check_gap(&mut self, expected: u64, found: u64) -> Result<(), StorageError> {
+        if found <= expected {
+            return Ok(());
         }
-        Ok(())
+        let path = segment_path(self.dir, expected);
+        self.salvage_or_fail(StorageError::MissingSegment { path }, LostRecords::Unknown)
     }
 
     /// Reads all headers. Contains `None` for damaged ones that are skipped by `salvage`.
-    fn read_headers(&self, numbers: &[u64]) -> Result<Vec<Option<SegmentHeader>>, StorageError> {
+    fn read_headers(&mut self, numbers: &[u64]) -> Result<Vec<Option<SegmentHeader>>, StorageError> {
         let mut headers = Vec::with_capacity(numbers.len());
         for number in numbers {
             headers.push(match SegmentHeader::read(&segment_path(self.dir, *number), *number) {
                 Ok(header) => Some(header),
                 Err(error @ StorageError::Corrupt { .. }) => {
-                    self.salvage_or_fail(error)?;
+                    self.salvage_or_fail(error, LostRecords::None)?;
                     None
                 }
                 Err(error) => return Err(error),
@@ -203,20 +294,26 @@ impl Recovery<'_> {
         is_last: bool,
     ) -> Result<ScannedSegment, StorageError> {
         let path = segment_path(self.dir, header.number);
-        let file = File::options().read(true).write(true).open(&path);
+        let file = File::options().read(true).write(is_last).open(&path);
         let file = file.map_err(StorageError::io("open", &path))?;
         let size = file.metadata().map_err(StorageError::io("read the metadata of", &path))?.len();
         let newest = self.known.newest.filter(|newest| newest.number == header.number);
         let synced_end = newest.map_or(SEGMENT_HEADER_LEN, |newest| newest.synced_end);
         let known_end = end.unwrap_or(synced_end);
-        if known_end > size {
-            let reason = format!("the file ends here, but its records end at {known_end}");
-            self.salvage_or_fail(StorageError::corrupt(&path, size, reason))?;
-        }
+        let reason = || format!("the file ends here, but its records end at {known_end}");
+        let truncation = (known_end > size).then(|| StorageError::corrupt(&path, size, reason()));
+        let truncation = match truncation {
+            Some(error) if !self.salvage => return Err(error),
+            truncation => truncation,
+        };
         let limit = end.map_or(size, |end| end.min(size));
         let scan = Scan::new(&file, header.seed(), limit);
         let scanned =
             self.replay_records(&path, header.number, scan, limit, known_end.min(size), end.is_some())?;
+        if let Some(error) = truncation {
+            self.table.record_index.note_damage(header.number);
+            self.salvage_or_fail(error, LostRecords::Unknown)?;
+        }
         if is_last {
             finish_last_segment(&file, &scanned).map_err(StorageError::io("write", &path))?;
         }
@@ -252,15 +349,16 @@ impl Recovery<'_> {
                     scanned.last_indexes.raise(header.shard, header.index);
                     let payload = payload.to_vec();
                     match original.read(&mut scan, &payload).map_err(unreadable)? {
-                        Some((head, body)) => (self.replay)(header.entry(head, Some(body)))?,
+                        Some((head, body)) => self.reader.record(header.entry(head, Some(body)))?,
                         None => {
                             let reason = "the record with the message of this one is damaged";
-                            self.salvage_or_fail(StorageError::corrupt(path, offset, reason))?;
+                            let lost = LostRecords::One(header.entry(&payload, None));
+                            self.salvage_or_fail(StorageError::corrupt(path, offset, reason), lost)?;
                         }
                     }
                 } else {
                     scanned.last_indexes.raise(header.shard, header.index);
-                    (self.replay)(header.entry(payload, None))?;
+                    self.reader.record(header.entry(payload, None))?;
                     if READABLE_SHARDS.contains(&header.shard) {
                         let (shard, index) = (header.shard, header.index);
                         self.index_record(RecordPosition { segment, shard, index, offset })?;
@@ -282,7 +380,8 @@ impl Recovery<'_> {
                 warn_of_torn_record(path, &mut scan, scanned.end)?;
                 break;
             }
-            scanned.end = self.skip_damage(path, &mut scan, scanned.end)?.min(end);
+            self.table.record_index.note_damage(segment);
+            scanned.end = self.skip_damage(path, &mut scan, scanned.end, end)?;
         }
         Ok(scanned)
     }
@@ -290,27 +389,46 @@ impl Recovery<'_> {
     fn index_record(&mut self, position: RecordPosition) -> Result<(), StorageError> {
         let RecordPosition { shard, index, .. } = position;
         if let Some(last) = self.last_indexes.get(shard).filter(|last| *last >= index) {
-            return self.salvage_or_fail(StorageError::IndexNotIncreasing { shard, index, last });
+            return self
+                .salvage_or_fail(StorageError::IndexNotIncreasing { shard, index, last }, LostRecords::None);
         }
         self.last_indexes.raise(shard, index);
         self.table.record_index.add(&[position]);
         Ok(())
     }
 
-    /// Returns the offset of the next valid record after the damage at `at`.
-    fn skip_damage(&self, path: &Path, scan: &mut Scan<'_>, at: u64) -> Result<u64, StorageError> {
-        let reason = "a synced record is unreadable or does not match its checksum";
-        self.salvage_or_fail(StorageError::corrupt(path, at, reason))?;
-        let next = scan.next_record(at).map_err(StorageError::io("read", path))?;
-        tracing::warn!("'{}': skipped offsets {at} to {next}", path.display());
+    /// Skips the damage at `at`, but not beyond `end`. Returns the offset of the next record.
+    fn skip_damage(
+        &mut self,
+        path: &Path,
+        scan: &mut Scan<'_>,
+        at: u64,
+        end: u64,
+    ) -> Result<u64, StorageError> {
+        let damaged = StorageError::corrupt(path, at, DAMAGED_RECORD);
+        if !self.salvage {
+            return Err(damaged);
+        }
+        let unreadable = |error| StorageError::io("read", path)(error);
+        if let Some((header, payload)) = scan.unverified_record(at).map_err(unreadable)? {
+            self.salvage_or_fail(damaged, LostRecords::One(header.entry(payload, None)))?;
+            return Ok(end.min(at + header.size()));
+        }
+        let next = scan.next_record(at).map_err(unreadable)?.min(end);
+        // Only sync marks and other records without a payload fit into the length of a header.
+        let lost =
+            if next - at > RECORD_HEADER_LEN as u64 { LostRecords::Unknown } else { LostRecords::None };
+        let reason = format!("{DAMAGED_RECORD}, and the next intact one begins {} bytes later", next - at);
+        self.salvage_or_fail(StorageError::corrupt(path, at, reason), lost)?;
         Ok(next)
     }
 
-    fn salvage_or_fail(&self, error: StorageError) -> Result<(), StorageError> {
+    fn salvage_or_fail(&mut self, error: StorageError, lost: LostRecords<'_>) -> Result<(), StorageError> {
         if !self.salvage {
             return Err(error);
         }
         tracing::warn!("salvage: {error}");
+        self.reader.damage(&error, lost);
         Ok(())
     }
 }

@@ -42,9 +42,16 @@ impl<'f> Scan<'f> {
         Ok(head.matches(payload, seed).then_some((head, payload)))
     }
 
-    /// Returns the offset of the next valid record after the damage at `at`, or the limit if there is none.
+    /// Returns the record at `at` if its header is valid, without verifying the payload. That is empty if the file
+    /// ends before it.
+    pub(super) fn unverified_record(&mut self, at: u64) -> io::Result<Option<(RecordHeader, &[u8])>> {
+        let Some(head) = self.header(at)? else { return Ok(None) };
+        Ok(Some((head, self.bytes(at + RECORD_HEADER_LEN as u64, u64::from(head.len))?.unwrap_or_default())))
+    }
+
+    /// Returns the offset of the next valid record after the damaged header at `at`, or the limit if there is none.
     pub(super) fn next_record(&mut self, at: u64) -> io::Result<u64> {
-        let mut next = at + self.header(at)?.map_or(RECORD_ALIGNMENT, |head| head.size());
+        let mut next = at + RECORD_ALIGNMENT;
         while next < self.limit {
             if self.record(next)?.is_some() {
                 return Ok(next);

@@ -20,6 +20,7 @@ use rustix::{fs::FallocateFlags, io::Errno};
 use crate::{
     directory::{list, sync_dir},
     error::StorageError,
+    marks::LogMark,
 };
 
 const HEADER_BYTES: usize = 40;
@@ -46,6 +47,11 @@ impl SegmentHeader {
         self.salt ^ u32::from_le_bytes([a, b, c, d])
     }
 
+    /// Returns the mark for this segment if it is synced up to `synced_end`.
+    pub(super) fn mark(&self, synced_end: u64) -> LogMark {
+        LogMark { salt: self.salt, number: self.number, synced_end }
+    }
+
     pub(super) fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[0..8].copy_from_slice(&MAGIC);
@@ -60,8 +66,12 @@ impl SegmentHeader {
 
     /// Reads the header of segment `number`.
     pub(super) fn read(path: &Path, number: u64) -> Result<Self, StorageError> {
+        Self::read_from(&File::open(path).map_err(StorageError::io("open", path))?, path, number)
+    }
+
+    /// Reads the header from the open file of segment `number`.
+    pub(super) fn read_from(file: &File, path: &Path, number: u64) -> Result<Self, StorageError> {
         let mut bytes = [0; HEADER_BYTES];
-        let file = File::open(path).map_err(StorageError::io("open", path))?;
         match file.read_exact_at(&mut bytes, 0) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged(path, "is cut short")),
             Err(error) => Err(StorageError::read(path, 0)(error)),

@@ -5,7 +5,7 @@ use std::{
     fs, io,
     path::PathBuf,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -17,7 +17,7 @@ use super::{
     segment::{self, SegmentFiles, segment_path, spare_path},
     state::LogState,
 };
-use crate::{directory::sync_dir, error::StorageError, lock};
+use crate::{directory::sync_dir, error::StorageError, lock, marks::SharedMarks};
 
 /// A segment that is complete and synced.
 #[derive(Debug)]
@@ -34,6 +34,7 @@ pub(super) struct SegmentTable {
     pub(super) dir: PathBuf,
     pub(super) record_index: RecordIndex,
     pub(super) state_file: LogState,
+    pub(super) marks: Arc<SharedMarks>,
     segment_bytes: u64,
     spares_max: usize,
     live_bytes: AtomicU64,
@@ -56,6 +57,7 @@ impl SegmentTable {
             record_index: RecordIndex::new(dir.clone()),
             dir,
             state_file,
+            marks: Arc::default(),
             segment_bytes: options.segment_bytes,
             spares_max: options.spare_segments,
             live_bytes: AtomicU64::new(0),
@@ -86,6 +88,14 @@ impl SegmentTable {
         lock(&self.state).closed.front().map(|closed| closed.number)
     }
 
+    /// Returns the number of the first segment from `number` on, and the end of its synced records.
+    pub(super) fn segment_from(&self, number: u64) -> Option<(u64, u64)> {
+        let active = self.marks.synced().position();
+        let state = lock(&self.state);
+        let closed = state.closed.iter().map(|closed| (closed.number, closed.end));
+        closed.chain([active]).find(|(found, _)| *found >= number)
+    }
+
     pub(super) fn take_spare(&self) -> Option<PathBuf> {
         lock(&self.state).spares.pop()
     }
@@ -107,7 +117,9 @@ impl SegmentTable {
         let _lock = lock(&self.release_lock);
         lock(&self.state).released.raise_all(up_to);
         let Some(last) = self.last_released() else { return };
-        if let Err(error) = self.state_file.set_oldest(last + 1).and_then(|()| self.state_file.sync()) {
+        let recorded = self.state_file.set_required_batch(self.marks.flushed_batch());
+        let recorded = recorded.and_then(|()| self.state_file.set_oldest(last + 1));
+        if let Err(error) = recorded.and_then(|()| self.state_file.sync()) {
             tracing::warn!("cannot release log segments up to {last}: {error}");
             return;
         }
@@ -137,6 +149,8 @@ impl SegmentTable {
 
     /// Syncs the directory before the file is reused: the old name must never refer to new content.
     fn discard(&self, closed: &ClosedSegment) -> Result<(), StorageError> {
+        // The disk may fail at the same place again, so a damaged file is not reused.
+        let is_damaged = self.record_index.is_damaged(closed.number);
         self.record_index.forget_segment(closed.number);
         let path = segment_path(&self.dir, closed.number);
         let bytes = match fs::metadata(&path) {
@@ -145,7 +159,7 @@ impl SegmentTable {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return sync_dir(&self.dir),
             Err(error) => return Err(StorageError::io("read the metadata of", &path)(error)),
         };
-        if bytes != self.segment_bytes || lock(&self.state).spares.len() >= self.spares_max {
+        if is_damaged || bytes != self.segment_bytes || lock(&self.state).spares.len() >= self.spares_max {
             segment::remove(&path)?;
             return sync_dir(&self.dir);
         }

@@ -6,12 +6,14 @@
 use std::path::Path;
 
 use super::segment::SegmentHeader;
-use crate::{error::StorageError, state_file::StateFile};
+use crate::{error::StorageError, marks::LogMark, state_file::StateFile};
 
 /// Sector written by the log writer: salt, number of the newest segment, offset up to which it is synced.
 const NEWEST: u32 = 0;
 /// Sector written when segments are released: number of the oldest segment.
 const OLDEST: u32 = 1;
+/// Sector written when segments are released: number of a batch that the cold store must contain.
+const REQUIRED_BATCH: u32 = 2;
 
 /// The open state file.
 #[derive(Debug)]
@@ -21,15 +23,9 @@ pub(super) struct LogState(StateFile);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct KnownState {
     pub(super) oldest: Option<u64>,
-    pub(super) newest: Option<NewestSegment>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct NewestSegment {
-    pub(super) salt: u32,
-    pub(super) number: u64,
-    /// All records before this offset were synced.
-    pub(super) synced_end: u64,
+    pub(super) newest: Option<LogMark>,
+    /// The cold store has the released records from this batch on.
+    pub(super) required_batch: u64,
 }
 
 impl LogState {
@@ -43,9 +39,10 @@ impl LogState {
 
     pub(super) fn read(&self) -> KnownState {
         let newest = self.0.read(NEWEST).and_then(|[salt, number, synced_end]| {
-            Some(NewestSegment { salt: u32::try_from(salt).ok()?, number, synced_end })
+            Some(LogMark { salt: u32::try_from(salt).ok()?, number, synced_end })
         });
-        KnownState { oldest: self.0.read(OLDEST).map(|[number]| number), newest }
+        let [required_batch] = self.0.read(REQUIRED_BATCH).unwrap_or_default();
+        KnownState { oldest: self.0.read(OLDEST).map(|[number]| number), newest, required_batch }
     }
 
     /// Records that the segment exists and is synced up to `synced_end`.
@@ -61,6 +58,11 @@ impl LogState {
     /// Records that all segments before `number` were released. Must be synced before they are removed.
     pub(super) fn set_oldest(&self, number: u64) -> Result<(), StorageError> {
         self.0.write(OLDEST, [number])
+    }
+
+    /// Records that the log relies on this batch of the cold store. Must be synced before segments are removed.
+    pub(super) fn set_required_batch(&self, number: u64) -> Result<(), StorageError> {
+        self.0.write(REQUIRED_BATCH, [number])
     }
 
     pub(super) fn sync(&self) -> Result<(), StorageError> {

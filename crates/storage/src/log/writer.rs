@@ -26,6 +26,7 @@ use super::{
 use crate::{
     error::StorageError,
     lock,
+    marks::SharedMarks,
     shared_buffers::{Sharing, sharing_of},
 };
 
@@ -96,6 +97,7 @@ impl LogWriter {
         let last_indexes = table.record_index.last_indexes();
         let active = ActiveSegment::create(&table, header, options.segment_bytes, &file_wrapper)?;
         table.state_file.set_oldest(table.oldest_closed().unwrap_or(header.number))?;
+        table.marks.set_synced(header.mark(SEGMENT_HEADER_LEN));
         Ok(Self {
             options: options.clone(),
             table: Arc::new(table),
@@ -144,6 +146,12 @@ impl LogWriter {
         LogHandle::new(queue, table, disk_activity, thread)
     }
 
+    /// Returns the marks for [`crate::ColdStore::follow_log`].
+    #[must_use]
+    pub fn marks(&self) -> Arc<SharedMarks> {
+        self.table.marks.clone()
+    }
+
     pub(super) fn table(&self) -> Arc<SegmentTable> {
         self.table.clone()
     }
@@ -170,6 +178,10 @@ impl LogWriter {
                 WakeReason::Appends => self.commit(&group, on_synced)?,
                 WakeReason::Due if sync_due.is_some() => self.sync()?,
                 WakeReason::Due => self.record_sync(),
+                WakeReason::Damage if self.table.record_index.is_damaged(self.active.header.number) => {
+                    self.roll(0)?;
+                }
+                WakeReason::Damage => {}
                 WakeReason::Stopped => return self.finish(),
             }
             group.clear();
@@ -288,6 +300,7 @@ impl LogWriter {
         let synced = self.disk_activity.run_sync(|| self.active.file.sync());
         synced.map_err(StorageError::io("sync", &self.active.path))?;
         self.active.synced_end = self.active.end;
+        self.table.marks.set_synced(self.active.header.mark(self.active.end));
         self.unsynced_since = None;
         Ok(())
     }
@@ -313,6 +326,7 @@ impl LogWriter {
         let next = self.disk_activity.run(create)?;
         let full = std::mem::replace(&mut self.active, next);
         self.table.push_closed(ClosedSegment { number, end, last_indexes: full.last_indexes });
+        self.table.marks.set_synced(header.mark(SEGMENT_HEADER_LEN));
         Ok(())
     }
 

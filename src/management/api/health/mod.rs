@@ -29,6 +29,7 @@ pub(super) fn routes() -> Router<Api> {
         .route(&check("port-listener/{port}"), get(port_listener))
         .route(&check("protocol-listener/{protocol}"), get(protocol_listener))
         .route(&check("stopped-parts"), get(stopped_parts))
+        .route(&check("storage"), get(storage))
         .route(&check("virtual-hosts"), get(always_ok))
         .route(&check("node-is-quorum-critical"), get(node_is_quorum_critical))
         .route(&check("node-is-mirror-sync-critical"), get(node_is_quorum_critical))
@@ -108,6 +109,20 @@ async fn stopped_parts(caller: Caller) -> Response {
         (false, true) => failed(&stopped.join(", "), json!({"stopped": stopped})),
         (false, false) => failed("a queue, group or task has stopped", json!({})),
     }
+}
+
+/// Fails while a node of the cluster knows of damage in its data directory.
+async fn storage(caller: Caller) -> Response {
+    let nodes = caller.control.statistics().node_list().await.value;
+    let damaged: Vec<_> = nodes.iter().filter(|node| node.storage.damaged_places > 0).collect();
+    let names: Vec<_> = damaged.iter().map(|node| node.name.as_str()).collect();
+    let reason = format!(
+        "Stored data is damaged on {}; the log there names the place and the remedy",
+        names.join(", ")
+    );
+    let fields =
+        |node: &&NodeStats| json!({"node": node.name, "damaged_places": node.storage.damaged_places});
+    ok_without("nodes", damaged.iter().map(fields), &reason)
 }
 
 async fn node_by_name(caller: Caller, Path(name): Path<String>) -> ApiResult {

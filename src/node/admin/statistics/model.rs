@@ -479,6 +479,10 @@ pub struct StorageStats {
     /// Histogram of sync durations: for each of [`SYNC_BUCKETS_US`](crate::storage::log::SYNC_BUCKETS_US), the number of syncs that took at most
     /// that long.
     pub log_syncs_within: Vec<u64>,
+    /// Log segments and parts of the cold store that are known to be damaged.
+    pub damaged_places: u64,
+    /// Damaged places that were found since the start, including repaired ones.
+    pub damaged_places_found: u64,
 }
 
 /// State of a group, as seen by one of its members.

@@ -23,6 +23,7 @@ use crate::broker::queue::{ConsumerId, DeathReason};
 use crate::broker::topology::QueueEntry;
 use crate::node::clients::tls::TlsSession;
 use crate::node::lock;
+use crate::storage::DamageCount;
 use crate::storage::log::LogMetrics;
 
 /// An open connection.
@@ -299,6 +300,7 @@ pub(crate) struct Statistics {
     /// The latest measurements. The alarms are not set.
     resources: Mutex<ResourceStats>,
     cold_bytes: AtomicU64,
+    damage: Mutex<DamageCount>,
     histories: Mutex<Histories>,
 }
 
@@ -335,10 +337,17 @@ impl Statistics {
         self.log.get().map_or(0, LogMetrics::disk_delay_ms)
     }
 
+    pub(crate) fn set_damage(&self, damage: DamageCount) {
+        *lock(&self.damage) = damage;
+    }
+
     /// Returns disk use and activity.
     pub(crate) fn storage_stats(&self) -> StorageStats {
         let log = self.log.get().map(LogMetrics::stats).unwrap_or_default();
+        let damage = *lock(&self.damage);
         StorageStats {
+            damaged_places: damage.present,
+            damaged_places_found: damage.found,
             log_bytes: log.live_bytes,
             cold_bytes: self.cold_bytes.load(Ordering::Relaxed),
             log_syncs: log.syncs,

@@ -2,6 +2,7 @@
 
 mod groups;
 mod progress;
+mod salvage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use crate::config::Config;
 use crate::node::containment::contain;
 use crate::node::queues::cold::put_chunk;
 use crate::node::queues::shard::record;
+use crate::storage::log::{LogReader, LostRecords};
 use crate::storage::{ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError};
 
 use crate::node::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
@@ -23,6 +25,8 @@ pub(crate) use groups::RecoveredGroup;
 #[cfg(test)]
 pub(crate) use groups::recover_queue_group;
 use progress::Progress;
+pub(crate) use salvage::Salvage;
+pub use salvage::{Loss, SalvageReport};
 
 /// State recovered from disk.
 pub(crate) struct RecoveredState {
@@ -37,25 +41,30 @@ pub(crate) struct RecoveredState {
     pub(crate) indexes: BTreeMap<u16, u64>,
     /// Groups that this node is or was a member of. Their queues are not in `queues`.
     pub(crate) groups: BTreeMap<GroupId, RecoveredGroup>,
+    pub(crate) salvage_report: SalvageReport,
 }
 
-/// Reads the cold store and replays the log.
+/// Reads the cold store and replays the log. Without `salvage`, damage is an error.
 pub(crate) fn recover(
     config: &Config,
     dir: &DirectoryLock,
     cold: &ColdStore,
     layout: MailboxLayout,
     now_ms: u64,
-    salvage: bool,
+    salvage: Option<Salvage>,
 ) -> Result<RecoveredState, StorageError> {
     let options = LogOptions {
         segment_bytes: config.storage.segment_bytes,
         sync: config.storage.sync,
         ..LogOptions::default()
     };
+    let is_salvage = salvage.is_some();
+    // A rebuilt store may have an old mark and all newer rows. Its salvage has reported what is really lost.
+    let mark = cold.mark()?.filter(|_| !salvage.as_ref().is_some_and(Salvage::is_store_rebuilt));
     let mut replay = Replay::new(config, cold, now_ms)?;
-    let log = Log::recover(&dir.log_dir(), &options, &mut |entry| replay.entry(entry), salvage)?;
-    replay.finish(log, layout, salvage)
+    replay.begin_salvage(salvage);
+    let log = Log::recover_beside(mark, &dir.log_dir(), &options, &mut replay, is_salvage)?;
+    replay.finish(log, layout)
 }
 
 /// A queue during recovery, when its declaration may not be known yet.
@@ -111,6 +120,7 @@ struct Replay<'a> {
     groups: GroupRecords,
     /// The first panic of each queue. Such a queue is not spilled, so the cold store keeps what it had.
     panics: BTreeMap<u64, String>,
+    salvage: Option<Salvage>,
 }
 
 impl<'a> Replay<'a> {
@@ -139,7 +149,16 @@ impl<'a> Replay<'a> {
             queue_rows: cold.queues().collect::<Result<_, _>>()?,
             groups: GroupRecords::default(),
             panics: BTreeMap::new(),
+            salvage: None,
         })
+    }
+
+    fn begin_salvage(&mut self, salvage: Option<Salvage>) {
+        self.salvage = salvage;
+        if let Some(salvage) = &mut self.salvage {
+            let rows = self.rows.iter().filter_map(|(key, value)| Row::decode(key, value).ok());
+            rows.for_each(|row| salvage.add_row(&row));
+        }
     }
 
     fn entry(&mut self, entry: Entry<'_>) -> Result<(), StorageError> {
@@ -152,7 +171,7 @@ impl<'a> Replay<'a> {
         if ![METADATA_SHARD, TRANSACTIONS_SHARD].contains(&entry.shard) {
             self.clean_stops.insert(entry.shard, entry.kind == record::CLEAN_STOP);
         }
-        if self.applied.get(&entry.shard).is_some_and(|applied| entry.index <= *applied) {
+        if is_stored(&self.applied, &entry) {
             return Ok(());
         }
         let malformed = || StorageError::invalid_entry(entry.shard, entry.index, "the payload is malformed");
@@ -188,11 +207,7 @@ impl<'a> Replay<'a> {
             let change = Change::decode(&mut payload)
                 .map_err(|error| StorageError::invalid_entry(entry.shard, entry.index, error.to_string()))?;
             match change {
-                Change::Put(row) => {
-                    let (key, value) = (row.key().0, row.value());
-                    self.batch.put_metadata(&key, &value);
-                    self.rows.insert(key, value);
-                }
+                Change::Put(row) => self.put_row(&row),
                 Change::Delete(key) => {
                     self.batch.delete_metadata(&key.0);
                     self.rows.remove(&key.0);
@@ -258,26 +273,72 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    fn finish(
-        mut self,
-        log: LogWriter,
-        layout: MailboxLayout,
-        salvage: bool,
-    ) -> Result<RecoveredState, StorageError> {
-        let rows = std::mem::take(&mut self.rows);
-        let rows: Result<Vec<_>, _> = rows.iter().map(|(key, value)| Row::decode(key, value)).collect();
+    /// Restores the topology from the rows. Also returns the rows of the cluster.
+    fn restore_topology(&mut self, layout: MailboxLayout) -> Result<(Topology, Vec<Row>), StorageError> {
+        let rows: Result<Vec<_>, _> = self.rows.iter().map(|(key, value)| Row::decode(key, value)).collect();
         let rows = rows.map_err(|error| damaged_topology(&error.to_string()))?;
         let (cluster_rows, rows) = rows.into_iter().partition(|row| matches!(row, Row::Cluster { .. }));
         let rows: Vec<_> = rows;
         let (topology, errors) = Topology::restore_consistent(layout, rows.into_iter());
         for (key, error) in errors {
             // The metadata of a cluster is the same on all nodes, and is not changed here.
-            if !salvage || layout.groups > 0 {
+            let Some(salvage) = self.salvage.as_mut().filter(|_| layout.groups == 0) else {
                 return Err(damaged_topology(&error.to_string()));
-            }
-            tracing::warn!("salvage: {error}");
+            };
+            let row = self.rows.remove(&key.0).and_then(|value| Row::decode(&key.0, &value).ok());
+            salvage.add_deleted_row(row.as_ref(), error.text);
             self.batch.delete_metadata(&key.0);
         }
+        Ok((topology, cluster_rows))
+    }
+
+    fn put_row(&mut self, row: &Row) {
+        let (key, value) = (row.key().0, row.value());
+        self.batch.put_metadata(&key, &value);
+        self.rows.insert(key, value);
+    }
+
+    /// Declares the vhosts of all queues and exchanges again, so that a lost vhost does not cost its content.
+    fn redeclare_vhosts(&mut self) {
+        let vhost_of = |(key, value): (&Vec<u8>, &Vec<u8>)| match Row::decode(key, value) {
+            Ok(Row::Queue { vhost, .. } | Row::Exchange { vhost, .. }) => Some(vhost),
+            _ => None,
+        };
+        for name in self.rows.iter().filter_map(vhost_of).collect::<BTreeSet<_>>() {
+            self.put_row(&Row::Vhost { name });
+        }
+    }
+
+    /// Declares the queues that have messages and may have lost their declaration.
+    fn redeclare_queues(&mut self, topology: &Topology) -> Result<(), StorageError> {
+        let vhosts: BTreeSet<_> = topology.vhosts().iter().map(ToString::to_string).collect();
+        let stored = self.queue_rows.keys().copied().chain(self.cold.queues_with_chunks()?);
+        let ids: BTreeSet<_> = stored.chain(self.queues.keys().copied()).collect();
+        // The counter may be lost too. A new queue with a used ID would get the log records of the old one.
+        let next_queue = ids.last().map_or(0, |last| last + 1).max(topology.next_queue_id().0);
+        self.put_row(&Row::Counter { next_queue });
+        for id in ids {
+            if !self.salvage.as_ref().is_some_and(|salvage| salvage.may_lack_declaration(id)) {
+                continue;
+            }
+            self.change_queue(id, |_| {})?;
+            let queue =
+                self.queues.get(&id).map(|state| &state.queue).filter(|queue| queue.counts().ready > 0);
+            let rows =
+                self.salvage.as_mut().zip(queue).map(|(salvage, queue)| salvage.declare(id, queue, &vhosts));
+            rows.iter().flatten().for_each(|row| self.put_row(row));
+        }
+        Ok(())
+    }
+
+    fn finish(mut self, log: LogWriter, layout: MailboxLayout) -> Result<RecoveredState, StorageError> {
+        if self.salvage.as_ref().is_some_and(Salvage::has_damage) && layout.groups == 0 {
+            self.redeclare_vhosts();
+            let (topology, _) = self.restore_topology(layout)?;
+            self.redeclare_queues(&topology)?;
+        }
+        let (topology, cluster_rows) = self.restore_topology(layout)?;
+        self.rows.clear();
         let groups = std::mem::take(&mut self.groups).finish(self.cold, &cluster_rows)?;
         let is_replicated = |home| match home {
             Home::Group(group) => groups.get(&group).is_some_and(|group| !group.stored.is_empty()),
@@ -288,6 +349,7 @@ impl<'a> Replay<'a> {
         self.cold.write(std::mem::take(&mut self.batch))?;
         let with_entry = |(id, reason)| Some((Arc::clone(topology.queue_by_id(QueueId(id))?), reason));
         let broken_queues = self.panics.into_iter().filter_map(with_entry).collect();
+        let salvage_report = self.salvage.map(Salvage::into_report).unwrap_or_default();
         Ok(RecoveredState {
             topology,
             cluster_rows,
@@ -296,6 +358,7 @@ impl<'a> Replay<'a> {
             log,
             indexes: self.indexes,
             groups,
+            salvage_report,
         })
     }
 
@@ -311,6 +374,7 @@ impl<'a> Replay<'a> {
         let mut queues = Vec::new();
         for entry in topology.all_queues() {
             if is_replicated(entry.home) {
+                self.salvage.iter_mut().for_each(|salvage| salvage.count_losses(&entry, None));
                 continue;
             }
             let id = entry.id.0;
@@ -318,6 +382,9 @@ impl<'a> Replay<'a> {
                 Some(queue_state) => queue_state,
                 None => self.restore(id)?,
             };
+            self.salvage
+                .iter_mut()
+                .for_each(|salvage| salvage.count_losses(&entry, Some(&queue_state.queue)));
             let delivered_below = queue_state.delivered_below.filter(|_| is_clean_stop);
             let finished = contain(|| {
                 queue_state.queue.set_options(crate::node::queues::shard::queue_options(&entry));
@@ -327,6 +394,12 @@ impl<'a> Replay<'a> {
             let obsolete = finished.map_err(|reason| _ = self.panics.entry(id).or_insert(reason));
             for first in obsolete.into_iter().flatten().filter(|_| !self.panics.contains_key(&id)) {
                 self.batch.delete_chunk(id, first);
+            }
+            // The offsets of a replicated stream are those of its group.
+            if let Some(salvage) = self.salvage.as_mut().filter(|_| matches!(entry.home, Home::Node(_)))
+                && salvage.protect_offsets(&entry, &mut queue_state.queue)
+            {
+                store_queue(&mut self.batch, id, &mut queue_state.queue, self.now_ms);
             }
             queues.push((entry, queue_state.queue));
             self.progress.queue_loaded();
@@ -347,6 +420,51 @@ impl<'a> Replay<'a> {
             self.batch.delete_queue_all(id);
         }
         Ok(())
+    }
+}
+
+impl LogReader for Replay<'_> {
+    fn record(&mut self, entry: Entry<'_>) -> Result<(), StorageError> {
+        self.entry(entry)?;
+        let Some(salvage) = self.salvage.as_mut().filter(|_| !GroupRecords::is_group_shard(entry.shard))
+        else {
+            return Ok(());
+        };
+        if entry.shard == METADATA_SHARD {
+            salvage.add_metadata_record(&entry);
+        } else if !is_stored(&self.applied, &entry) {
+            let stored_below =
+                |id, seq| self.queues.get(&id).map_or(0, |state| state.queue.stored_below(seq));
+            salvage.add_message_record(&entry, stored_below);
+        }
+        Ok(())
+    }
+
+    fn damage(&mut self, error: &StorageError, lost: LostRecords<'_>) {
+        // The other members of a group have its records.
+        let is_elsewhere =
+            |entry: &Entry<'_>| GroupRecords::is_group_shard(entry.shard) || is_stored(&self.applied, entry);
+        if let Some(salvage) = &mut self.salvage {
+            salvage.add_damage(error, lost, is_elsewhere);
+        }
+    }
+}
+
+/// Whether the cold store contains the effects of a record.
+fn is_stored(applied: &Map<u16, u64>, entry: &Entry<'_>) -> bool {
+    applied.get(&entry.shard).is_some_and(|applied| entry.index <= *applied)
+}
+
+/// Adds a checkpoint of one queue to a batch that is written before the queue is used.
+fn store_queue(batch: &mut ColdBatch, id: u64, queue: &mut Queue, now_ms: u64) {
+    let (mut row, chunks) = (queue.row(), queue.checkpoint());
+    queue.append_ids(&mut row);
+    batch.put_queue(id, &row);
+    for chunk in chunks {
+        let first = chunk.first;
+        if put_chunk(batch, QueueId(id), chunk) {
+            queue.chunk_stored(first, false, now_ms);
+        }
     }
 }
 

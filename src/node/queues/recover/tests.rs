@@ -133,7 +133,7 @@ fn recovered_messages(dir: &Path) -> [MessageSeqs; 2] {
     let lock = open_directory(dir).unwrap();
     let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
     let recovered =
-        recover(&config(dir), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, false).unwrap();
+        recover(&config(dir), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, None).unwrap();
     let mut messages: [MessageSeqs; 2] = Default::default();
     for (entry, mut queue) in recovered.queues {
         let at = usize::from(&*entry.name == "b");
@@ -233,8 +233,7 @@ fn a_missing_chunk_does_not_prevent_the_start() {
     let lock = open_directory(dir.path()).unwrap();
     let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
     let recovered =
-        recover(&config(dir.path()), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, false)
-            .unwrap();
+        recover(&config(dir.path()), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, None).unwrap();
     assert_eq!(recovered.queues.iter().map(|(_, queue)| queue.counts().ready).sum::<u64>(), 3);
 }
 
@@ -255,7 +254,7 @@ fn chunks_of_deleted_queues_are_deleted_even_without_a_row() {
     let lock = open_directory(dir.path()).unwrap();
     let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
     assert_eq!(cold.queues_with_chunks().unwrap(), [queues[0].0, 7, 8]);
-    recover(&config(dir.path()), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, false).unwrap();
+    recover(&config(dir.path()), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, None).unwrap();
     assert_eq!(cold.queues_with_chunks().unwrap(), [queues[0].0]);
 }
 
@@ -276,7 +275,8 @@ fn a_salvage_deletes_what_refers_to_lost_objects() {
     // Otherwise a new queue with this ID would get the old messages.
     write.put_queue(7, &Queue::default().row());
     write_cold(dir.path(), write);
-    let recover_store = |salvage| {
+    let recover_store = |salvage: bool| {
+        let salvage = salvage.then(Salvage::default);
         let lock = open_directory(dir.path()).unwrap();
         let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
         recover(&config(dir.path()), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, salvage)
@@ -337,7 +337,7 @@ fn recovered_vhosts(dir: &Path) -> (String, u64) {
     let lock = open_directory(dir).unwrap();
     let cold = ColdStore::open(&lock.cold_dir(), &ColdOptions::default()).unwrap();
     let recovered =
-        recover(&config(dir), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, false).unwrap();
+        recover(&config(dir), &lock, &cold, MailboxLayout::single_node(SHARDS), NOW_MS, None).unwrap();
     let initials: BTreeSet<_> =
         recovered.topology.vhosts().iter().filter_map(|name| name.chars().next()).collect();
     (initials.into_iter().collect(), recovered.indexes[&METADATA_SHARD])

@@ -211,7 +211,7 @@ impl Shard {
                 queue,
                 number = id.0,
                 first,
-                "messages of a queue are missing or damaged on disk, so its delivery has stopped: restart with \
+                "messages of a queue are missing or damaged on disk, so its delivery stops at them: restart with \
                  --salvage to drop only them, or purge or delete the queue"
             );
             self.apply(id, QueueCommand::ChunkLost(first), now_ms);

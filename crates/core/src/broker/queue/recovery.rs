@@ -16,6 +16,7 @@ use super::row::QueueRow;
 use super::segment::Segment;
 use super::{ChunkWrite, Digest, MemoryPressure, Queue, RequeueRun, RetryRun, SeqRange};
 use crate::broker::batch::Batch;
+use crate::broker::seq_set::SeqSet;
 
 impl Queue {
     /// Returns the memory usage of the messages.
@@ -192,6 +193,39 @@ impl Queue {
             self.states.count_bytes_later();
             self.is_enforcing_limits = true;
         }
+    }
+
+    /// Returns the numbers of the unsettled, persistent messages of a chunk with this descriptor.
+    #[must_use]
+    pub fn seqs_in_chunk(first: u64, descriptor: &[u8]) -> Vec<u64> {
+        Segment::restore(first, descriptor).map(|segment| segment.alive().collect()).unwrap_or_default()
+    }
+
+    /// Returns the number after the messages that the last checkpoint has covered, in the lane of `seq`.
+    #[must_use]
+    pub fn stored_below(&self, seq: u64) -> u64 {
+        self.states.lanes().containing(seq).stored_below
+    }
+
+    /// Removes the numbers of all messages that a recovering queue has got from chunks or the log.
+    pub fn remove_recovered(&self, seqs: &mut SeqSet) {
+        self.states.messages.segments().for_each(|segment| seqs.remove(segment.first, segment.end(), drop));
+    }
+
+    /// Whether the recovered state is that of a stream. This is known without the declaration.
+    #[must_use]
+    pub fn has_stream_state(&self) -> bool {
+        self.tables.offsets().is_some()
+    }
+
+    /// Leaves `count` offsets of a recovered stream unused. Returns the offset of its next message, or `None` if the
+    /// queue is no stream.
+    pub fn skip_offsets(&mut self, count: u64) -> Option<u64> {
+        let initial = self.options.settings().stream?.initial_offset;
+        let lanes = &mut self.states.messages.lanes;
+        let next = lanes.get(0).next_seq.max(initial).saturating_add(count);
+        lanes.raise_floor(next);
+        Some(next)
     }
 
     /// Starts the recovery of deliveries, which ends with [`super::QueueCommand::DeliveriesRecovered`].

@@ -30,8 +30,7 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
         let reason = format!("'{}' {reason}", dir.join("CURRENT").display());
         Err(StorageError::DamagedStore { reason })
     };
-    let found = current(dir).and_then(|(number, manifest)| Some((number, manifest.metadata().ok()?.len())));
-    match found {
+    match position(dir) {
         None => damaged("or the manifest that it names is missing or damaged"),
         Some((number, _)) if number < known_number => damaged("names an old manifest"),
         Some((number, bytes)) if number == known_number && bytes < known_bytes => {
@@ -39,6 +38,11 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
         }
         Some(_) => Ok(()),
     }
+}
+
+/// Returns number and size of the current manifest. They change whenever RocksDB adds or removes a file.
+pub(super) fn position(dir: &Path) -> Option<(u64, u64)> {
+    current(dir).and_then(|(number, manifest)| Some((number, manifest.metadata().ok()?.len())))
 }
 
 /// Records the current manifest in the state file.

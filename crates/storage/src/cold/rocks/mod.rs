@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use rocksdb::{
-    ColumnFamily, DB, DBIterator, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch,
+    Cache, ColumnFamily, DB, DBIterator, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot,
+    WriteBatch,
 };
 
 use super::batch::{BatchOperation, Family};
@@ -34,6 +35,8 @@ struct Rocks {
     dir: PathBuf,
     state_file: StateFile,
     deleted_chunks: Mutex<DeletedChunks>,
+    /// The cache for blocks of tables with its capacity, unless the store is opened only for reading.
+    cache: Option<(Cache, usize)>,
 }
 
 impl ColdStore {
@@ -56,9 +59,10 @@ impl Rocks {
     fn open(dir: &Path, options: &ColdOptions) -> Result<Self, StorageError> {
         create_dir(dir)?;
         manifest::check(dir)?;
-        let db = DB::open_cf_descriptors(&options.database(), dir, options.families())
+        let cache = Cache::new_lru_cache(options.cache_bytes);
+        let db = DB::open_cf_descriptors(&options.database(), dir, options.families(&cache))
             .map_err(rocksdb_error("open its files"))?;
-        let rocks = Self::new(db, dir)?;
+        let rocks = Self { cache: Some((cache, options.cache_bytes)), ..Self::new(db, dir)? };
         manifest::record(dir, &rocks.state_file)?;
         rocks.check_format()?;
         Ok(rocks)
@@ -66,7 +70,7 @@ impl Rocks {
 
     fn new(db: DB, dir: &Path) -> Result<Self, StorageError> {
         let state_file = StateFile::open(dir.join(manifest::STATE_FILE))?;
-        Ok(Self { db, dir: dir.to_path_buf(), state_file, deleted_chunks: Mutex::default() })
+        Ok(Self { db, dir: dir.to_path_buf(), state_file, deleted_chunks: Mutex::default(), cache: None })
     }
 
     fn check_format(&self) -> Result<(), StorageError> {
@@ -174,6 +178,37 @@ impl Engine for Rocks {
         options.set_wait(true);
         self.db.flush_cfs_opt(&self.families()?, &options).map_err(rocksdb_error("flush"))?;
         manifest::record(&self.dir, &self.state_file)
+    }
+
+    /// A second instance has no caches, and also reads the list of files and the footers of the tables.
+    fn verify_rows(&self) -> Result<(), StorageError> {
+        let verify = || {
+            manifest::check(&self.dir)?;
+            let options = ColdOptions { open_files_max: 20, ..ColdOptions::default() };
+            let cache = Cache::new_lru_cache(1 << 20);
+            let db = DB::open_cf_descriptors_read_only(
+                &options.database(),
+                &self.dir,
+                options.families(&cache),
+                false,
+            );
+            let second = Self::new(db.map_err(rocksdb_error("open its files"))?, &self.dir)?;
+            let families = [Family::Default, Family::Metadata, Family::Queues, Family::Chunks];
+            families
+                .into_iter()
+                .try_for_each(|family| second.rows(family, None).try_for_each(|row| row.map(drop)))
+        };
+        // A flush or compaction can replace files under the second instance. Its error then proves nothing, and the
+        // next pass tries again.
+        let before = manifest::position(&self.dir);
+        verify()
+            .or_else(|error| if manifest::position(&self.dir) == before { Err(error) } else { Ok(()) })?;
+        // The tables with the places of chunks are read with each chunk. A cached block would hide their damage.
+        if let Some((mut cache, bytes)) = self.cache.clone() {
+            cache.set_capacity(0);
+            cache.set_capacity(bytes);
+        }
+        Ok(())
     }
 
     fn compact(&self) -> Result<(), StorageError> {

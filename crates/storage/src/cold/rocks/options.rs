@@ -28,10 +28,9 @@ impl ColdOptions {
         options
     }
 
-    pub(super) fn families(&self) -> Vec<ColumnFamilyDescriptor> {
-        let cache = Cache::new_lru_cache(self.cache_bytes);
+    pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
         let describe =
-            |family: Family| ColumnFamilyDescriptor::new(family.name(), self.family(family, &cache));
+            |family: Family| ColumnFamilyDescriptor::new(family.name(), self.family(family, cache));
         Family::ALL.into_iter().map(describe).collect()
     }
 

@@ -13,10 +13,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bytes::Bytes;
 use rocksdb::DB;
 
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
+use crate::cold::damage::{ChunkState, ColdLosses, PartCount};
 use crate::cold::engine::{ColdRows, Engine, View};
 use crate::cold::{
     ColdBatch, ColdOptions, ColdStore, batch::Family, compression::decompress, keys, malformed,
@@ -29,12 +29,12 @@ use crate::{
 /// Size of the batches that are written to the new store.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Returns the number of parts of a chunk, given the first one. Others have the next keys, without descriptors.
-type PartCount = fn(&[u8]) -> u64;
+/// Bytes of each part of a chunk that a trial keeps. They contain the number of parts.
+const TRIAL_PART_BYTES: usize = 16;
 
 impl ColdStore {
     /// Opens the store in `dir`. If a part of it is unreadable, replaces it by a store with the rest. Also
-    /// returns the queues that lost messages. `part_count` returns the number of parts of a chunk, given the
+    /// returns what is lost. `part_count` returns the number of parts of a chunk, given the
     /// first one.
     ///
     /// # Errors
@@ -43,7 +43,7 @@ impl ColdStore {
         dir: &Path,
         options: &ColdOptions,
         part_count: PartCount,
-    ) -> Result<(Self, BTreeSet<u64>), StorageError> {
+    ) -> Result<(Self, ColdLosses), StorageError> {
         let (damaged_dir, work_dir) = (dir.with_extension("damaged"), dir.with_extension("salvage"));
         let new_dir = work_dir.join("cold");
         if !manifest::has_store(dir) && manifest::has_store(&damaged_dir) && manifest::has_store(&new_dir) {
@@ -53,7 +53,7 @@ impl ColdStore {
             remove_dir(&work_dir)?;
         }
         let damage = match Self::open(dir, options).and_then(Self::check_rows) {
-            Ok(store) => return store.delete_unreadable_chunks(part_count),
+            Ok(store) => return store.delete_unreadable_chunks(part_count, ColdLosses::default()),
             Err(error @ StorageError::DamagedStore { .. }) => error,
             Err(error) => return Err(error),
         };
@@ -61,7 +61,7 @@ impl ColdStore {
         // An old one would make an interrupted salvage look complete.
         remove_dir(&damaged_dir)?;
         remove_dir(&work_dir)?;
-        rebuild(dir, &work_dir.join("tables"), &new_dir, options, part_count)?;
+        let is_outdated = rebuild(dir, &work_dir.join("tables"), &new_dir, options, part_count)?;
         fs::rename(dir, &damaged_dir).map_err(StorageError::io("rename", dir))?;
         replace_store(dir, &new_dir)?;
         remove_dir(&work_dir)?;
@@ -69,7 +69,8 @@ impl ColdStore {
             "salvage: the damaged store is kept as '{}'; delete it when no messages are missing",
             damaged_dir.display()
         );
-        Self::open(dir, options)?.delete_unreadable_chunks(part_count)
+        let losses = ColdLosses { damage: Some(damage), is_outdated, chunks: Vec::new() };
+        Self::open(dir, options)?.delete_unreadable_chunks(part_count, losses)
     }
 
     fn check_rows(self) -> Result<Self, StorageError> {
@@ -80,32 +81,25 @@ impl ColdStore {
     }
 
     /// Deletes chunks with missing or damaged parts, so that their queues continue with the next messages.
-    /// Returns these queues.
-    fn delete_unreadable_chunks(self, part_count: PartCount) -> Result<(Self, BTreeSet<u64>), StorageError> {
-        let (mut batch, mut queues) = (ColdBatch::new(), BTreeSet::new());
+    /// Adds them to `losses`.
+    fn delete_unreadable_chunks(
+        self,
+        part_count: PartCount,
+        mut losses: ColdLosses,
+    ) -> Result<(Self, ColdLosses), StorageError> {
+        let mut batch = ColdBatch::new();
         for row in self.rows(Family::Chunks, None) {
-            let (queue, first) = keys::split_chunk_key(&row?.0).ok_or_else(|| malformed(Family::Chunks))?;
-            let first_part = self.readable_part(queue, first)?;
-            let parts = first_part.as_deref().map_or(1, part_count);
-            let mut is_readable = first_part.is_some();
-            for number in 1..parts {
-                is_readable &= self.readable_part(queue, first.saturating_add(number))?.is_some();
-            }
-            if !is_readable {
-                queues.insert(queue);
+            let (key, descriptor) = row?;
+            let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
+            if self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged {
+                let parts = self.readable_part(queue, first)?.as_deref().map_or(1, part_count);
                 (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));
+                losses.chunks.push((queue, first, descriptor));
             }
         }
         self.write(batch)?;
         self.flush()?;
-        Ok((self, queues))
-    }
-
-    fn readable_part(&self, queue: u64, number: u64) -> Result<Option<Bytes>, StorageError> {
-        match self.get_chunk(queue, number) {
-            Err(StorageError::Corrupt { .. }) => Ok(None),
-            read => read,
-        }
+        Ok((self, losses))
     }
 }
 
@@ -134,19 +128,23 @@ fn end_of(prefix: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Creates a store in `new_dir` with everything readable. `tables_dir` is for temporary files.
+/// Creates a store in `new_dir` with everything readable. `tables_dir` is for temporary files. Returns whether
+/// recent rows may be lost.
 fn rebuild(
     dir: &Path,
     tables_dir: &Path,
     new_dir: &Path,
     options: &ColdOptions,
     part_count: PartCount,
-) -> Result<(), StorageError> {
+) -> Result<bool, StorageError> {
     create_dir(tables_dir)?;
     link_files(dir, tables_dir, "sst")?;
-    copy_readable(dir, tables_dir, new_dir, options, part_count)?;
+    let is_outdated = copy_readable(dir, tables_dir, new_dir, options, part_count)?;
     let large_chunks = dir.join("large");
-    if large_chunks.is_dir() { link_files(&large_chunks, &new_dir.join("large"), "chunk") } else { Ok(()) }
+    if large_chunks.is_dir() {
+        link_files(&large_chunks, &new_dir.join("large"), "chunk")?;
+    }
+    Ok(is_outdated)
 }
 
 fn replace_store(dir: &Path, new_dir: &Path) -> Result<(), StorageError> {
@@ -154,61 +152,62 @@ fn replace_store(dir: &Path, new_dir: &Path) -> Result<(), StorageError> {
     dir.parent().map_or(Ok(()), sync_dir)
 }
 
-/// Copies rows from the tables in `tables_dir` and chunks from the blob files in `dir` to a new store.
+/// Copies rows from the tables in `tables_dir` and chunks from the blob files in `dir` to a new store. Returns
+/// whether recent rows may be lost.
 fn copy_readable(
     dir: &Path,
     tables_dir: &Path,
     new_dir: &Path,
     options: &ColdOptions,
     part_count: PartCount,
-) -> Result<(), StorageError> {
+) -> Result<bool, StorageError> {
     let new = ColdStore::open(new_dir, options)?;
     if list(tables_dir)?.is_empty() {
-        return Ok(());
+        return Ok(true);
     }
     DB::repair(&options.database(), tables_dir).map_err(rocksdb_error("repair"))?;
     let listed = manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options));
     let old: Vec<_> = listed.into_iter().chain([Rocks::open_damaged(tables_dir, options)?]).collect();
+    let mut is_outdated = false;
     for family in [Family::Default, Family::Metadata, Family::Queues, Family::Chunks] {
-        copy_rows(&old, tables_dir, &new, family)?;
+        is_outdated |= copy_rows(&old, tables_dir, &new, family)?;
     }
 
     let first_parts = new.rows(Family::Chunks, None).map(|row| row.map(|(key, _)| key));
     let mut other_parts = BTreeSet::new();
-    copy_parts(dir, &old, &new, first_parts, &mut |key, part| {
+    copy_parts(dir, &old, &new, options, first_parts, &mut |key, part| {
         let Some((queue, first)) = keys::split_chunk_key(key) else { return };
         let count = decompress(part.to_vec()).map_or(1, |part| part_count(&part));
         let others = (1..count).map(|number| keys::chunk(queue, first.saturating_add(number)));
         other_parts.extend(others.map(Box::<[u8]>::from));
     })?;
-    copy_parts(dir, &old, &new, other_parts.into_iter().map(Ok), &mut |_, _| {})?;
-    new.flush()
+    copy_parts(dir, &old, &new, options, other_parts.into_iter().map(Ok), &mut |_, _| {})?;
+    new.flush().map(|()| is_outdated)
 }
 
 /// Copies the rows of a column family from the first location in which all are readable. The repaired store
-/// in `tables_dir` comes last, because it lacks damaged tables and may therefore have old rows.
-fn copy_rows(old: &[Rocks], tables_dir: &Path, new: &ColdStore, family: Family) -> Result<(), StorageError> {
+/// in `tables_dir` comes last, because it lacks damaged tables and may therefore have old rows. Returns whether
+/// that may have happened.
+fn copy_rows(
+    old: &[Rocks],
+    tables_dir: &Path,
+    new: &ColdStore,
+    family: Family,
+) -> Result<bool, StorageError> {
     let locations = locations(family);
     let mut all = old.iter().flat_map(|store| locations.iter().map(move |location| (store, location)));
     let found = all.find(|(store, location)| store.rows_at(location).all(|row| row.is_ok()));
     // The repair has moved damaged tables to `lost`. Old rows in `default` only make the replay of the log begin
     // earlier.
-    let is_outdated =
-        found.is_none_or(|(store, _)| store.dir == tables_dir) && tables_dir.join("lost").exists();
-    if is_outdated && family != Family::Default {
-        tracing::warn!(
-            rows = family.name(),
-            "salvage: recent changes are lost: queues and messages may be missing, and acknowledged messages \
-             may be delivered again"
-        );
-    }
-    let Some((store, location)) = found else { return Ok(()) };
+    let is_outdated = family != Family::Default
+        && found.is_none_or(|(store, _)| store.dir == tables_dir && tables_dir.join("lost").exists());
+    let Some((store, location)) = found else { return Ok(is_outdated) };
     let mut batch = ColdBatch::new();
     for row in store.rows_at(location) {
         let (key, value) = row?;
         put(new, &mut batch, family, &key[location.1.len()..], &value)?;
     }
-    new.write(batch)
+    new.write(batch).map(|()| is_outdated)
 }
 
 /// Copies parts of chunks. Small ones are in the tables, others in the blob files in `dir`.
@@ -216,12 +215,18 @@ fn copy_parts(
     dir: &Path,
     old: &[Rocks],
     new: &ColdStore,
+    options: &ColdOptions,
     keys: impl Iterator<Item = Result<Box<[u8]>, StorageError>>,
     on_copy: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<(), StorageError> {
     let (mut batch, mut in_blobs) = (ColdBatch::new(), BTreeSet::new());
     let mut copy = |key: &[u8], part: &[u8]| {
         on_copy(key, part);
+        if options.is_trial
+            && let Some(whole) = decompress(part.to_vec())
+        {
+            return put(new, &mut batch, Family::Data, key, &whole[..whole.len().min(TRIAL_PART_BYTES)]);
+        }
         put(new, &mut batch, Family::Data, key, part)
     };
     for key in keys {
@@ -282,6 +287,8 @@ fn remove_dir(dir: &Path) -> Result<(), StorageError> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     /// Chunks of the tests begin with the number of their parts, as a digit.
@@ -348,13 +355,14 @@ mod tests {
             assert!(matches!(opened, Err(StorageError::DamagedStore { .. })), "{name}: {opened:?}");
         }
         assert!(manifest::has_store(&dir), "{name}");
-        let (store, queues) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
         let left = content(&store);
         drop(store);
         assert_eq!(content(&ColdStore::open(&dir, &options).unwrap()), left, "{name}");
         assert!(left.is_subset(&all), "{name}: old rows are back: {left:?}");
         let lost: Vec<_> = all.difference(&left).map(|(row, _)| row.clone()).collect();
-        assert_eq!(!queues.is_empty(), lost.iter().any(|row| row.starts_with("data")), "{name}: {queues:?}");
+        let lost_chunks = lost.iter().filter(|row| row.starts_with("data")).count();
+        assert_eq!((losses.chunks.len(), losses.is_outdated), (lost_chunks, false), "{name}: {losses:?}");
         lost
     }
 
@@ -424,10 +432,37 @@ mod tests {
         store.flush().unwrap();
         drop(store);
         damage_file(&newest_table(&dir, Family::Data), |bytes| bytes[20] ^= 1);
-        let (store, queues) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
         let left: Vec<_> = store.chunks(1).map(|chunk| chunk.unwrap().0).collect();
         assert!((950..1000).contains(&left.len()) && left.ends_with(&[998, 999]), "{left:?}");
-        assert_eq!(queues, BTreeSet::from([1]));
+        assert_eq!(losses.chunks.len(), 1000 - left.len());
+    }
+
+    #[test]
+    fn an_open_store_finds_damage_behind_its_caches() {
+        let data = tempfile::tempdir().unwrap();
+        let dir = data.path().join("cold");
+        filled(&dir);
+        let table = newest_table(&dir, Family::Queues);
+        let store = ColdStore::open(&dir, &ColdOptions::default()).unwrap();
+        assert_eq!(store.queues().count(), 3);
+        store.verify_rows().unwrap();
+        damage_file(&table, |bytes| bytes[20] ^= 1);
+        assert!(store.verify_rows().unwrap_err().is_damage());
+
+        fs::remove_file(only(&dir.join("large"), "2-0000000000000004")).unwrap();
+        let chunks = std::iter::successors(store.chunk_after(None).unwrap(), |key| {
+            store.chunk_after(Some(*key)).unwrap()
+        });
+        let is_damaged =
+            |key: &(u64, u64)| store.verify_chunk(key.0, key.1, part_count).unwrap() == ChunkState::Damaged;
+        assert_eq!(chunks.filter(is_damaged).collect::<Vec<_>>(), [(2, 4)]);
+        assert_eq!(store.verify_chunk(1, 1, part_count).unwrap(), ChunkState::Deleted);
+        assert_eq!(store.damage(), crate::DamageCount { present: 1, found: 1 });
+        let mut batch = ColdBatch::new();
+        batch.delete_queue_all(2);
+        store.write(batch).unwrap();
+        assert_eq!(store.damage(), crate::DamageCount { present: 0, found: 1 });
     }
 
     #[test]
@@ -437,7 +472,8 @@ mod tests {
         filled(&dir);
         let tables = [Family::Chunks, Family::Default].map(|family| newest_table(&dir, family));
         tables.iter().for_each(|table| damage_file(table, Vec::clear));
-        let (store, _) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        assert!(losses.is_outdated);
         let chunks = |queue| store.chunks(queue).map(|chunk| chunk.unwrap().0).collect::<Vec<_>>();
         assert_eq!([1, 2, 3].map(chunks), [vec![2], vec![1, 2, 4], vec![]]);
     }

@@ -26,7 +26,7 @@ fn error_names_a_segment_missing_at_any_position() {
     assert!(segments > 3);
     for missing in 0..segments {
         let mut image = image.clone();
-        let (name, _) = image.0.remove(missing);
+        let (name, content) = image.0.remove(missing);
         image.restore(&dir);
         match recover(&dir, &options(1024), false).unwrap_err() {
             StorageError::MissingSegment { path } => assert_eq!(path, dir.join(name)),
@@ -34,6 +34,10 @@ fn error_names_a_segment_missing_at_any_position() {
         }
         let (salvaged, writer) = recover(&dir, &options(1024), true).unwrap();
         assert!(!salvaged.is_empty() && salvaged.len() < all.len());
+        for (_, index, _, payload) in all.iter().filter(|entry| !salvaged.contains(entry)) {
+            let is_in_file = content.windows(payload.len().max(1)).any(|window| window.starts_with(payload));
+            assert!(is_in_file, "record {index} is lost, but was not in segment {missing}");
+        }
         drop(writer);
     }
     image.restore(&dir);
