@@ -126,7 +126,19 @@ fn run_server(server: ServerArgs) -> Result<(), String> {
             .thread_name("management"),
     )?;
     let management_threads = management_runtime.handle();
-    let result = runtime.block_on(serve(server, config, effective, Arc::clone(&logging), management_threads));
+    let mut restarts = false;
+    let result = runtime.block_on(serve(
+        server,
+        config,
+        effective,
+        Arc::clone(&logging),
+        management_threads,
+        &mut restarts,
+    ));
+    if restarts {
+        let _ = logging.output.flush(FLUSH_TIMEOUT);
+        return Err(restart());
+    }
     if !logging.output.flush(FLUSH_TIMEOUT) && result.is_err() {
         // Nothing reads the log, so printing the error would block forever.
         signal_hook::low_level::exit(CliError::USAGE.into());
@@ -134,12 +146,26 @@ fn run_server(server: ServerArgs) -> Result<(), String> {
     result
 }
 
+/// Replaces this process by a new run of the same command, so that a service manager sees no end. Returns only the
+/// reason of a failure.
+fn restart() -> String {
+    use std::os::unix::process::CommandExt;
+    let program = std::env::current_exe();
+    let error = match program {
+        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    };
+    format!("cannot restart to repair the cold store: {error}; start the node again")
+}
+
+/// Runs the node until it stops. Sets `restarts` if it has stopped by itself to repair its cold store.
 async fn serve(
     server: ServerArgs,
     mut config: Config,
     effective: EffectiveConfig,
     logging: Arc<Logging>,
     management_threads: &Handle,
+    restarts: &mut bool,
 ) -> Result<(), String> {
     let signal_error = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
@@ -188,7 +214,7 @@ async fn serve(
         tokio::select! {
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
-            () = node.stopped() => {}
+            () = node.stopped() => *restarts = warren::node::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
                 systemd::reloading();
                 reload.run(&node);
@@ -202,7 +228,11 @@ async fn serve(
         }
         break;
     }
-    systemd::stopping(STOP_TIMEOUT);
+    if *restarts {
+        systemd::reloading();
+    } else {
+        systemd::stopping(STOP_TIMEOUT);
+    }
     let (management, metrics) = (unavailable(management.stop().await), unavailable(metrics.stop().await));
     control_socket.stop().await;
     node.stop().await?;

@@ -7,6 +7,7 @@
 //! - `disks`: lost and full disks; `small_disk`: a disk that can be filled. Skipped if it cannot be mounted
 //! - `slow_disks`: disks that need long for a sync
 //! - `placement`: the number of replicas, zones, and nodes that stay away
+//! - `damage`: damaged files, which the other nodes repair
 //! - `members`: nodes that create, join and return to a cluster
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
 //! - `panics`: planted bugs in declarations, queues and groups
@@ -31,6 +32,7 @@
 
 mod backup;
 mod consumers;
+mod damage;
 mod dead_letters;
 mod declarations;
 mod disks;

@@ -129,6 +129,10 @@ impl Nodes {
         self.dir.path().join(format!("node{}.{kind}", index + 1))
     }
 
+    pub(super) fn data_dir(&self, index: usize) -> PathBuf {
+        self.file(index, "data")
+    }
+
     /// Returns the folder with the files of all nodes.
     pub(super) fn dir(&self) -> &Path {
         self.dir.path()

@@ -72,6 +72,7 @@ pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,
 };
 pub use cluster::manager::join_command::join_cluster;
+pub use cluster::repair::is_repair_due;
 pub use queues::recover::{Loss, SalvageReport};
 pub use resources::machine::FileLimits;
 pub use shovels::status::{ShovelState, ShovelStatus};

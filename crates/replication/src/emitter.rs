@@ -61,8 +61,8 @@ impl Emitter {
             let term = entries.term(index).unwrap_or(0);
             let data = if entries.kind(index) == EntryKind::Members { Bytes::new() } else { data };
             out.committed.push(CommittedEntry { index, term, data });
+            self.emitted = index;
         })?;
-        self.emitted = last;
         out.has_more = last < limit;
         Ok(())
     }

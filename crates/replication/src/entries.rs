@@ -1,7 +1,7 @@
 //! A member's view of the group's log: the position of every entry in the node's log, and the data of recent
 //! entries.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,6 +12,8 @@ use warren_storage::log::ReadableLog;
 
 /// The cache may exceed its limit by this factor for entries that have not been emitted yet.
 const PENDING_CACHE_FACTOR: usize = 4;
+/// Maximum number of consecutive lost entries whose places are kept in memory.
+const LOST_ENTRIES_MAX: u64 = 1 << 20;
 
 /// The entries of a running member.
 #[derive(Debug)]
@@ -42,6 +44,9 @@ pub(super) struct EntryPositions {
     metas: VecDeque<EntryMeta>,
     /// Membership changes, the only entries whose data the `raft` crate reads.
     member_changes: BTreeMap<u64, Bytes>,
+    /// Entries whose records were unreadable at the start. They are read as entries without data, which only a member
+    /// that has accepted the loss passes on.
+    lost: BTreeSet<u64>,
 }
 
 impl EntryPositions {
@@ -77,8 +82,35 @@ impl EntryPositions {
         let kept = usize::try_from(head.index - self.base_index - 1).ok()?;
         self.metas.truncate(kept);
         self.member_changes.retain(|index, _| *index < head.index);
+        self.lost.retain(|index| *index < head.index);
         self.push(head, log_index, data);
         Some(())
+    }
+
+    /// Prepares for the first entry after `lost_records` unreadable records. Returns how many of them must have been
+    /// entries.
+    pub(super) fn bridge_gap(&mut self, head: EntryHeader, log_index: u64, lost_records: u64) -> u64 {
+        let (previous, last) = (head.index - 1, self.last_index());
+        let missing = previous.saturating_sub(last);
+        if last == 0 || missing > lost_records.min(LOST_ENTRIES_MAX) {
+            // The log begins here. The state record says whether it should begin earlier.
+            *self = Self::starting_after(previous, 0);
+            return 0;
+        }
+        for index in last + 1..head.index {
+            self.push(EntryHeader::new(index, head.term, EntryKind::Normal, 0), log_index, &[]);
+            self.lost.insert(index);
+        }
+        // A lost record may have replaced the previous entry, unless that is of the same leader.
+        let at = previous.checked_sub(self.base_index + 1).and_then(|at| usize::try_from(at).ok());
+        if at.and_then(|at| self.metas.get(at)).is_some_and(|meta| meta.term != head.term) {
+            self.lost.insert(previous);
+        }
+        missing
+    }
+
+    pub(super) fn has_lost_entries(&self) -> bool {
+        !self.lost.is_empty()
     }
 
     fn push(&mut self, head: EntryHeader, log_index: u64, data: &[u8]) {
@@ -102,6 +134,7 @@ impl EntryPositions {
             }
         }
         self.member_changes.retain(|at, _| *at > index);
+        self.lost.retain(|at| *at > index);
         (self.base_index, self.base_term) = (index, term);
     }
 }
@@ -180,6 +213,7 @@ impl Entries {
             }
         }
         self.positions.member_changes.retain(|at, _| *at < index);
+        self.positions.lost.retain(|at| *at < index);
     }
 
     /// Appends the next entry.
@@ -265,6 +299,14 @@ impl Entries {
         last: u64,
         take: &mut dyn FnMut(u64, Bytes),
     ) -> Result<u64, StorageError> {
+        let last = match self.positions.lost.range(first..=last).next() {
+            Some(lost) if *lost == first => {
+                take(first, Bytes::new());
+                return Ok(first + 1);
+            }
+            Some(lost) => lost - 1,
+            None => last,
+        };
         let from = self.meta(first).ok_or_else(|| self.missing(first))?.log_index;
         let to = self.meta(last).ok_or_else(|| self.missing(last))?.log_index;
         let mut next = first;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::{Config, RawNode, StateRole};
 
+use super::damage::{Damage, Repair};
 use super::emitter::Emitter;
 use super::entries::Entries;
 use super::lease::{Lease, VotePromise};
@@ -43,8 +44,8 @@ pub struct Group {
     pub(super) snapshots: SnapshotTransfers,
     pub(super) target_members: Option<TargetMembers>,
     pub(super) removals: Removals,
+    pub(super) repair: Repair,
     pub(super) contacts: Contacts,
-    pub(super) campaign_at_ms: Option<u64>,
     pub(super) is_disk_stalled: bool,
     pub(super) now_ms: u64,
     pub(super) ticked_ms: u64,
@@ -139,7 +140,15 @@ impl Group {
         now_ms: u64,
     ) -> Result<Self, StorageError> {
         let shard = shard_of(options.group);
-        let log_writer = LogWriter::new(shard, &persisted);
+        let mut log_writer = LogWriter::new(shard, &persisted);
+        let question = mix(options.seed ^ mix(now_ms) ^ persisted.next_log_index);
+        let mut repair = Repair::new(&persisted.state, question);
+        (repair.stored_commit, repair.has_accepted_loss) =
+            (persisted.stored_commit, persisted.has_accepted_loss);
+        // The next checkpoint removes the damage from the log, so it must be recorded.
+        if repair.damage != Damage::None || repair.question.is_some() || repair.has_accepted_loss {
+            log_writer.request_state();
+        }
         let hard_state = persisted.hard_state();
         let (base, last) = (persisted.entries.base_index, persisted.entries.last_index());
         let entries = Entries::new(shard, log, persisted.entries);
@@ -165,8 +174,8 @@ impl Group {
             snapshots: SnapshotTransfers::default(),
             target_members: None,
             removals: Removals::new(persisted.state.vote_floor),
+            repair,
             contacts: Contacts::default(),
-            campaign_at_ms: None,
             is_disk_stalled: false,
             now_ms,
             ticked_ms: now_ms,
@@ -190,11 +199,32 @@ impl Group {
     /// # Errors
     /// If the options are invalid.
     pub fn reset_after_removal(&mut self) -> Result<(), StorageError> {
-        let (raft, entries) = (&self.raw.raft, &self.raw.store().entries);
-        let last = entries.last_index();
-        let vote_floor = self.removals.vote_floor().max((entries.term(last).unwrap_or(0), last));
-        let state = StateRecord { term: raft.term, vote: raft.vote, vote_floor, ..StateRecord::default() };
-        self.reset(PersistentState { state, ..PersistentState::default() })
+        self.reset(PersistentState { state: self.state_without_log(), ..PersistentState::default() })
+    }
+
+    /// Returns what this member must remember when it deletes its log.
+    pub(super) fn state_without_log(&self) -> StateRecord {
+        let raft = &self.raw.raft;
+        // No candidate can have the entries of a diverged log.
+        let log_end = if self.repair.damage == Damage::Diverged { (0, 0) } else { self.log_end() };
+        StateRecord {
+            term: raft.term,
+            vote: raft.vote,
+            vote_floor: self.removals.vote_floor().max(log_end),
+            may_lack_records: self.repair.question.is_some(),
+            ..StateRecord::default()
+        }
+    }
+
+    /// Returns the term and the index of the last entry.
+    #[must_use]
+    pub fn log_end(&self) -> (u64, u64) {
+        (self.raw.raft.raft_log.last_term(), self.last_index())
+    }
+
+    /// Returns the number that identifies this run of the node as a leader (`StateRecord::leadership`).
+    pub(super) fn leadership_id(&self) -> u64 {
+        mix(self.options.seed ^ mix(self.own_id()))
     }
 
     /// Like [`reset_after_removal`](Self::reset_after_removal), but then creates the group again without data
@@ -206,7 +236,7 @@ impl Group {
         self.reset(PersistentState::recreated(self.options.node, self.term()))
     }
 
-    fn reset(&mut self, mut persisted: PersistentState) -> Result<(), StorageError> {
+    pub(super) fn reset(&mut self, mut persisted: PersistentState) -> Result<(), StorageError> {
         persisted.next_log_index = self.log_writer.next_index();
         persisted.state_log_index = self.log_writer.last_state_index();
         let log = self.raw.store().entries.log();
@@ -391,6 +421,12 @@ impl Group {
         if raft.randomized_election_timeout() != timeout {
             raft.set_randomized_election_timeout(timeout);
         }
+        let (term, is_running) = (raft.term, matches!(raft.state, StateRole::Candidate | StateRole::Leader));
+        if is_running && self.repair.leadership.0 != term {
+            // Written together with the vote for itself.
+            self.repair.leadership = (term, self.leadership_id());
+        }
+        let raft = &self.raw.raft;
         if raft.state == StateRole::Leader && self.lease.term() != raft.term {
             self.lease.begin(raft.term);
             // A new leader appends an empty entry to find out what is committed.
@@ -432,6 +468,7 @@ impl std::fmt::Debug for Group {
             .field("term", &self.term())
             .field("commit", &self.commit())
             .field("last", &self.last_index())
+            .field("repair", &self.repair)
             .finish_non_exhaustive()
     }
 }

@@ -15,15 +15,19 @@
 //! - `lease`: leader leases
 //! - `members`: membership changes; `removal`: nodes that were removed; `snapshot`: log compaction and
 //!   snapshots
+//! - `damage`: members whose data is unreadable, and their repair
 //!
-//! Safety relies on five rules:
+//! Safety relies on six rules:
 //! 1. A message that promises that something is persisted is sent only after the node's log has synced it.
 //! 2. Before a membership change is appended, the current commit index is written.
 //! 3. A node that has answered a leader's heartbeat votes for no other node for the promised time, not even
 //!    after a restart. It votes for itself only by order of that leader.
 //! 4. A leader that ordered another member to take over claims no lease in that term any more.
 //! 5. A member that is installing a snapshot neither campaigns nor acknowledges entries.
+//! 6. A member that has lost entries votes as if it still had them, and does not campaign. If it does not know what it
+//!    has lost, it does not vote.
 
+mod damage;
 mod emitter;
 mod entries;
 #[cfg(test)]
@@ -45,6 +49,7 @@ mod tests;
 mod wire;
 mod work;
 
+pub use damage::Damage;
 pub use group::{Group, GroupError, LinkState, Role};
 pub use members::{MemberProgress, Members, MembersChange};
 pub use options::GroupOptions;

@@ -187,7 +187,7 @@ impl LogWriter {
         let mut all = Vec::new();
         entries.read(base + 1, last, &mut |index, data| {
             let (term, kind) = (entries.term(index).unwrap_or(0), entries.kind(index));
-            all.push((EntryHeader { index, term, kind }, data));
+            all.push((EntryHeader::new(index, term, kind, 0), data));
         })?;
         entries.truncate(base + 1);
         for (head, data) in all {

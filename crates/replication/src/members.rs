@@ -72,7 +72,7 @@ pub struct MemberProgress {
     pub lag_entries: u64,
     /// Size of these entries in bytes.
     pub lag_bytes: u64,
-    /// Whether it has sent a message recently and lacks only entries that are in flight.
+    /// Whether it has sent a message recently, is not damaged, and lacks only entries that are in flight.
     pub is_in_sync: bool,
     /// Whether a snapshot is being sent to it.
     pub is_receiving_snapshot: bool,
@@ -124,7 +124,11 @@ impl Group {
             matched: progress.matched,
             lag_entries: last.saturating_sub(progress.matched),
             lag_bytes,
-            is_in_sync: id == self.own_id() || (self.has_caught_up(id) && !is_receiving_snapshot),
+            is_in_sync: if id == self.own_id() {
+                self.is_intact()
+            } else {
+                self.has_caught_up(id) && !is_receiving_snapshot
+            },
             is_receiving_snapshot,
         })
     }
@@ -154,7 +158,7 @@ impl Group {
 
     /// Makes this node the only member, with all entries in its log. An operator orders this after the other
     /// members were lost for good. They may have confirmed entries that this node lacks, so they must never
-    /// take part in the group again.
+    /// take part in the group again. A damaged member continues with what is readable.
     ///
     /// # Errors
     /// If this node is not a member or lacks a snapshot; see [`recreate`](Self::recreate).
@@ -163,6 +167,7 @@ impl Group {
         if !self.is_member() || self.restoring || last == 0 {
             return Err(GroupError::Invalid);
         }
+        self.accept_loss();
         self.raw.raft.become_follower(term, 0);
         let leave_joint = ConfChangeV2::default();
         if !self.raw.store().members.state.voters_outgoing.is_empty() {
@@ -274,7 +279,8 @@ impl Group {
         let last = self.last_index();
         let lag_bytes = self.raw.store().entries.bytes_between(progress.matched, last);
         let is_close = progress.state == ProgressState::Replicate && lag_bytes < CAUGHT_UP_LAG_BYTES_MAX;
-        NodeId::try_from(id).is_ok_and(|node| self.is_active(node)) && (progress.matched == last || is_close)
+        let is_able = |node| self.is_active(node) && !self.repair.is_impaired(node);
+        NodeId::try_from(id).is_ok_and(is_able) && (progress.matched == last || is_close)
     }
 
     fn propose_change(&mut self, change: ConfChangeV2) {

@@ -6,11 +6,13 @@ use bytes::{BufMut, Bytes};
 use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 
+use super::damage::Damage;
 use warren_core::broker::codec;
 use warren_core::broker::ids::{GroupId, NodeId};
 use warren_storage::Append;
 
-/// An entry: index u64, term u64, kind u8, data. It replaces all entries with the same or a higher index.
+/// An entry: index u64, term u64, kind u8, distance to the commit index u8, data. It replaces all entries with the same
+/// or a higher index.
 pub const RAFT_ENTRY: u8 = 32;
 /// The state of the member apart from its entries. Only the last record is valid.
 pub const RAFT_STATE: u8 = 33;
@@ -19,7 +21,7 @@ pub const RAFT_STATE: u8 = 33;
 pub(super) const RAFT_REWRITTEN_ENTRY: u8 = 34;
 
 /// Length of the fields before an entry's data, in bytes.
-pub(super) const ENTRY_HEADER_BYTES: usize = 17;
+pub(super) const ENTRY_HEADER_BYTES: usize = 18;
 
 /// Version of a state record and of an encoded membership.
 const VERSION: u8 = 1;
@@ -64,15 +66,38 @@ pub(super) struct EntryHeader {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) kind: EntryKind,
+    /// Number of entries between the commit index and this one when it was written; `u8::MAX` if there were more. With
+    /// it, a member knows after a crash which entries no leader may replace, without a record for each commit.
+    commit_distance: u8,
 }
 
 impl EntryHeader {
+    /// Creates the header of an entry that is written while the entries up to `commit` are committed.
+    pub(super) fn new(index: u64, term: u64, kind: EntryKind, commit: u64) -> Self {
+        Self {
+            index,
+            term,
+            kind,
+            commit_distance: u8::try_from(index.saturating_sub(commit)).unwrap_or(u8::MAX),
+        }
+    }
+
+    /// Returns an index that was committed when the entry was written; 0 if that is unknown.
+    pub(super) fn commit(self) -> u64 {
+        if self.commit_distance == u8::MAX {
+            0
+        } else {
+            self.index.saturating_sub(self.commit_distance.into())
+        }
+    }
+
     /// Returns the record of an entry without copying its data. `kind` is the kind of record.
     pub(super) fn append(self, kind: u8, shard: u16, log_index: u64, data: Bytes) -> Append {
         let mut head = Vec::with_capacity(ENTRY_HEADER_BYTES);
         head.put_u64(self.index);
         head.put_u64(self.term);
         head.put_u8(self.kind.code());
+        head.put_u8(self.commit_distance);
         Append { shard, index: log_index, kind, head, body: data }
     }
 
@@ -81,7 +106,13 @@ impl EntryHeader {
         let (index, rest) = payload.split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
         let index = Some(u64::from_be_bytes(*index)).filter(|index| *index > 0)?;
-        Some(Self { index, term: u64::from_be_bytes(*term), kind: EntryKind::from_code(*rest.first()?)? })
+        let [kind, commit_distance] = *rest.first_chunk()?;
+        Some(Self {
+            index,
+            term: u64::from_be_bytes(*term),
+            kind: EntryKind::from_code(kind)?,
+            commit_distance,
+        })
     }
 }
 
@@ -145,6 +176,12 @@ pub(super) struct StateRecord {
     /// Term and index of the last entry in a log that was deleted. Candidates with a shorter log get no vote.
     pub(super) vote_floor: (u64, u64),
     pub(super) members: Membership,
+    pub(super) damage: Damage,
+    /// Whether the member's newest records may be lost; see the module `damage`.
+    pub(super) may_lack_records: bool,
+    /// A term, and a number that identifies the run of the node from which this member has the entries of that term.
+    /// Members that have lost data unnoticed can elect a second leader in a term, whose entries look like the same.
+    pub(super) leadership: (u64, u64),
 }
 
 impl StateRecord {
@@ -181,6 +218,9 @@ mod tests {
             rewrites_entries: false,
             vote_floor: (10, 11),
             members: Membership { index: 12, state },
+            damage: Damage::State,
+            may_lack_records: true,
+            leadership: (13, 14),
         };
         crate::golden::check(
             "raft-state",

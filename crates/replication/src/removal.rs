@@ -36,6 +36,10 @@ impl Removals {
         self.vote_floor
     }
 
+    pub(super) fn set_vote_floor(&mut self, vote_floor: (u64, u64)) {
+        self.vote_floor = vote_floor;
+    }
+
     pub(super) fn check(&mut self, node: NodeId) {
         self.membership_checks.insert(node);
     }
@@ -67,7 +71,10 @@ impl Removals {
         let last = entries.last_index();
         let has_nothing = last == 0 && !is_restoring;
         let has_later_entries = entries.term(last).is_some_and(|last_term| last_term > term);
-        let known = storage.members.index.max(entries.last_member_change());
+        // The leader has applied all committed changes of earlier terms, so a later one of such a term was replaced.
+        let pending = entries.last_member_change();
+        let may_commit = entries.term(pending).is_some_and(|pending_term| pending_term >= term);
+        let known = storage.members.index.max(if may_commit { pending } else { 0 });
         if has_nothing || has_later_entries || known > version {
             return false;
         }

@@ -1,4 +1,4 @@
-//! Log compaction, and snapshots for members that lack compacted entries.
+//! Log compaction, and snapshots for members that lack compacted entries or are damaged.
 //!
 //! The `raft` crate never sends a snapshot. Snapshots consist of rows of the cold store and are sent by the
 //! host to the members named by the leader. The receiver installs the snapshot and reports by its commit
@@ -10,8 +10,11 @@ use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Snapshot, SnapshotMetadata};
 
+use super::damage::Damage;
+use super::entries::EntryPositions;
 use super::group::{Group, GroupError};
-use super::record::Membership;
+use super::persistent_state::PersistentState;
+use super::record::{Membership, StateRecord};
 use warren_core::broker::ids::NodeId;
 
 /// Position and members of a snapshot.
@@ -82,11 +85,11 @@ impl SnapshotTransfers {
 }
 
 impl Group {
-    /// Returns the metadata for a snapshot of the host's state after the entry `index`.
+    /// Returns the metadata for a snapshot of the host's state after the entry `index`. A damaged member has none.
     #[must_use]
     pub fn snapshot_meta(&self, index: u64) -> Option<SnapshotMeta> {
         let storage = self.raw.store();
-        let term = storage.entries.term(index).filter(|_| index <= self.emitted())?;
+        let term = storage.entries.term(index).filter(|_| index <= self.emitted() && self.is_intact())?;
         Some(SnapshotMeta { index, term, members: storage.members.encode().into() })
     }
 
@@ -125,7 +128,7 @@ impl Group {
     /// would be unavailable in the meantime. The transfer counts as done.
     #[must_use]
     pub fn needs_snapshot(&self, index: u64) -> bool {
-        self.restoring || index > self.emitted()
+        self.restoring || self.repair.damage != Damage::None || index > self.emitted()
     }
 
     /// Begins to replace this node's state by a snapshot. The host has durably recorded that before. Until
@@ -152,11 +155,18 @@ impl Group {
     /// [`finish_restore`](Self::finish_restore).
     ///
     /// # Errors
-    /// If no restore was begun, or the log begins after the snapshot.
+    /// If no restore was begun, or the log of an intact member begins after the snapshot.
     pub fn install_snapshot(&mut self, meta: &SnapshotMeta) -> Result<(), GroupError> {
         let members = Membership::decode(&meta.members).ok_or(GroupError::Invalid)?;
         if !self.restoring || meta.index == 0 {
             return Err(GroupError::Invalid);
+        }
+        // The last entry will be the snapshot's, of whichever leader.
+        self.repair.leadership = (0, 0);
+        self.log_writer.request_state();
+        let damage = self.repair.damage;
+        if damage >= Damage::State || (damage != Damage::None && meta.index + 1 < self.first_index()) {
+            return self.replace_log(meta, members);
         }
         let log = &mut self.raw.raft.raft_log;
         let log_index = if meta.index <= log.committed || log.match_term(meta.index, meta.term) {
@@ -178,6 +188,28 @@ impl Group {
         Ok(())
     }
 
+    /// Begins a new log after a snapshot. The old one may have been longer, so its end becomes the vote floor.
+    fn replace_log(&mut self, meta: &SnapshotMeta, members: Membership) -> Result<(), GroupError> {
+        let (index, kept) = (meta.index, self.state_without_log());
+        let term = kept.term.max(meta.term);
+        let state = StateRecord {
+            term,
+            vote: if term == kept.term { kept.vote } else { 0 },
+            commit: index,
+            base_index: index,
+            base_term: meta.term,
+            members: members.clone(),
+            ..kept
+        };
+        let entries = EntryPositions::starting_after(index, meta.term);
+        let persisted =
+            PersistentState { state, entries, applied: index, restoring: true, ..PersistentState::default() };
+        self.reset(persisted).map_err(|_| GroupError::Invalid)?;
+        self.snapshots.installation =
+            Some(SnapshotInstallation { index, members, log_index: None, is_reported: false });
+        Ok(())
+    }
+
     /// Completes the restore after the host has deleted its record. This member takes part in the group
     /// again, and emits the entries after the snapshot.
     pub fn finish_restore(&mut self) {
@@ -187,12 +219,83 @@ impl Group {
         };
         self.restoring = false;
         self.emitter.continue_after(installation.index);
+        self.clear_unreadable_messages();
     }
 
-    /// Returns whether a snapshot is being installed.
+    /// Returns whether the host has no usable state: a snapshot is being installed, or must replace a damaged state.
     #[must_use]
     pub fn is_restoring(&self) -> bool {
+        self.restoring || self.repair.damage >= Damage::State
+    }
+
+    /// Returns whether the host has begun to replace or delete its state.
+    #[must_use]
+    pub fn is_installing_snapshot(&self) -> bool {
         self.restoring
+    }
+
+    /// Records damage, after which this member asks for a snapshot. See [`Damage`] for what it does until then.
+    pub fn report_damage(&mut self, damage: Damage) {
+        // The messages of a member that installs a snapshot are being replaced already.
+        if damage <= self.repair.damage || (self.restoring && damage == Damage::Messages) {
+            return;
+        }
+        self.repair.damage = damage;
+        self.log_writer.request_state();
+        if damage >= Damage::State && self.raw.raft.state != StateRole::Follower {
+            self.become_follower(self.term());
+        }
+        self.hand_over_if_damaged();
+    }
+
+    /// Records that all messages are readable again, for instance because the damaged ones were deleted.
+    pub fn clear_unreadable_messages(&mut self) {
+        if self.repair.damage == Damage::Messages {
+            self.repair.damage = Damage::None;
+            self.log_writer.request_state();
+        }
+    }
+
+    /// Returns the known damage of this member.
+    #[must_use]
+    pub fn damage(&self) -> Damage {
+        self.repair.damage
+    }
+
+    /// Returns whether this member knows of no damage, and has all entries that it may have acknowledged.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        self.repair.damage == Damage::None && !self.lacks_entries()
+    }
+
+    /// Returns whether entries that this member may have acknowledged are not in its log.
+    pub(super) fn lacks_entries(&self) -> bool {
+        let is_below_floor = self.log_end() < self.removals.vote_floor();
+        self.repair.damage >= Damage::State || self.repair.question.is_some() || is_below_floor
+    }
+
+    /// Continues with what is readable, as the only member.
+    pub(super) fn accept_loss(&mut self) {
+        self.repair.has_accepted_loss |= self.lacks_entries();
+        if self.repair.damage >= Damage::State {
+            self.repair.damage = Damage::None;
+        }
+        self.repair.question = None;
+        self.removals.set_vote_floor((0, 0));
+    }
+
+    /// Returns whether an operator has ordered this member to continue although entries may be missing.
+    #[must_use]
+    pub fn has_accepted_loss(&self) -> bool {
+        self.repair.has_accepted_loss
+    }
+
+    /// Emits all entries of a diverged member, so that its host can save their messages. It cannot know which of the
+    /// last ones were confirmed.
+    pub fn emit_diverged_entries(&mut self) {
+        if self.repair.damage == Damage::Diverged {
+            self.emitter.set_emittable(self.raw.store().entries.last_index());
+        }
     }
 
     /// Records that the host has persisted the effects of all entries up to `index`. They are kept for a

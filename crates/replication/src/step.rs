@@ -6,14 +6,19 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, ProgressState, StateRole};
 
+use super::damage::Damage;
 use super::group::{Group, GroupError, LinkState};
 use super::lease::HeartbeatContext;
-use super::wire::{self, ReceivedMessage};
+use super::wire::{self, Note, ReceivedMessage};
 use warren_core::broker::ids::NodeId;
 
 /// Maximum number of missed ticks that are made up for. A longer pause of this process does not mean that the
 /// others were silent.
 const CATCH_UP_TICKS_MAX: u64 = 2;
+
+/// A member with unreadable messages campaigns only after this many election timeouts, so that an intact one wins if
+/// it can.
+const DAMAGED_ELECTION_TIMEOUTS: usize = 5;
 
 /// A message that no member would send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +30,8 @@ pub(super) struct Contacts {
     last_message_ms: BTreeMap<NodeId, u64>,
     /// Nodes whose process has probably ended.
     dead_nodes: BTreeSet<NodeId>,
+    /// When this member campaigns next because its leader is among them.
+    campaign_at_ms: Option<u64>,
 }
 
 impl Contacts {
@@ -65,6 +72,7 @@ impl Group {
             self.tick_once();
         }
         self.campaign_after_leader_death();
+        self.hand_over_if_damaged();
         self.advance_members_change();
         self.limit_inflight();
     }
@@ -120,13 +128,16 @@ impl Group {
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let is_persisted = !self.is_sole_voter() || log.persisted == log.last_index();
-        is_persisted && !self.restoring && !self.is_disk_stalled
+        is_persisted && !self.restoring && !self.lacks_entries() && !self.is_disk_stalled
     }
 
     /// Returns whether this member may campaign without an order of the leader, which requires that it
     /// has not promised its vote.
     fn may_start_election(&self) -> bool {
-        (self.is_sole_voter() || self.vote_promise.has_expired(self.now_ms)) && self.may_campaign()
+        let has_waited = self.repair.damage == Damage::None
+            || self.raw.raft.election_elapsed >= DAMAGED_ELECTION_TIMEOUTS * self.options.election_ticks;
+        let is_free = has_waited && self.vote_promise.has_expired(self.now_ms);
+        (self.is_sole_voter() || is_free) && self.may_campaign()
     }
 
     /// Campaigns, unless this member has promised its vote to a leader.
@@ -156,7 +167,7 @@ impl Group {
             return Ok(());
         }
         self.check_sender_membership(from);
-        if !self.accepts(from, &mut received) {
+        if !self.take_note(from, &received) || !self.accepts(from, &mut received) {
             return Ok(());
         }
         if received.needs_snapshot {
@@ -175,6 +186,9 @@ impl Group {
         }
         if kind == MessageType::MsgHeartbeat && self.raw.raft.leader_id == u64::from(from) {
             self.vote_promise.renew(from, term, self.now_ms + self.options.election_ms());
+            if let Some(Note::Answer { question, index }) = received.note {
+                self.on_answer(from, term, question, index);
+            }
         }
         self.align_timeout();
         self.limit_inflight();
@@ -182,7 +196,7 @@ impl Group {
     }
 
     fn on_removal_notice(&mut self, notice: &Message) {
-        if !self.removals.accept_notice(notice, self.raw.store(), self.restoring) {
+        if !self.removals.accept_notice(notice, self.raw.store(), self.is_restoring()) {
             return;
         }
         let term = notice.term.max(self.term());
@@ -201,8 +215,11 @@ impl Group {
                     // The candidate has begun the term after that of the order.
                     self.vote_promise.on_transfer(message.term.saturating_sub(1));
                 }
-                if (message.log_term, message.index) < self.removals.vote_floor() {
+                if !self.repair.may_vote() || (message.log_term, message.index) < self.removals.vote_floor() {
                     return false;
+                }
+                if self.lacks_entries() {
+                    message.commit = 0;
                 }
                 // While a snapshot is being installed, the log is still complete, so this member can compare
                 // it with the candidate's.
@@ -212,10 +229,15 @@ impl Group {
                 self.vote_promise.on_transfer(message.term);
                 self.may_campaign()
             }
-            MessageType::MsgAppend => !self.restoring && self.matches_committed(message),
+            MessageType::MsgAppend => {
+                !self.is_restoring()
+                    && self.repair.question.is_none()
+                    && self.check_history(message, received.note)
+            }
             MessageType::MsgHeartbeat => {
-                // A leader that overestimates this node's log must not cause a panic.
-                message.commit = message.commit.min(self.last_index());
+                // A leader that overestimates this node's log must not cause a panic. After a loss, the log may end
+                // with entries that the lost ones had replaced, and the leader would commit these.
+                message.commit = if self.lacks_entries() { 0 } else { message.commit.min(self.last_index()) };
                 // The context is returned with the response.
                 if let Some(context) = HeartbeatContext::decode(&message.context) {
                     let supports_lease = self.vote_promise.supports_lease(from, self.now_ms);
@@ -233,15 +255,108 @@ impl Group {
         }
     }
 
-    /// Returns whether the message agrees with the committed entries. Otherwise it does not come from a
-    /// legitimate leader.
-    fn matches_committed(&self, message: &Message) -> bool {
-        let commit = self.commit();
+    /// Returns whether the leader's entries agree with the committed ones of this member. In Raft they always do, unless
+    /// a majority has lost data without noticing, as when a volume is reset to a snapshot while another member is
+    /// behind. This member then has the only copy of confirmed messages, and must not let the leader replace them.
+    fn check_history(&mut self, message: &Message, note: Option<Note>) -> bool {
+        if message.term < self.term() {
+            return true;
+        }
         let log = &self.raw.raft.raft_log;
-        let known = message.entries.iter().take_while(|entry| entry.index <= commit);
-        known
-            .filter(|entry| entry.index >= log.first_index())
-            .all(|entry| log.match_term(entry.index, entry.term))
+        let (commit, base) = (self.commit().max(self.repair.stored_commit), log.first_index() - 1);
+        let contradicts = |(term, index): &(u64, u64)| match *index < base {
+            true => log.term(base).is_ok_and(|base_term| *term > base_term),
+            false => !log.match_term(*index, *term),
+        };
+        let previous = (message.log_term, message.index);
+        // If only the previous entry differs and is not known to be committed, the leader will try an earlier one.
+        let positions =
+            [previous].into_iter().chain(message.entries.iter().map(|entry| (entry.term, entry.index)));
+        let mut fork = positions.take_while(|(_, index)| *index <= commit).find(contradicts);
+        if let Some(Note::Leadership(id)) = note {
+            let (known, leadership) = (self.repair.leadership, (message.term, id));
+            if known.0 == message.term && known != leadership && log.last_term() == message.term {
+                fork = fork.or(Some(previous));
+            } else if fork.is_none() && known != leadership {
+                self.repair.leadership = leadership;
+                self.log_writer.request_state();
+            }
+        }
+        let Some(position) = fork else { return true };
+        self.removals.set_vote_floor(position);
+        self.report_damage(Damage::Diverged);
+        false
+    }
+
+    /// As leader, handles what a response says about losses of its sender. Returns false if the response must not
+    /// count, because the sender may have voted for another leader.
+    fn take_note(&mut self, from: NodeId, received: &ReceivedMessage) -> bool {
+        let (kind, term) = (received.message.get_msg_type(), self.term());
+        let is_response = matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse);
+        if !is_response || self.raw.raft.state != StateRole::Leader || received.message.term != term {
+            return true;
+        }
+        self.repair.set_impaired(from, received.needs_snapshot || received.note.is_some());
+        match received.note {
+            Some(Note::Question(question)) => {
+                self.correct_progress(from, 0, 0);
+                if !self.repair.is_answering(from, question, term)
+                    && self.raw.raft.prs().get(u64::from(from)).is_some()
+                    && let Ok(index) = self.propose(Bytes::new())
+                {
+                    self.repair.begin_answer(from, question, term, index);
+                }
+                return false;
+            }
+            Some(Note::LogEnd { term, index }) => self.correct_progress(from, term, index),
+            Some(Note::Leadership(_) | Note::Answer { .. }) | None => {}
+        }
+        self.repair.end_answer(from);
+        true
+    }
+
+    /// Forgets that a member has acknowledged entries which it has lost since. The `raft` crate would never send them
+    /// again.
+    fn correct_progress(&mut self, node: NodeId, term: u64, index: u64) {
+        let (is_own_entry, last) = (self.raw.store().entries.term(index) == Some(term), self.last_index());
+        let Some(progress) = self.raw.raft.mut_prs().get_mut(u64::from(node)) else { return };
+        if progress.matched > index || (progress.matched > 0 && !is_own_entry) {
+            progress.matched = 0;
+            progress.become_probe();
+            progress.next_idx = last + 1;
+        }
+    }
+
+    /// Handles the leader's answer to the question of a member that may have lost its newest records.
+    fn on_answer(&mut self, leader: NodeId, term: u64, question: u64, index: u64) {
+        if term != self.term() || self.repair.question.take_if(|asked| *asked == question).is_none() {
+            return;
+        }
+        // A lost vote of this term must not be given again.
+        self.raw.raft.vote = u64::from(leader);
+        self.removals.set_vote_floor(self.removals.vote_floor().max((term, index)));
+        self.log_writer.request_state();
+    }
+
+    /// Returns the intact voter to which this member would hand over if it were a damaged leader.
+    #[must_use]
+    pub fn intact_successor(&self) -> Option<NodeId> {
+        let (raft, base) = (&self.raw.raft, self.first_index() - 1);
+        // A damaged leader can send entries, but no snapshot.
+        let can_catch_up = |id: &&u64| raft.prs().get(**id).is_some_and(|progress| progress.matched >= base);
+        let best = self.best_successor(self.raw.store().members.state.voters.iter().filter(can_catch_up));
+        best.filter(|_| raft.state == StateRole::Leader).and_then(|id| NodeId::try_from(id).ok())
+    }
+
+    /// A leader with unreadable messages transfers its role instead of stepping down: the successor gets all its
+    /// entries first, and can win its vote if the third member is down.
+    pub(super) fn hand_over_if_damaged(&mut self) {
+        if self.repair.damage == Damage::Messages
+            && !self.is_transferring()
+            && let Some(successor) = self.intact_successor()
+        {
+            self.raw.transfer_leader(u64::from(successor));
+        }
     }
 
     /// Learns the commit index from a response. A new leader has all committed entries but may not know that
@@ -307,19 +422,19 @@ impl Group {
         let voters = &self.raw.store().members.state.voters;
         let lower_voters =
             voters.iter().filter(|voter| **voter < self.own_id() && **voter != u64::from(node)).count();
-        self.campaign_at_ms = Some(self.now_ms + lower_voters as u64 * self.options.tick_ms);
+        self.contacts.campaign_at_ms = Some(self.now_ms + lower_voters as u64 * self.options.tick_ms);
         self.campaign_after_leader_death();
     }
 
     fn campaign_after_leader_death(&mut self) {
-        if self.campaign_at_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
+        if self.contacts.campaign_at_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
             return;
         }
         if self.leader().is_some_and(|leader| !self.contacts.is_dead(leader)) {
-            self.campaign_at_ms = None;
+            self.contacts.campaign_at_ms = None;
             return;
         }
-        self.campaign_at_ms = Some(self.now_ms + 2 * self.options.tick_ms);
+        self.contacts.campaign_at_ms = Some(self.now_ms + 2 * self.options.tick_ms);
         self.campaign(self.now_ms);
     }
 
@@ -327,13 +442,13 @@ impl Group {
     /// takes over or an election timeout has passed.
     ///
     /// # Errors
-    /// If this member is not the leader, or the other one is not a voter.
+    /// If this member is not the leader, or the other one is not a voter, or is damaged while this one is not.
     pub fn transfer_leadership(&mut self, to: NodeId) -> Result<(), GroupError> {
         if !self.is_current_leader() {
             return Err(GroupError::NotLeader);
         }
         let is_voter = self.raw.store().members.state.voters.contains(&u64::from(to));
-        if !is_voter || to == self.options.node {
+        if !is_voter || to == self.options.node || (self.repair.is_impaired(to) && self.is_intact()) {
             return Err(GroupError::Invalid);
         }
         self.raw.transfer_leader(u64::from(to));
@@ -352,10 +467,11 @@ impl Group {
         }
     }
 
-    /// Returns the active one with the longest log among these voters, other than this member.
+    /// Returns the active and intact one with the longest log among these voters, other than this member.
     pub(super) fn best_successor<'a>(&self, voters: impl IntoIterator<Item = &'a u64>) -> Option<u64> {
         let others = voters.into_iter().copied().filter(|id| *id != self.own_id());
-        let active = others.filter(|id| NodeId::try_from(*id).is_ok_and(|node| self.is_active(node)));
+        let is_able = |node| self.is_active(node) && !self.repair.is_impaired(node);
+        let active = others.filter(|id| NodeId::try_from(*id).is_ok_and(is_able));
         active.max_by_key(|id| (self.raw.raft.prs().get(*id).map_or(0, |progress| progress.matched), *id))
     }
 

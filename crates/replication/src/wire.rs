@@ -1,27 +1,43 @@
 //! Encoding of messages between members: the `raft` crate's message without its entries, followed by the
 //! entries with their data.
 //!
-//! version u8, flags u8, length of the message u32, message (prost), then for each entry: term u64, kind u8,
-//! length u32, data.
+//! version u8, flags u8, length of the message u32, message (prost), a [`Note`] if a flag says so, then for
+//! each entry: term u64, kind u8, length u32, data.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use serde::{Deserialize, Serialize};
 
 use super::entries::Entries;
 use super::record::EntryKind;
+use warren_core::broker::codec;
 use warren_storage::StorageError;
 
 const VERSION: u8 = 1;
 const NEEDS_SNAPSHOT: u8 = 1;
 const REMOVAL_NOTICE: u8 = 2;
 const HAS_ENTRIES: u8 = 4;
+const HAS_NOTE: u8 = 8;
 const HEADER_BYTES: usize = 6;
 const ENTRY_HEADER_BYTES: usize = 13;
 
 /// Minimum size of data that remains a slice of the receive buffer, in bytes. Smaller data is copied, because
 /// it would keep the whole buffer in memory.
 const SLICED_BYTES_MIN: usize = 64 << 10;
+
+/// An addition to a message, with which members find and repair losses (see the module `damage`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Note {
+    /// With entries: the number that identifies the leader's run (`StateRecord::leadership`).
+    Leadership(u64),
+    /// With a response: the sender has lost entries that it may have acknowledged. Its log now ends here.
+    LogEnd { term: u64, index: u64 },
+    /// With a response: the sender may have lost its newest records.
+    Question(u64),
+    /// With a heartbeat: this entry was appended after the question, and committed without the receiver.
+    Answer { question: u64, index: u64 },
+}
 
 /// A received message.
 #[derive(Debug)]
@@ -32,6 +48,7 @@ pub(super) struct ReceivedMessage {
     pub(super) data: Vec<Bytes>,
     /// Whether the sender needs a snapshot.
     pub(super) needs_snapshot: bool,
+    pub(super) note: Option<Note>,
     /// Whether the receiver has been removed from the group. The message's index is that of the membership
     /// change.
     pub(super) is_removal_notice: bool,
@@ -46,6 +63,7 @@ pub(super) fn encode(
     mut message: Message,
     entries: &Entries,
     needs_snapshot: bool,
+    note: Option<Note>,
 ) -> Result<Option<Bytes>, StorageError> {
     let stubs = std::mem::take(&mut message.entries);
     let mut index = message.index;
@@ -59,7 +77,7 @@ pub(super) fn encode(
     let data_bytes = stubs.last().map_or(0, |last| entries.bytes_between(stubs[0].index - 1, last.index));
     let entries_flag = if message.get_msg_type() == MessageType::MsgAppend { HAS_ENTRIES } else { 0 };
     let flags = entries_flag | if needs_snapshot { NEEDS_SNAPSHOT } else { 0 };
-    let mut out = encode_head(&message, flags, usize::try_from(data_bytes).unwrap_or(0));
+    let mut out = encode_head(&message, flags, note, usize::try_from(data_bytes).unwrap_or(0));
     if let (Some(first), Some(last)) = (stubs.first(), stubs.last()) {
         entries.read(first.index, last.index, &mut |index, data| {
             out.put_u64(entries.term(index).unwrap_or(0));
@@ -80,18 +98,20 @@ pub fn has_entries(message: &[u8]) -> bool {
 
 /// Encodes the notice to a node that is not a member.
 pub(super) fn encode_removal_notice(message: &Message) -> Bytes {
-    encode_head(message, REMOVAL_NOTICE, 0).freeze()
+    encode_head(message, REMOVAL_NOTICE, None, 0).freeze()
 }
 
 /// Encodes everything before the entries, in a buffer that has room for `data_bytes` more.
-fn encode_head(message: &Message, flags: u8, data_bytes: usize) -> BytesMut {
+fn encode_head(message: &Message, flags: u8, note: Option<Note>, data_bytes: usize) -> BytesMut {
+    let note = note.map(|note| codec::encode(VERSION, &note)).unwrap_or_default();
     let length = message.encoded_len();
-    let mut out = BytesMut::with_capacity(HEADER_BYTES + length + data_bytes);
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + length + note.len() + data_bytes);
     out.put_u8(VERSION);
-    out.put_u8(flags);
+    out.put_u8(if note.is_empty() { flags } else { flags | HAS_NOTE });
     out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     // Cannot fail, because the buffer is large enough.
     let _ = message.encode(&mut out);
+    out.extend_from_slice(&note);
     out
 }
 
@@ -107,6 +127,7 @@ pub(super) fn decode(bytes: &Bytes) -> Option<ReceivedMessage> {
     if !message.entries.is_empty() || !is_expected(&message) {
         return None;
     }
+    let note = if flags & HAS_NOTE == 0 { None } else { Some(decode_note(&mut rest)?) };
     let mut data = Vec::new();
     while rest.has_remaining() {
         data.push(decode_entry(&mut message, &mut rest)?);
@@ -116,8 +137,17 @@ pub(super) fn decode(bytes: &Bytes) -> Option<ReceivedMessage> {
         message,
         data,
         needs_snapshot: flags & NEEDS_SNAPSHOT != 0,
+        note,
         is_removal_notice: flags & REMOVAL_NOTICE != 0,
     })
+}
+
+fn decode_note(rest: &mut Bytes) -> Option<Note> {
+    let mut after = &rest[..];
+    let note = codec::decode_first(VERSION, &mut after).ok()?;
+    let length = rest.len() - after.len();
+    rest.advance(length);
+    Some(note)
 }
 
 fn decode_entry(message: &mut Message, rest: &mut Bytes) -> Option<Bytes> {

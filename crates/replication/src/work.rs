@@ -5,10 +5,11 @@ use prost::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
 
+use super::damage::Damage;
 use super::group::{Group, Role};
 use super::lease::HeartbeatContext;
 use super::record::{EntryHeader, EntryKind, Membership, RAFT_ENTRY, StateRecord, shard_of};
-use super::wire;
+use super::wire::{self, Note};
 use warren_core::broker::ids::NodeId;
 use warren_storage::{Append, StorageError};
 
@@ -35,6 +36,8 @@ pub struct Work {
     /// Whether this node was removed from the group and must delete its data
     /// ([`Group::reset_after_removal`]). Repeated until the host begins to do so.
     pub removed: bool,
+    /// Damage that was found when entries were read back. The member waits for a snapshot.
+    pub damage: Option<StorageError>,
     /// A failure of the node's log, after which the group stops.
     pub failure: Option<StorageError>,
 }
@@ -58,7 +61,7 @@ impl Work {
         self.committed.clear();
         self.needs_snapshot.clear();
         (self.has_more, self.role, self.installed_snapshot, self.failure) = (false, None, None, None);
-        self.removed = false;
+        (self.removed, self.damage) = (false, None);
     }
 
     /// Returns whether there is no work.
@@ -71,6 +74,7 @@ impl Work {
             && self.role.is_none()
             && self.installed_snapshot.is_none()
             && self.failure.is_none()
+            && self.damage.is_none()
             && !self.removed
             && !self.has_more
     }
@@ -104,10 +108,15 @@ impl Group {
         self.log_writer.release_messages(out);
         let limit = self.emit_limit();
         if !self.restoring
+            && self.repair.damage != Damage::State
             && let Err(failure) =
                 self.emitter.emit(&self.raw.store().entries, limit, self.options.committed_bytes_max, out)
         {
-            self.failure = Some(failure);
+            self.read_failed(failure, out);
+        }
+        if out.damage.is_some() {
+            self.report_damage(Damage::State);
+            out.has_more = true;
         }
         self.report_role(out);
         self.report_snapshots(out);
@@ -127,6 +136,17 @@ impl Group {
             self.commit().min(entries.last_index()).max(synced)
         } else {
             synced
+        }
+    }
+
+    /// Handles entries that cannot be read back. No other member can repair the only voter, so it stops.
+    fn read_failed(&mut self, failure: StorageError, out: &mut Work) {
+        if matches!(failure, StorageError::Corrupt { .. } | StorageError::MissingSegment { .. })
+            && !self.is_sole_voter()
+        {
+            out.damage = Some(failure);
+        } else {
+            self.failure = Some(failure);
         }
     }
 
@@ -183,7 +203,7 @@ impl Group {
     fn write_state(&mut self, out: &mut Work) {
         let rewritten = self.log_writer.rewrite_entries(&mut self.raw.mut_store().entries, out);
         let rewrites_entries = rewritten.unwrap_or_else(|failure| {
-            self.failure = Some(failure);
+            self.read_failed(failure, out);
             false
         });
         let raft = &self.raw.raft;
@@ -199,6 +219,9 @@ impl Group {
             rewrites_entries,
             vote_floor: self.removals.vote_floor(),
             members: storage.members.clone(),
+            damage: self.repair.damage,
+            may_lack_records: self.repair.question.is_some(),
+            leadership: self.repair.leadership,
         };
         let log_index = self.log_writer.write_state(&state, &storage.entries, out);
         if let Some(installation) = self.snapshots.installation.as_mut().filter(|_| state.resets_log) {
@@ -214,7 +237,7 @@ impl Group {
         for entry in entries {
             let is_change = entry.get_entry_type() != EntryType::EntryNormal;
             let kind = if is_change { EntryKind::Members } else { EntryKind::Normal };
-            let head = EntryHeader { index: entry.index, term: entry.term, kind };
+            let head = EntryHeader::new(entry.index, entry.term, kind, self.commit());
             let data = if is_change { Some(Bytes::from(entry.data)) } else { self.take_data(&mut at, head) };
             let Some(data) = data else {
                 let reason = format!("the data of entry {} is missing", head.index);
@@ -246,7 +269,10 @@ impl Group {
                 | MessageType::MsgRequestVoteResponse
                 | MessageType::MsgRequestPreVoteResponse
         );
-        if self.restoring && !is_allowed_while_restoring {
+        // This response acknowledges nothing. It tells a leader of an earlier term to step down, without which this
+        // member would ignore it for good and never get a snapshot.
+        let announces_term = kind == MessageType::MsgAppendResponse && message.index == 0 && !message.reject;
+        if self.is_restoring() && !is_allowed_while_restoring && !announces_term {
             return;
         }
         match kind {
@@ -258,11 +284,27 @@ impl Group {
             _ => {}
         }
         let Ok(to) = NodeId::try_from(message.to) else { return };
-        match wire::encode(message, &self.raw.store().entries, self.restoring) {
+        let is_response = matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse);
+        let needs_snapshot = self.restoring || (is_response && self.repair.damage != Damage::None);
+        let note = match kind {
+            MessageType::MsgAppend => Some(Note::Leadership(self.leadership_id())),
+            MessageType::MsgHeartbeat => self.repair.answer(to, message.term, self.commit()),
+            _ => self.loss_note().filter(|_| is_response),
+        };
+        match wire::encode(message, &self.raw.store().entries, needs_snapshot, note) {
             Ok(Some(bytes)) => self.log_writer.send_when_synced(due, to, bytes, out),
             Ok(None) => {}
-            Err(failure) => self.failure = Some(failure),
+            Err(failure) => self.read_failed(failure, out),
         }
+    }
+
+    /// Returns what the leader must know about entries that this member has lost.
+    fn loss_note(&self) -> Option<Note> {
+        if let Some(question) = self.repair.question {
+            return Some(Note::Question(question));
+        }
+        let (term, index) = if self.repair.damage >= Damage::State { (0, 0) } else { self.log_end() };
+        self.lacks_entries().then_some(Note::LogEnd { term, index })
     }
 
     /// Merges consecutive entries for the same member into one message. The `raft` crate can do that too, but
@@ -373,7 +415,7 @@ impl Group {
 
     fn report_snapshots(&mut self, out: &mut Work) {
         let requests = self.raw.mut_store().snapshot_requests.take();
-        if self.raw.raft.state == StateRole::Leader {
+        if self.raw.raft.state == StateRole::Leader && self.repair.damage == Damage::None {
             let nodes = requests.into_iter().filter_map(|id| NodeId::try_from(id).ok());
             let now_ms = self.now_ms;
             out.needs_snapshot.extend(nodes.filter(|node| self.snapshots.begin(*node, now_ms)));

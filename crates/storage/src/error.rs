@@ -32,6 +32,9 @@ pub enum StorageError {
     /// Log and cold store are not from the same node and moment.
     #[error("log/ and cold/ in '{dir}' do not fit together: {reason}")]
     PartsDiffer { dir: PathBuf, reason: &'static str },
+    /// A node of a cluster has found damage that the other nodes cannot repair.
+    #[error("{reason}")]
+    Unreplicated { reason: String },
     /// A record exceeds the maximum size.
     #[error("log record of {bytes} bytes is larger than the limit of {bytes_max} bytes")]
     RecordTooLarge { bytes: usize, bytes_max: usize },

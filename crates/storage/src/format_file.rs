@@ -37,6 +37,7 @@ impl FormatFile {
     /// may join a cluster that is being upgraded.
     pub(super) fn open(dir: &Path, newest: ClusterVersion) -> Result<Self, StorageError> {
         let path = dir.join("FORMAT");
+        repair(&path, newest)?;
         let version = match fs::read(&path) {
             Ok(text) => parse(String::from_utf8_lossy(&text).trim_end(), newest),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -56,7 +57,7 @@ impl FormatFile {
             }
         };
         match version {
-            Ok(version) => Ok(Self { path, version: version.into(), newest }),
+            Ok(version) => keep_copy(&path).map(|()| Self { path, version: version.into(), newest }),
             Err(reason) => Err(StorageError::UnsupportedVersion { path, reason }),
         }
     }
@@ -79,10 +80,45 @@ impl FormatFile {
                 format!("the cluster now uses version {version}; install the release of the other nodes");
             return Err(StorageError::UnsupportedVersion { path: self.path.clone(), reason });
         }
+        // The copy comes first: with an older version, a repair could let a release open data that it cannot read.
+        let copy = copy_of(&self.path);
+        write(&copy, version).map_err(StorageError::io("write", &copy))?;
         write(&self.path, version).map_err(StorageError::io("write", &self.path))?;
         self.version.store(version, Ordering::Relaxed);
         Ok(true)
     }
+}
+
+fn copy_of(path: &Path) -> PathBuf {
+    path.with_extension("copy")
+}
+
+/// Makes the second copy equal to a valid file.
+fn keep_copy(path: &Path) -> Result<(), StorageError> {
+    let (text, copy) = (fs::read(path).map_err(StorageError::read(path, 0))?, copy_of(path));
+    if fs::read(&copy).is_ok_and(|copied| copied == text) {
+        return Ok(());
+    }
+    fs::write(&copy, text).map_err(StorageError::io("write", copy))
+}
+
+/// Writes the file again from its second copy if the disk has damaged it. Any other difference is left for the caller
+/// to refuse, because it may be the work of another release.
+fn repair(path: &Path, newest: ClusterVersion) -> Result<(), StorageError> {
+    let Ok(copy) = fs::read(copy_of(path)) else { return Ok(()) };
+    let version_in = |text: &[u8]| parse(String::from_utf8_lossy(text).trim_end(), newest);
+    let is_damaged = match fs::read(path) {
+        Ok(text) => {
+            let wrong_bits: u32 = text.iter().zip(&copy).map(|(one, other)| (one ^ other).count_ones()).sum();
+            let is_garbled =
+                (text.len() == copy.len() && wrong_bits == 1) || text.iter().all(|byte| *byte == 0);
+            is_garbled && version_in(&text).is_err()
+        }
+        Err(error) => crate::unreadable::is_lost_data(&error),
+    };
+    let Some(version) = version_in(&copy).ok().filter(|_| is_damaged) else { return Ok(()) };
+    tracing::warn!("'{}' is damaged: writing it again from its second copy", path.display());
+    write(path, version).map_err(StorageError::io("write", path))
 }
 
 /// Overwrites the file with one write to one sector. A new file would make the directory look like a copy of itself.

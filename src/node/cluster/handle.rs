@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, oneshot};
@@ -12,9 +12,12 @@ use super::inputs::{GroupInput, ManagerInput, QueueClientInput};
 use super::members::ClusterMembers;
 use super::peer::PeerMessage;
 use super::queue_requests::{QueueHome, RequestBatch};
-use crate::broker::ids::{GroupId, MailboxLayout, NodeId};
+use crate::broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
+use crate::broker::queue::Queue;
+use crate::broker::topology::QueueEntry;
 use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::cluster::queue_client::request_batching::RequestBatching;
+use crate::node::lock;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::Leadership;
 
@@ -57,6 +60,12 @@ pub(crate) struct Cluster {
     dead_letter_backlogs: Vec<AtomicBool>,
     /// The highest known term of each group, by its number.
     terms: Vec<AtomicU64>,
+    /// Number of this node's replicas that wait for a repair.
+    pub(crate) damaged_replicas: AtomicU64,
+    /// Number of files with rescued messages (`rescue`).
+    pub(crate) rescued_files: AtomicU64,
+    /// Queues whose messages were recovered while their declarations were in a damaged part of the log.
+    undeclared_queues: Mutex<BTreeMap<QueueId, Queue>>,
 }
 
 /// Inputs of the task that serves this node's shards to other nodes.
@@ -90,7 +99,35 @@ impl Cluster {
             members: ArcSwap::default(),
             dead_letter_backlogs: (0..layout.mailbox_count()).map(|_| AtomicBool::new(false)).collect(),
             terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
+            damaged_replicas: AtomicU64::new(0),
+            rescued_files: AtomicU64::new(0),
+            undeclared_queues: Mutex::default(),
         }
+    }
+
+    /// Reports that stored messages of a queue cannot be read. Returns whether it belongs to a group, which then gets
+    /// the messages from another replica. They must not be dropped in that case, or the replicas would differ.
+    pub(crate) fn report_unreadable(&self, queue: &QueueEntry) -> bool {
+        let Home::Group(group) = queue.home else { return false };
+        self.group(group).map(|group| group.push(GroupInput::Unreadable(queue.id))).is_some()
+    }
+
+    /// Returns the number of problems that make the health check fail, besides unreadable files.
+    pub(crate) fn damage_alarms(&self) -> u64 {
+        self.damaged_replicas.load(Ordering::Relaxed) + self.rescued_files.load(Ordering::Relaxed)
+    }
+
+    /// Keeps recovered queues until their declarations arrive from the other nodes.
+    pub(crate) fn keep_undeclared_queues(&self, queues: BTreeMap<QueueId, Queue>) {
+        *lock(&self.undeclared_queues) = queues;
+    }
+
+    pub(crate) fn undeclared_queues(&self) -> Vec<QueueId> {
+        lock(&self.undeclared_queues).keys().copied().collect()
+    }
+
+    pub(crate) fn take_undeclared_queue(&self, id: QueueId) -> Option<Queue> {
+        lock(&self.undeclared_queues).remove(&id)
     }
 
     /// Returns the ID of this node.

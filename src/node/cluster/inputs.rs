@@ -41,6 +41,8 @@ pub(crate) enum GroupInput {
     ColdStoreRead(Box<LoadedReplica>),
     /// Progress of the cold store with a snapshot.
     SnapshotStored(SnapshotEvent),
+    /// Stored messages of this queue cannot be read, so the replica needs a snapshot.
+    Unreadable(QueueId),
     Control(GroupControl),
     /// An input for the group's shard. If this node is not the leader, the reply channel is dropped.
     Inspect(Box<ShardInput>),

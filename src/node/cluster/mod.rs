@@ -8,6 +8,8 @@
 //! - `queue_client`, `queue_server`: access to queues on other nodes; `queue_requests`: the requests
 //! - `queue_migration`: moves messages when a queue is migrated to a replicated type
 //! - `snapshots`: reads, sends and stores snapshots for members that are too far behind
+//! - `repair`: restarts a node whose cold store must be rebuilt
+//! - `rescue`: keeps the messages of a replica that has more than the group's leader
 //! - `manager`: administers the cluster, on request and automatically
 //! - `placement`: zones, and the number of replicas that they allow
 //! - `handle`, `inputs`, `members`: state of a node in a cluster, inputs of the tasks, list of nodes
@@ -28,5 +30,7 @@ pub(crate) mod queue_migration;
 pub(crate) mod queue_requests;
 pub(crate) mod queue_server;
 pub(crate) mod raft_driver;
+pub(crate) mod repair;
+pub(crate) mod rescue;
 pub(crate) mod snapshots;
 pub(crate) mod transport;

@@ -2,6 +2,7 @@
 //! that hold queues.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -12,7 +13,9 @@ use crate::broker::ids::{GroupId, NodeId};
 use crate::config::Recovery;
 use crate::node::cluster::inputs::{GroupControl, GroupStatus};
 use crate::node::cluster::manager::cluster_status::GroupMember;
-use crate::replication::{Group, GroupOptions, MemberProgress, PersistentState, Work, has_entries};
+use crate::replication::{
+    Damage, Group, GroupOptions, MemberProgress, PersistentState, Role, Work, has_entries,
+};
 use crate::storage::{ReadableLog, StorageError};
 
 /// Stops the node when a group has failed.
@@ -33,6 +36,8 @@ pub(crate) struct RaftDriver {
     on_failure: Option<OnFailure>,
     /// Indexes of the entries that count as empty.
     skipped_entries: Vec<u64>,
+    /// The group's damage, and whether it was intact, when the last change of them was logged.
+    logged_health: (Damage, bool),
     /// Reused buffers.
     work: Work,
 }
@@ -59,6 +64,7 @@ impl RaftDriver {
             releases: Vec::new(),
             on_failure: Some(on_failure),
             skipped_entries: Vec::new(),
+            logged_health: (Damage::None, true),
             work: Work::default(),
         })
     }
@@ -97,6 +103,10 @@ impl RaftDriver {
             self.fail(&failure);
             return None;
         }
+        if let Some(error) = work.damage.take() {
+            tracing::error!(group = self.number, %error, "cannot read entries of a group");
+        }
+        self.log_health();
         if let Some(last) = work.appends.last() {
             self.last_append = last.index;
             self.log.append(std::mem::take(&mut work.appends));
@@ -110,6 +120,43 @@ impl RaftDriver {
             entry.data = Bytes::new();
         }
         Some(work)
+    }
+
+    /// Tells the operator when the member has become damaged, and when it is whole again.
+    fn log_health(&mut self) {
+        // A snapshot ends the damage when it is installed, but the member is of use only after its last step.
+        if self.group.is_installing_snapshot() {
+            return;
+        }
+        // A node that is not a member has nothing to repair.
+        let is_intact = self.group.is_intact() || self.group.role() == Role::NonMember;
+        let (group, damage) = (self.number, self.group.damage());
+        let before = std::mem::replace(&mut self.logged_health, (damage, is_intact));
+        match (before.0 != Damage::None, damage != Damage::None) {
+            (false, true) => _ = self.cluster.damaged_replicas.fetch_add(1, Ordering::Relaxed),
+            (true, false) => _ = self.cluster.damaged_replicas.fetch_sub(1, Ordering::Relaxed),
+            (false, false) | (true, true) => {}
+        }
+        match damage {
+            _ if before == (damage, is_intact) => {}
+            Damage::None if before.0 != Damage::None => {
+                tracing::warn!(group, "the damaged replica is repaired");
+            }
+            Damage::None if is_intact => tracing::info!(group, "the replica has all its entries again"),
+            Damage::None => tracing::info!(
+                group,
+                "the replica may have lost its newest entries: it votes again when a leader has confirmed its state"
+            ),
+            Damage::Messages | Damage::State => tracing::warn!(
+                group,
+                "the replica is damaged: it waits for a copy from an intact leader, and keeps its data until then"
+            ),
+            Damage::Diverged => tracing::error!(
+                group,
+                "this node has committed entries that the group's leader lacks, so other nodes have lost data: was a \
+                 volume reset to a snapshot? The messages of this replica are rescued before it is replaced"
+            ),
+        }
     }
 
     /// Combines messages of the same kind to the same node.

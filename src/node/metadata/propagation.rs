@@ -22,7 +22,7 @@ use crate::node::cluster::peer::{MetadataProgress, PeerMessage};
 use crate::node::inputs::AppliedCommand;
 use crate::node::metadata::replicated_state::{MetadataReply, MetadataState};
 use crate::protocol::error::AmqpError;
-use crate::replication::Group;
+use crate::replication::{Damage, Group};
 
 /// Time for which a node is up to date after its question to the leader. Long enough to elect another leader
 /// in the meantime.
@@ -188,6 +188,11 @@ impl Propagation {
         now_ms: u64,
     ) {
         self.nodes.remove_expired(now_ms);
+        if group.damage() == Damage::Diverged {
+            // The applied index counts entries of another history, so it says nothing about the leader's.
+            self.leader_answers.clear();
+            return self.send_due_replies(now_ms);
+        }
         if group.is_leader() {
             self.announce_known_index(group, state, now_ms);
         } else if let Some(leader) = leader {

@@ -15,11 +15,17 @@ use crate::node::cluster::snapshots::transfer::{
 use crate::node::inputs::MetadataInput;
 use crate::node::metadata::replicated_state::{MetadataReply, MetadataState, restoring_row};
 use crate::node::upgrade;
+use crate::replication::Damage;
+
+/// Interval between log lines about queues that the cluster has forgotten.
+const ALARM_INTERVAL_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
     pub(super) transfers: SnapshotTransfers<Vec<u8>>,
     received: Option<ReceivedSnapshot>,
+    /// When the next refusal of a snapshot is logged.
+    next_alarm_ms: u64,
 }
 
 /// A complete snapshot that is being installed.
@@ -65,12 +71,47 @@ impl MetadataGroup {
             return snapshot.finish(&self.raft, true);
         }
         match MetadataState::snapshot_rows(&std::mem::take(&mut snapshot.data)) {
+            Ok(rows) if self.would_forget_queues(snapshot.meta.index, &rows) => {
+                snapshot.finish(&self.raft, false);
+            }
             // Snapshots are installed one at a time.
             Ok(rows) if self.snapshots.received.is_none() && self.raft.group.begin_restore().is_ok() => {
                 self.snapshots.received = Some(ReceivedSnapshot { snapshot, awaits: AwaitedStep::Log(rows) });
             }
             Ok(_) | Err(_) => snapshot.finish(&self.raft, false),
         }
+    }
+
+    /// Returns whether a snapshot that repairs this member lacks queues that it knows. Installing it would delete their
+    /// messages on this node.
+    fn would_forget_queues(&mut self, index: u64, rows: &[Row]) -> bool {
+        match self.raft.group.damage() {
+            Damage::None => return false,
+            Damage::Messages | Damage::State => return index < self.state.applied_index(),
+            Damage::Diverged => {}
+        }
+        let Ok((_, after)) = MetadataState::from_rows(self.cluster.layout, rows.to_vec()) else {
+            return true;
+        };
+        let mut queues = self.shared.topology().all_queues();
+        queues.retain(|queue| {
+            let same = after
+                .queue_by_id(queue.id)
+                .filter(|other| (&other.vhost, &other.name) == (&queue.vhost, &queue.name));
+            queue.durable && same.is_none()
+        });
+        if let Some(first) = queues.first().filter(|_| self.now_ms >= self.snapshots.next_alarm_ms) {
+            self.snapshots.next_alarm_ms = self.now_ms + ALARM_INTERVAL_MS;
+            tracing::error!(
+                queues = queues.len(),
+                vhost = &*first.vhost,
+                queue = &*first.name,
+                "the other nodes have lost committed declarations and lack queues of this node. It keeps them, and \
+                 confirms nothing until you decide: to keep its data, stop the others and run `warren cluster \
+                 continue-alone` here; to keep theirs, start it with an empty data directory"
+            );
+        }
+        !queues.is_empty()
     }
 
     /// Continues the installation of a received snapshot.

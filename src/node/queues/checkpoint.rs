@@ -11,6 +11,7 @@ use super::broken::write_from_log;
 use super::cold::CheckpointLink;
 use crate::broker::ids::{Home, METADATA_GROUP, QueueId};
 use crate::node::cluster::inputs::GroupInput;
+use crate::node::cluster::repair::RepairState;
 use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::resources::resource_alarm::Resource;
@@ -42,8 +43,17 @@ pub(crate) async fn run(
     former_shards: Vec<(u16, u64)>,
     is_damaged: bool,
 ) {
-    if is_damaged && checkpoint(&shared, &log, &cold, &former_shards).await.is_none() {
-        return;
+    if let Some(cluster) = &shared.cluster {
+        // The messages of these queues are only in the log, and no shard would write them to the cold store yet.
+        while !cluster.undeclared_queues().is_empty() && !cluster.is_up_to_date(shared.clock.now_ms()) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+    if is_damaged {
+        if checkpoint(&shared, &log, &cold, &former_shards).await.is_none() {
+            return;
+        }
+        RepairState::finish(&shared.config.node.data_dir);
     }
     let (mut schedule, mut checks_since_flush) = (Schedule::default(), 0);
     let mut declarations = DeclarationCopies { index: shared.metadata_sync.index(), checks_left: 0 };

@@ -61,6 +61,8 @@ pub(crate) enum WriteRequest {
 
 pub(crate) type WriterJob = Box<dyn FnOnce(&Arc<ColdStore>) -> Result<(), StorageError> + Send>;
 
+type ReaderJob = Box<dyn FnOnce(&ColdStore) -> Result<(), StorageError> + Send>;
+
 pub(crate) struct Writes {
     batch: ColdBatch,
     stored: Vec<StoredChunk>,
@@ -79,6 +81,7 @@ enum ReadRequest {
     DueMessages(Arc<Mailbox<ShardInput>>, QueueId, DueRequest),
     /// Reads a chunk for browsing.
     Browse(QueueId, u64, ReplyTo),
+    Run(ReaderJob),
     Stop,
 }
 
@@ -337,6 +340,15 @@ impl ColdLink {
         let _ = self.channels.write.send(WriteRequest::Run(Box::new(job)));
     }
 
+    /// Runs a function on the thread for due messages, for which no consumer of an ordinary queue waits. An error ends
+    /// the node.
+    pub(crate) fn read_in_background(
+        &self,
+        job: impl FnOnce(&ColdStore) -> Result<(), StorageError> + Send + 'static,
+    ) {
+        let _ = self.channels.read_due.send(ReadRequest::Run(Box::new(job)));
+    }
+
     /// Makes all earlier writes durable, then calls `then`. If the store fails, `then` is not called and the
     /// node ends.
     pub(crate) fn flush(&self, then: impl FnOnce() + Send + 'static) {
@@ -461,6 +473,7 @@ fn execute_read(store: &ColdStore, read: ReadRequest) -> Result<bool, StorageErr
         ReadRequest::Browse(queue, first, reply_to) => {
             reply_to.respond(QueueResponse::ReadChunk(read_chunk(store, queue, first)?));
         }
+        ReadRequest::Run(job) => job(store)?,
         ReadRequest::Stop => return Ok(false),
     }
     Ok(true)

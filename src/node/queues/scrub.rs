@@ -5,7 +5,8 @@
 //!
 //! - **A log segment** is replaced by a checkpoint (`checkpoint`), which writes its content from memory.
 //! - **A chunk** is reported to its queue like a failed read for a consumer.
-//! - **Rows** of the cold store are in memory and have a second copy, from which a salvage restores them.
+//! - **Rows** of the cold store are in memory and have a second copy, from which a salvage restores them. A node of
+//!   a cluster restarts for that by itself.
 //!
 //! The thread also passes the number of damaged places to the statistics, including those that other reads have found.
 
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::part_count;
+use crate::node::cluster::repair::restart_for_repair;
 use crate::node::inputs::ShardInput;
 use crate::node::shared::Shared;
 use crate::storage::cold::ChunkState;
@@ -103,6 +105,7 @@ impl Passes {
             Err(error) if error.is_damage() => {
                 tracing::error!(%error, "scrubbing has found damage that the next start will find too; check the disk");
                 self.rows = DamageCount { present: 1, found: self.rows.found + 1 - self.rows.present };
+                restart_for_repair(&self.shared);
             }
             Err(error) => warn_of_failure(&error),
         }
@@ -130,6 +133,9 @@ impl Passes {
             first,
             "scrubbing has found damaged messages of a queue; check the disk"
         );
+        if let Some(cluster) = &self.shared.cluster {
+            cluster.report_unreadable(&entry);
+        }
         if entry.home == Home::Node(self.shared.own_node()) {
             self.shared.shards[usize::from(entry.shard)].push(ShardInput::ChunkLoaded(id, first, None));
         }
@@ -142,7 +148,9 @@ impl Passes {
 
     fn wait(&self, mut left: Duration) -> Option<()> {
         loop {
-            let counts = [self.log.damage(), self.store.damage(), self.rows];
+            let alarms = self.shared.cluster.as_ref().map_or(0, |cluster| cluster.damage_alarms());
+            let replicas = DamageCount { present: alarms, found: 0 };
+            let counts = [self.log.damage(), self.store.damage(), self.rows, replicas];
             let sum = |of: fn(&DamageCount) -> u64| counts.iter().map(of).sum();
             let total = DamageCount { present: sum(|count| count.present), found: sum(|count| count.found) };
             self.shared.statistics.set_damage(total);

@@ -29,6 +29,7 @@ use crate::node::cluster::placement::Placement;
 use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_migration;
 use crate::node::cluster::queue_server::QueueServer;
+use crate::node::cluster::rescue;
 use crate::node::cluster::transport::{LinkOptions, PeerLinks};
 use crate::node::metadata;
 use crate::node::metadata::group::MetadataGroup;
@@ -151,6 +152,7 @@ impl Node {
             "queue migration",
             queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster)),
         );
+        self.supervise("rescue", rescue::run(Arc::clone(&self.shared)));
         self.start_manager(member);
         if let Some(tls) = member.options.security.tls.clone() {
             let reload_task = certificates::run(Arc::clone(&self.shared), move || tls.reload_if_changed());

@@ -1,12 +1,15 @@
 //! Opens log and cold store and recovers the state that the tasks start with.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::failure::{Failure, StartError};
+#[cfg(feature = "rocksdb")]
+use super::repair::load_member;
 use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
 use crate::config::Config;
 use crate::node::cluster::inputs::GroupInput;
+use crate::node::cluster::repair::restart_for_repair;
 use crate::node::inputs::{MetadataInput, ShardInput, TransactionInput};
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::{RecoveredState, Salvage, recover};
@@ -33,6 +36,7 @@ pub(super) async fn lock_directory(dir: PathBuf) -> Result<DirectoryLock, StartE
     Ok(opened.map_err(|error| StartError::System(format!("cannot open the data directory: {error}")))??)
 }
 
+#[cfg(feature = "rocksdb")]
 pub(super) fn load(
     config: &Config,
     directory: &DirectoryLock,
@@ -41,11 +45,62 @@ pub(super) fn load(
     now_ms: u64,
     salvage: bool,
 ) -> Result<(ColdStore, RecoveredState), StartError> {
+    let source = Source { config, directory, options: cold, layout, now_ms };
+    if layout.groups > 0 {
+        return load_member(&source, salvage);
+    }
+    let open = |salvage: Option<&mut Salvage>| {
+        let Some(salvage) = salvage else { return ColdStore::open(&directory.cold_dir(), cold) };
+        let (store, losses) =
+            ColdStore::salvage(&directory.cold_dir(), cold, crate::broker::queue::part_count)?;
+        salvage.add_cold_losses(losses);
+        Ok(store)
+    };
+    Ok(load_from(&source, salvage.then(Salvage::default), open)?)
+}
+
+#[cfg(not(feature = "rocksdb"))]
+pub(super) fn load(
+    _: &Config,
+    _: &DirectoryLock,
+    _: &ColdOptions,
+    _: MailboxLayout,
+    _: u64,
+    _: bool,
+) -> Result<(ColdStore, RecoveredState), StartError> {
+    let reason = "built without the feature rocksdb".to_owned();
+    Err(StorageError::Cold { action: "open its files", reason }.into())
+}
+
+/// A data directory, and the settings with which it is recovered.
+#[cfg(feature = "rocksdb")]
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    config: &'a Config,
+    pub(super) directory: &'a DirectoryLock,
+    pub(super) options: &'a ColdOptions,
+    pub(super) layout: MailboxLayout,
+    now_ms: u64,
+}
+
+/// Recovers the state with the store that `open` returns.
+#[cfg(feature = "rocksdb")]
+pub(super) fn load_from(
+    source: &Source<'_>,
+    mut salvage: Option<Salvage>,
+    open: impl FnOnce(Option<&mut Salvage>) -> Result<ColdStore, StorageError>,
+) -> Result<(ColdStore, RecoveredState), StorageError> {
+    let Source { config, directory, layout, now_ms, .. } = *source;
     let (log_dir, cold_dir) = (directory.log_dir(), directory.cold_dir());
     let has_log = Log::exists(&log_dir)?;
-    let mut salvage = salvage.then(Salvage::default);
-    let cold = open_cold_store(&cold_dir, cold, has_log, salvage.as_mut())?;
-    let cold = cold.with_log_sync(config.storage.sync);
+    // A salvage that was interrupted between its two renames continues.
+    let is_replaced =
+        salvage.is_some() && ColdStore::exists(&cold_dir.with_extension("salvage").join("cold"));
+    if has_log && !ColdStore::exists(&cold_dir) && !is_replaced {
+        let content = "metadata and messages older than the log";
+        require_salvage(cold_dir, content, LostRecords::Released, salvage.as_mut())?;
+    }
+    let cold = open(salvage.as_mut())?.with_log_sync(config.storage.sync);
     let is_new = cold.applied()?.is_empty() && cold.metadata().next().is_none();
     if !has_log && !is_new {
         let content = "changes confirmed since the last checkpoint";
@@ -63,36 +118,6 @@ pub(super) fn load(
     Ok((cold, recovered))
 }
 
-#[cfg(feature = "rocksdb")]
-fn open_cold_store(
-    dir: &Path,
-    options: &ColdOptions,
-    has_log: bool,
-    mut salvage: Option<&mut Salvage>,
-) -> Result<ColdStore, StorageError> {
-    if has_log && !ColdStore::exists(dir) {
-        let content = "metadata and messages older than the log";
-        require_salvage(dir.to_path_buf(), content, LostRecords::Released, salvage.as_deref_mut())?;
-    }
-    let Some(salvage) = salvage else { return ColdStore::open(dir, options) };
-    let (store, losses) = ColdStore::salvage(dir, options, crate::broker::queue::part_count)?;
-    salvage.add_cold_losses(losses);
-    Ok(store)
-}
-
-#[cfg(not(feature = "rocksdb"))]
-fn open_cold_store(
-    _: &Path,
-    _: &ColdOptions,
-    _: bool,
-    _: Option<&mut Salvage>,
-) -> Result<ColdStore, StorageError> {
-    Err(StorageError::Cold {
-        action: "open its files",
-        reason: "built without the feature rocksdb".to_owned(),
-    })
-}
-
 /// Fails, or warns if `salvage` is set. Without the missing part, the node would start as if it were new, and
 /// its next checkpoint would make the loss permanent.
 fn require_salvage(
@@ -102,7 +127,7 @@ fn require_salvage(
     salvage: Option<&mut Salvage>,
 ) -> Result<(), StorageError> {
     let missing = StorageError::MissingPart { path, content };
-    let Some(salvage) = salvage else { return Err(missing) };
+    let Some(salvage) = salvage.filter(|salvage| !salvage.is_automatic()) else { return Err(missing) };
     tracing::warn!("salvage: {missing}");
     salvage.add_damage(&missing, lost, |_| false);
     Ok(())
@@ -153,6 +178,12 @@ pub(super) fn start_cold(
     failure: &Failure,
 ) -> Result<ColdThreads, StartError> {
     let (shared, failure) = (Arc::clone(shared), failure.clone());
-    ColdThreads::start(cold, move |error| failure.set(&shared, &error))
+    let on_failure = move |error: StorageError| {
+        if matches!(error, StorageError::DamagedStore { .. }) {
+            restart_for_repair(&shared);
+        }
+        failure.set(&shared, &error);
+    };
+    ColdThreads::start(cold, on_failure)
         .map_err(|error| StartError::System(format!("cannot start the cold store's threads: {error}")))
 }

@@ -2,6 +2,7 @@
 //!
 //! - `load`: recovers the state from disk
 //! - `check`: finds out what a salvage would lose, without starting
+//! - `repair`: recovers a node of a cluster in spite of damage
 //! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
 //! - `tasks`: starts the node's tasks
 //! - `failure`: errors that prevent a start or stop the node
@@ -12,6 +13,8 @@ mod cluster_creation;
 mod failure;
 mod load;
 mod peer_setup;
+#[cfg(feature = "rocksdb")]
+mod repair;
 mod tasks;
 
 use std::net::SocketAddr;
@@ -36,6 +39,7 @@ use crate::node::clients::tls::Tls;
 use crate::node::clients::{certificates, listener};
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
+use crate::node::cluster::repair::RepairState;
 use crate::node::containment::QueueStop;
 use crate::node::queues::cold::ColdThreads;
 use crate::node::queues::recover::RecoveredState;
@@ -152,9 +156,13 @@ impl Node {
         if let Some(peers) = &peers {
             peers.check_log(&config, groups.log_ends()).await?;
         }
-        let RecoveredState { topology, queues, broken_queues, log, indexes, .. } = recovered;
+        let RecoveredState { topology, queues, broken_queues, log, indexes, undeclared, .. } = recovered;
         let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
         let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
+        if let Some(cluster) = &cluster {
+            cluster.keep_undeclared_queues(undeclared);
+        }
+        let is_salvaged = salvage || RepairState::read(directory.path()).is_some();
         let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster));
         shared.format_file.get_or_init(|| Arc::clone(directory.format()));
         for (entry, reason) in broken_queues {
@@ -181,7 +189,7 @@ impl Node {
             is_new: false,
             _directory: directory,
         };
-        node.start_tasks(queues, &indexes, salvage);
+        node.start_tasks(queues, &indexes, is_salvaged);
         let metadata_index = indexes.get(&METADATA_SHARD).copied().unwrap_or(0);
         let is_initial = groups.is_new_cluster || node.cluster_member.is_none();
         node.start_cluster(groups, metadata_index)?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::checker::{Checker, TestRng};
 use super::member::{Bug, Member};
-use crate::LinkState;
+use crate::{Damage, LinkState};
 use warren_core::broker::ids::NodeId;
 
 /// Faults in a run. Without a unit they are chances per thousand and step.
@@ -22,6 +22,8 @@ pub(super) struct Faults {
     pub(super) transfer: u64,
     pub(super) members: u64,
     pub(super) checkpoint: u64,
+    /// Damage to a member while all are intact.
+    pub(super) damage: u64,
 }
 
 impl Faults {
@@ -36,6 +38,7 @@ impl Faults {
         transfer: 0,
         members: 0,
         checkpoint: 20,
+        damage: 0,
     };
     pub(super) const ALL: Self = Self {
         loss: 40,
@@ -48,6 +51,7 @@ impl Faults {
         transfer: 8,
         members: 15,
         checkpoint: 30,
+        damage: 0,
     };
 }
 
@@ -256,6 +260,9 @@ impl Cluster {
         } else if self.members[at].group.is_none() && faults.crash > 0 && self.rng.per_mille(100) {
             self.start(at);
         }
+        if faults.damage > 0 && self.rng.per_mille(faults.damage) {
+            self.damage();
+        }
         if self.members[at].is_paused {
             self.members[at].is_paused = !self.rng.per_mille(200);
         } else if self.rng.per_mille(faults.pause) {
@@ -278,6 +285,24 @@ impl Cluster {
             let voters: Vec<_> = (1..=nodes as NodeId).filter(|_| self.rng.per_mille(600)).collect();
             let learners: Vec<_> = (1..=nodes as NodeId).filter(|_| self.rng.per_mille(200)).collect();
             self.set_members(&voters, &learners);
+        }
+    }
+
+    /// Damages the messages or the log of one of the first voters, often its newest records.
+    fn damage(&mut self) {
+        let voters = self.initial_voters.len();
+        if !self.members[..voters].iter().all(Member::is_intact) {
+            return;
+        }
+        let at = self.rng.below(voters as u64) as usize;
+        if self.rng.per_mille(200) {
+            return self.members[at].group.iter_mut().for_each(|group| group.report_damage(Damage::Messages));
+        }
+        let intact = if self.rng.per_mille(500) { 0 } else { self.rng.below(20) };
+        self.members[at].disk.damage(intact + 1 + self.rng.below(12), intact);
+        if self.rng.per_mille(800) {
+            self.crash(at);
+            self.start(at);
         }
     }
 
@@ -343,6 +368,7 @@ impl Cluster {
             let group = member.group.as_ref()?;
             (group.commit() == group.last_index()
                 && member.live.applied == group.commit()
+                && group.is_intact()
                 && !group.is_restoring())
             .then_some((group.commit(), group.leader(), group.term()))
         });

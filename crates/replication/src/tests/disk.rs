@@ -1,6 +1,6 @@
 //! A node's log in memory. Records that are not synced are lost in a crash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 
@@ -15,11 +15,13 @@ use warren_storage::{Append, Entry, StorageError};
 #[derive(Debug, Default)]
 pub(super) struct Disk(Mutex<Records>);
 
-#[derive(Debug, Default)]
-struct Records {
+#[derive(Clone, Debug, Default)]
+pub(super) struct Records {
     records: BTreeMap<u64, (u8, Bytes)>,
     synced: u64,
     released: u64,
+    /// Indexes of damaged records.
+    unreadable: BTreeSet<u64>,
 }
 
 impl Disk {
@@ -44,6 +46,28 @@ impl Disk {
         records.records.retain(|index, _| *index <= kept);
     }
 
+    /// Makes the records among the last `distance` ones unreadable, except for the last `intact` ones.
+    pub(super) fn damage(&self, distance: u64, intact: u64) {
+        let last = self.last();
+        let mut records = self.records();
+        let damaged = last.saturating_sub(distance) + 1..=last.saturating_sub(intact).min(records.synced);
+        records.unreadable.extend(damaged);
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        let records = self.records();
+        records.unreadable.iter().any(|index| records.records.contains_key(index))
+    }
+
+    /// Returns the contents, like a snapshot of the volume.
+    pub(super) fn copy(&self) -> Records {
+        self.records().clone()
+    }
+
+    pub(super) fn reset_to(&self, copy: Records) {
+        *self.records() = copy;
+    }
+
     pub(super) fn release(&self, below: u64) {
         let mut records = self.records();
         // Only whole segments are released.
@@ -61,6 +85,10 @@ impl Disk {
         let mut records = self.records();
         let mut builder = PersistentStateBuilder::new(group);
         for (index, (kind, payload)) in &records.records {
+            if records.unreadable.contains(index) {
+                builder.skip_damage();
+                continue;
+            }
             builder.add(&Entry {
                 shard: shard_of(group),
                 index: *index,
@@ -68,6 +96,16 @@ impl Disk {
                 payload,
                 shared_body: None,
             })?;
+        }
+        // The next run continues after the last readable record.
+        while let Some(last) = records.records.last_key_value().map(|(index, _)| *index)
+            && records.unreadable.remove(&last)
+        {
+            records.records.remove(&last);
+            (records.synced, records.released) = (last - 1, records.released.min(last - 1));
+        }
+        if records.records.is_empty() {
+            *records = Records::default();
         }
         records.synced = records.records.last_key_value().map_or(records.synced, |(index, _)| *index);
         builder.finish(applied, restoring)
@@ -94,6 +132,13 @@ impl ReadableLog for Disk {
         let records = self.records();
         let (mut found, mut bytes) = (Vec::new(), 0);
         for index in indexes {
+            if records.unreadable.contains(&index) {
+                return Err(StorageError::Corrupt {
+                    path: "log".into(),
+                    offset: index,
+                    reason: "test".to_owned(),
+                });
+            }
             let readable = index <= records.synced && index >= records.released;
             let record = records.records.get(&index).filter(|_| readable);
             let (kind, payload) =

@@ -69,6 +69,18 @@ fn no_data_is_lost_during_frequent_membership_changes() {
     check_seeds(200, &Faults { members: 100, crash: 20, checkpoint: 60, ..Faults::ALL });
 }
 
+const DAMAGE: Faults = Faults { damage: 60, members: 0, ..Faults::ALL };
+
+#[test]
+fn no_data_is_lost_when_one_member_after_another_is_damaged() {
+    check_seeds(600, &DAMAGE);
+}
+
+#[test]
+fn voting_with_a_damaged_log_is_detected() {
+    assert!(first_failing_seed(Bug::VotesAfterLoss, &DAMAGE).is_some());
+}
+
 #[test]
 fn a_run_is_reproducible_from_its_seed() {
     let final_state = |seed| format!("{:?}", run(seed, &Faults::ALL, Bug::None).members);

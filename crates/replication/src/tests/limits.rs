@@ -235,7 +235,7 @@ fn a_leader_learns_the_commit_index_from_members() {
     let mut answer = Message::default();
     answer.set_msg_type(MessageType::MsgHeartbeatResponse);
     (answer.from, answer.to, answer.term, answer.commit) = (2, 1, first.term(), index);
-    let bytes = wire::encode(answer, &first.raw.store().entries, true).unwrap().unwrap();
+    let bytes = wire::encode(answer, &first.raw.store().entries, true, None).unwrap().unwrap();
     first.step(2, &bytes, clock).unwrap();
     assert_eq!(first.commit(), index);
 }
@@ -314,7 +314,7 @@ fn an_unchanged_heartbeat_context_extends_no_lease() {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             message.set_msg_type(MessageType::MsgHeartbeatResponse);
             (message.from, message.to) = (message.to, message.from);
-            let answer = wire::encode(message, &first.raw.store().entries, false).unwrap().unwrap();
+            let answer = wire::encode(message, &first.raw.store().entries, false, None).unwrap().unwrap();
             first.step(*to, &answer, now_ms).unwrap();
             answers += 1;
         }
@@ -362,7 +362,7 @@ fn supports_lease(group: &mut Group, disk: &Disk, leader: NodeId, term: u64, now
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     (heartbeat.from, heartbeat.to, heartbeat.term) = (leader.into(), 5, term);
     heartbeat.context = HeartbeatContext { term, sent_ms: now_ms, promised_ms: 0 }.encode();
-    let bytes = wire::encode(heartbeat, &group.raw.store().entries, false).unwrap().unwrap();
+    let bytes = wire::encode(heartbeat, &group.raw.store().entries, false, None).unwrap().unwrap();
     group.step(leader, &bytes, now_ms).unwrap();
     let mut work = Work::default();
     group.collect_work(now_ms, &mut work);
@@ -391,7 +391,7 @@ fn only_a_transfer_by_the_promised_leader_lets_a_member_support_the_next_lease_a
         request.set_msg_type(MessageType::MsgRequestVote);
         (request.from, request.to, request.term) = (3, 5, term);
         request.context = CAMPAIGN_TRANSFER.to_vec();
-        let bytes = wire::encode(request, &group.raw.store().entries, false).unwrap().unwrap();
+        let bytes = wire::encode(request, &group.raw.store().entries, false, None).unwrap().unwrap();
         group.step(3, &bytes, 1050).unwrap();
         assert_eq!(supports_lease(&mut group, &disk, 3, term, 1100), is_supported, "term {term}");
     }
@@ -440,7 +440,7 @@ fn a_member_with_late_ticks_keeps_its_vote_promise() {
     let mut heartbeat = Message::default();
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     (heartbeat.from, heartbeat.to, heartbeat.term) = (1, 2, 2);
-    let bytes = wire::encode(heartbeat, &group.raw.store().entries, false).unwrap().unwrap();
+    let bytes = wire::encode(heartbeat, &group.raw.store().entries, false, None).unwrap().unwrap();
     let heartbeat_ms = 149;
     group.step(1, &bytes, heartbeat_ms).unwrap();
     // The shortest possible timeout.

@@ -9,7 +9,7 @@ use raft::StateRole;
 use super::checker::{Checker, EntryContent, TestRng};
 use super::disk::Disk;
 use crate::lease::VotePromise;
-use crate::{Group, GroupOptions, PersistentState, Role, SnapshotMeta, Work};
+use crate::{Damage, Group, GroupOptions, PersistentState, Role, SnapshotMeta, Work};
 use warren_core::broker::ids::NodeId;
 use warren_storage::log::ReadableLog;
 
@@ -27,6 +27,8 @@ pub(super) enum Bug {
     ForgetsRestoring,
     /// Confirms proposals that are not committed.
     ConfirmsProposals,
+    /// Votes with the readable part of a damaged log.
+    VotesAfterLoss,
 }
 
 /// The persisted state of a queue, apart from the log.
@@ -57,6 +59,8 @@ pub(super) struct Member {
     offset: f64,
     pub(super) election_ticks: usize,
     pub(super) is_paused: bool,
+    /// Whether other members have lost data unnoticed.
+    pub(super) may_diverge: bool,
     bug: Bug,
     work: Work,
 }
@@ -88,6 +92,7 @@ impl Member {
             offset: rng.below(100_000) as f64,
             election_ticks: 8,
             is_paused: false,
+            may_diverge: false,
             bug,
             work: Work::default(),
         }
@@ -125,6 +130,9 @@ impl Member {
         if self.bug == Bug::ForgetsVote {
             (stored.state.term, stored.state.vote, stored.state_log_index) = (1, 0, 0);
         }
+        if self.bug == Bug::VotesAfterLoss {
+            stored.state.may_lack_records = false;
+        }
         self.live = self.store.clone();
         let group = Group::new(options, stored, self.disk.clone(), self.clock(now));
         let mut group = group.map_err(|problem| problem.to_string())?;
@@ -133,6 +141,12 @@ impl Member {
         }
         self.group = Some(group);
         Ok(())
+    }
+
+    /// Returns whether the member runs, and nothing of its data is damaged.
+    pub(super) fn is_intact(&self) -> bool {
+        !self.disk.is_damaged()
+            && self.group.as_ref().is_some_and(|group| group.is_intact() && !group.is_restoring())
     }
 
     pub(super) fn crash(&mut self, rng: &mut TestRng) {
@@ -190,6 +204,9 @@ impl Member {
         // given twice.
         if group.raw.raft.state == StateRole::Leader {
             checker.leads(self.node, group.term());
+        }
+        if group.damage() == Damage::Diverged && !self.may_diverge {
+            checker.fail(format!("node {} takes itself for diverged", self.node));
         }
         self.report_lease(&group, now, clock, checker);
         self.work = work;

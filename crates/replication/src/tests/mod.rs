@@ -10,6 +10,7 @@
 mod changes;
 mod checker;
 mod cluster;
+mod damage;
 mod disk;
 mod faults;
 mod limits;

@@ -8,28 +8,40 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::disk::Disk;
 use crate::entries::{Entries, EntryPositions};
 use crate::record::{EntryHeader, EntryKind};
-use crate::wire::{decode, encode, encode_removal_notice};
+use crate::wire::{Note, decode, encode, encode_removal_notice};
 
 #[test]
 fn the_format_is_unchanged() {
     let data = Bytes::from_static(b"data");
     let mut entries = Entries::new(1, Arc::new(Disk::default()), EntryPositions::starting_after(4, 2));
-    entries.push(EntryHeader { index: 5, term: 3, kind: EntryKind::Normal }, 1, data.clone());
+    entries.push(EntryHeader::new(5, 3, EntryKind::Normal, 4), 1, data.clone());
     let mut message = Message { from: 1, to: 2, term: 3, index: 4, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
     let append =
         Message { entries: vec![Entry { index: 5, term: 3, ..Entry::default() }], ..message.clone() };
-    let values = vec![(append, vec![data], true, false), (message, Vec::new(), false, true)];
+    let values = vec![
+        (append, vec![data], true, Some(Note::Leadership(6)), false),
+        (message.clone(), Vec::new(), false, Some(Note::LogEnd { term: 7, index: 8 }), false),
+        (message.clone(), Vec::new(), false, Some(Note::Question(9)), false),
+        (message.clone(), Vec::new(), false, Some(Note::Answer { question: 9, index: 10 }), false),
+        (message, Vec::new(), false, None, true),
+    ];
     crate::golden::check(
         "raft-message",
         proptest::sample::select(values),
-        |(message, _, needs_snapshot, is_removal)| match is_removal {
+        |(message, _, needs_snapshot, note, is_removal)| match is_removal {
             true => encode_removal_notice(message).to_vec(),
-            false => encode(message.clone(), &entries, *needs_snapshot).unwrap().unwrap().to_vec(),
+            false => encode(message.clone(), &entries, *needs_snapshot, *note).unwrap().unwrap().to_vec(),
         },
         |bytes| {
             let received = decode(&Bytes::copy_from_slice(bytes))?;
-            Some((received.message, received.data, received.needs_snapshot, received.is_removal_notice))
+            Some((
+                received.message,
+                received.data,
+                received.needs_snapshot,
+                received.note,
+                received.is_removal_notice,
+            ))
         },
     );
 }

@@ -58,6 +58,11 @@ pub struct ColdLosses {
     pub damage: Option<StorageError>,
     /// Whether both copies of some rows were damaged, so that the store has older ones or none.
     pub is_outdated: bool,
+    /// Whether the rows of groups, which have no second copy, may be older ones or missing.
+    pub are_group_rows_outdated: bool,
     /// The deleted chunks: queue, first sequence number and descriptor.
-    pub chunks: Vec<(u64, u64, Box<[u8]>)>,
+    pub chunks: Vec<UnreadableChunk>,
 }
+
+/// Queue, first sequence number and descriptor of a chunk with a missing or damaged part.
+pub type UnreadableChunk = (u64, u64, Box<[u8]>);

@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 pub use batch::ColdBatch;
-pub use damage::{ChunkState, ColdLosses};
+pub use damage::{ChunkState, ColdLosses, UnreadableChunk};
 pub use restore::SnapshotRestore;
 pub use simulated::MemoryFiles;
 pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};

@@ -39,6 +39,7 @@ impl GroupTask {
             }
             GroupInput::ColdStoreRead(replica) => self.replica_loaded(*replica),
             GroupInput::SnapshotStored(event) => self.handle_snapshot_event(event),
+            GroupInput::Unreadable(queue) => self.messages_unreadable(queue),
             GroupInput::Control(control) => self.handle_control(control),
             GroupInput::Inspect(input) => {
                 if let Stage::Leader(leader) = &mut self.stage {

@@ -11,14 +11,17 @@ use crate::broker::ids::{NODES_MAX, NodeId, QueueId};
 use crate::node::cluster::inputs::{GroupInput, QueueClientInput};
 use crate::node::cluster::peer::PeerMessage;
 use crate::node::queues::recover::restore_queue;
-use crate::replication::Role;
+use crate::replication::{Damage, Role};
 use crate::storage::{ColdStore, StorageError};
 
 impl GroupTask {
     /// Moves to the stage that matches the node's role and the applied metadata.
     pub(super) fn update_stage(&mut self, metadata_index: u64) {
+        let group = &self.raft.group;
+        // A diverged replica is loaded for the rescue of its messages.
+        let is_loadable = !group.is_installing_snapshot() && group.damage() != Damage::State;
         match &self.stage {
-            Stage::AwaitsMetadata(needed) if *needed <= metadata_index && !self.raft.group.is_restoring() => {
+            Stage::AwaitsMetadata(needed) if *needed <= metadata_index && is_loadable => {
                 self.load_replica();
             }
             Stage::AwaitsMetadata(_) | Stage::Loading => {}
@@ -94,7 +97,8 @@ impl GroupTask {
     pub(super) fn load_replica(&mut self) {
         self.stage = Stage::Loading;
         self.load_attempt += 1;
-        let (attempt, group, metadata_index) = (self.load_attempt, self.raft.number(), self.metadata_index);
+        let (attempt, group, metadata_index) =
+            (self.load_attempt, self.raft.number(), self.replay_metadata_index());
         let queues: Vec<_> = self.queues.keys().copied().collect();
         let mailbox = Arc::clone(&self.mailbox);
         self.cold.run_after_writes(move |store| {
@@ -123,7 +127,9 @@ impl GroupTask {
             let entry = self.queues.get(id);
             entry.map(|entry| queue.set_options(crate::node::queues::shard::queue_options(entry))).is_some()
         });
-        if row.applied + 1 < self.raft.group.first_index() && self.raft.group.first_index() > FIRST_INDEX {
+        let group = &self.raft.group;
+        let is_loss_known = group.is_restoring() || group.has_accepted_loss();
+        if row.applied + 1 < group.first_index() && group.first_index() > FIRST_INDEX && !is_loss_known {
             return self.raft.fail(&missing_entries(self.raft.number(), row.applied));
         }
         self.raft.group.rewind(row.applied);

@@ -5,6 +5,7 @@
 //! discarded, and the replica is loaded again from the cold store and the entries after it.
 //!
 //! - `checkpoints`: write the group's state to the cold store, so that log records can be released
+//! - `chunk_check`: reads all stored messages before they are sent as a snapshot
 //! - `consumer_recovery`: consumers register again after a change of leader
 //! - `disconnected_nodes`: consumers on nodes that have lost their link
 //! - `entry`: format of Raft entries
@@ -14,12 +15,13 @@
 //! - `pending_responses`: responses that wait for a commit
 //! - `replica_removal`: deletes the replica of a removed member
 //! - `row`: format of the group's row in the cold store
-//! - `snapshot_transfer`: snapshots for members that are too far behind
+//! - `snapshot_transfer`: snapshots for members that are too far behind or damaged
 //! - `stopped`: replaces the task after a panic
 //!
 //! Only [`GroupTask::run`] reads the clock or waits. The simulation calls [`GroupTask::round`].
 
 mod checkpoints;
+mod chunk_check;
 mod consumer_recovery;
 mod disconnected_nodes;
 mod entry;
@@ -61,7 +63,7 @@ use crate::node::mailbox::Mailbox;
 use crate::node::queues::cold::ColdLink;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
-use crate::replication::{GroupOptions, PersistentState, Work};
+use crate::replication::{Damage, GroupOptions, PersistentState, Work};
 use crate::storage::StorageError;
 use crate::storage::log::ReadableLog;
 
@@ -254,11 +256,15 @@ impl GroupTask {
             return;
         }
         self.raft.group.tick(now_ms);
+        self.raft.group.emit_diverged_entries();
         self.process_work();
+        let metadata_index = self.replay_metadata_index();
         self.update_stage(metadata_index);
         self.run_queues(metadata_index);
         // The replica may just have applied the last entry before this leadership.
         self.update_stage(metadata_index);
+        self.start_rescue();
+        self.start_check();
         self.continue_checkpoint();
         self.step_down_if_blocked();
         self.continue_removal();
@@ -267,6 +273,12 @@ impl GroupTask {
         self.send_responses();
         self.raft.release_log();
         self.continue_stop();
+    }
+
+    /// Returns the metadata index up to which entries may be replayed. The indexes in a diverged log belong to a history
+    /// that the metadata may never reach.
+    fn replay_metadata_index(&self) -> u64 {
+        if self.raft.group.damage() == Damage::Diverged { u64::MAX } else { self.metadata_index }
     }
 
     fn run_queues(&mut self, metadata_index: u64) {

@@ -242,6 +242,20 @@ impl Replica {
         self.cold.delete_queue(id);
     }
 
+    /// Returns the queues that have received records.
+    pub(super) fn into_queues(
+        mut self,
+        declared: &QueueEntries,
+        now_ms: u64,
+    ) -> Vec<(Arc<QueueEntry>, Queue)> {
+        let queue_of = |(id, entry): (&QueueId, &Arc<QueueEntry>)| {
+            let mut queue = self.queues.remove(id)?.into_inner();
+            queue.finish_recovery(None, now_ms);
+            Some((Arc::clone(entry), queue))
+        };
+        declared.iter().filter_map(queue_of).collect()
+    }
+
     /// Converts the replica to the state that the shard of a leader starts with.
     pub(super) fn hand_over(
         mut self,

@@ -32,7 +32,7 @@ pub(super) enum RemovalState {
 
 impl GroupTask {
     pub(super) fn start_removal(&mut self) {
-        if self.removal.is_some() || self.raft.group.begin_restore().is_err() {
+        if self.removal.is_some() || self.awaits_rescue() || self.raft.group.begin_restore().is_err() {
             return;
         }
         tracing::info!(group = self.raft.number(), "removed from the group: deleting the local replica");

@@ -1,32 +1,44 @@
-//! Snapshots for members that need entries which the log no longer contains.
+//! Snapshots for members that need entries which the log no longer contains, or are damaged.
 //!
-//! The leader makes a checkpoint and sends the cold store's contents, limited to a few pieces in flight. The
-//! receiver durably marks its replica as incomplete, deletes the old queues, stores the pieces, and then
-//! continues with the log.
+//! The leader checks that its messages are readable, makes a checkpoint and sends the cold store's contents, limited
+//! to a few pieces in flight. The receiver durably marks its replica as incomplete, deletes the old queues, stores the
+//! pieces, and then continues with the log.
 //!
 //! A leader's checkpoint ends only when all recorded changes are committed. If that requires the very member
 //! that waits for the snapshot, the leader steps down and campaigns again, because a replica can make a
 //! checkpoint at any time.
 
+use super::chunk_check::{CheckProgress, ChunkCheck};
 use super::replica_removal::RemovalStep;
 use super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
 use super::{GroupTask, Stage};
-use crate::broker::ids::NodeId;
+use crate::broker::ids::{NodeId, QueueId};
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::peer::SnapshotPiece;
+use crate::node::cluster::rescue;
 use crate::node::cluster::snapshots::transfer::{
     IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
 };
 use crate::node::cluster::snapshots::{Piece, RestoreLink};
-use crate::replication::Work;
+use crate::replication::{Damage, Work};
 use crate::storage::{ColdBatch, SnapshotScope};
 
 /// Time without commits after which a leader steps down to send a snapshot.
 const COMMIT_STALL_MS: u64 = 1000;
+/// Interval at which a damaged leader checks whether its unreadable messages have been deleted.
+const RECHECK_INTERVAL_MS: u64 = 10_000;
 
 /// Outgoing snapshots, and the incoming one.
 #[derive(Default)]
 pub(super) struct Snapshots {
+    /// Nodes that need a snapshot and wait for the check of this replica.
+    unchecked: Vec<NodeId>,
+    /// When the running check began.
+    check_started_ms: Option<u64>,
+    /// When unreadable messages were last found.
+    unreadable_at_ms: u64,
+    /// Whether the messages of a diverged replica are saved, so that a snapshot may replace it.
+    is_rescued: bool,
     /// Nodes that get a snapshot after the next checkpoint.
     requested: Vec<NodeId>,
     /// Commit index while nodes wait for a snapshot, and since when it has not changed.
@@ -50,6 +62,10 @@ pub(crate) enum SnapshotEvent {
     MarkerDeleted(u64),
     /// A step of removing this node's replica.
     Removal(RemovalStep),
+    /// A step of checking this node's replica.
+    Checked(CheckProgress),
+    /// The messages of this node's diverged replica are saved.
+    Rescued,
 }
 
 impl Snapshots {
@@ -71,9 +87,10 @@ impl GroupTask {
     /// Handles snapshot requests and results in the group's work. A candidate may already need snapshots for
     /// its majority; those are made from the replica.
     pub(super) fn process_snapshot_work(&mut self, work: &mut Work) {
-        self.snapshots.requested.append(&mut work.needs_snapshot);
-        if self.raft.group.leader() != Some(self.cluster.own_node()) {
-            self.snapshots.requested.clear();
+        self.snapshots.unchecked.append(&mut work.needs_snapshot);
+        if !self.is_elected() || self.raft.group.damage() != Damage::None {
+            let Snapshots { unchecked, requested, .. } = &mut self.snapshots;
+            unchecked.drain(..).chain(requested.drain(..)).for_each(|to| self.raft.group.snapshot_failed(to));
             self.snapshots.transfers.stop_sending(&mut self.raft);
         }
         if work.installed_snapshot.take().is_some() {
@@ -81,6 +98,111 @@ impl GroupTask {
             self.cold.batch().delete_group(self.raft.number(), RESTORING_ROW);
             self.report_when_durable(SnapshotEvent::MarkerDeleted(id));
         }
+    }
+
+    /// Returns whether this member has won the last election, although it may not serve the queues yet.
+    fn is_elected(&self) -> bool {
+        self.raft.group.leader() == Some(self.cluster.own_node())
+    }
+
+    /// Handles messages that cannot be read from the store. The group hands over to an intact member, whose snapshot
+    /// then replaces this replica.
+    pub(super) fn messages_unreadable(&mut self, id: QueueId) {
+        let Some(entry) = self.queues.get(&id) else { return };
+        self.snapshots.unreadable_at_ms = self.now_ms;
+        let (vhost, queue, group) = (&*entry.vhost, &*entry.name, self.raft.number());
+        let has_successor = self.raft.group.intact_successor().is_some();
+        if self.raft.group.is_sole_voter() {
+            tracing::error!(
+                vhost,
+                queue,
+                group,
+                "messages of a queue with one replica are unreadable, so its delivery stops there: restart with \
+                 --salvage to drop only them, or purge or delete the queue"
+            );
+        } else if self.is_elected() && !has_successor {
+            tracing::error!(
+                vhost,
+                queue,
+                group,
+                "messages of a queue are unreadable and no intact replica is reachable, so its delivery stops there: \
+                 start the missing nodes. If all replicas are damaged, try another with `warren cluster transfer`, or \
+                 purge the queue"
+            );
+        } else {
+            tracing::error!(
+                vhost,
+                queue,
+                group,
+                "messages of a queue are unreadable: the other replicas have them"
+            );
+        }
+        if has_successor && let Stage::Leader(leader) = &mut self.stage {
+            leader.prepare_transfer(&mut self.raft.group, self.metadata_index);
+        }
+        self.raft.group.report_damage(Damage::Messages);
+    }
+
+    /// Starts to check the replica if a node needs a snapshot. A damaged member that leads, because no intact one can,
+    /// checks from time to time: once its unreadable messages are deleted, it can repair the others.
+    pub(super) fn start_check(&mut self) {
+        let is_recheck_due = self.raft.group.damage() == Damage::Messages
+            && self.raft.group.is_leader()
+            && self.now_ms >= self.snapshots.unreadable_at_ms + RECHECK_INTERVAL_MS;
+        if self.snapshots.check_started_ms.is_none()
+            && (is_recheck_due || !self.snapshots.unchecked.is_empty())
+        {
+            self.snapshots.check_started_ms = Some(self.now_ms);
+            self.continue_check(CheckProgress::Incomplete(ChunkCheck::new(
+                self.queues.keys().copied().collect(),
+            )));
+        }
+    }
+
+    fn continue_check(&mut self, progress: CheckProgress) {
+        let Some(started_ms) = self.snapshots.check_started_ms.take().filter(|_| self.is_elected()) else {
+            return;
+        };
+        match progress {
+            CheckProgress::Incomplete(check) => {
+                self.snapshots.check_started_ms = Some(started_ms);
+                let report = self.reporter();
+                self.cold.read_in_background(move |store| {
+                    check.step(store).map(|progress| report(SnapshotEvent::Checked(progress)))
+                });
+            }
+            // The check may have passed a chunk before it was found damaged.
+            CheckProgress::AllReadable if started_ms <= self.snapshots.unreadable_at_ms => {}
+            CheckProgress::AllReadable => {
+                self.raft.group.clear_unreadable_messages();
+                self.snapshots.requested.append(&mut self.snapshots.unchecked);
+            }
+            CheckProgress::Unreadable(queue) => self.messages_unreadable(queue),
+        }
+    }
+
+    /// Saves the messages of a diverged replica when it has replayed all its entries.
+    pub(super) fn start_rescue(&mut self) {
+        let group = &self.raft.group;
+        let is_replayed = matches!(&self.stage, Stage::Replica(replica) if !replica.has_pending_entries());
+        if !self.awaits_rescue() || !is_replayed || group.emitted() < group.last_index() {
+            return;
+        }
+        let Stage::Replica(replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
+        self.checkpoints.restart();
+        let queues = replica.into_queues(&self.queues, self.now_ms);
+        let (term, index) = group.log_end();
+        let prefix = format!("group-{}-term-{term}-entry-{index}", self.raft.number());
+        let (data_dir, report) = (self.shared.config.node.data_dir.clone(), self.reporter());
+        self.cold.read_in_background(move |store| {
+            rescue::save(store, &data_dir, &prefix, &queues).map(|()| report(SnapshotEvent::Rescued))
+        });
+    }
+
+    /// Returns whether the replica may be the only one with some confirmed messages, so that nothing may replace it.
+    pub(super) fn awaits_rescue(&self) -> bool {
+        let group = &self.raft.group;
+        group.damage() == Damage::Diverged && !self.snapshots.is_rescued && !group.is_installing_snapshot()
     }
 
     /// Starts the requested snapshots. The store now contains everything up to `row`.
@@ -114,7 +236,8 @@ impl GroupTask {
         let report = self.reporter();
         match self.snapshots.transfers.receive(&mut self.raft, from, piece) {
             Some(Received::Begin(new)) => {
-                if self.removal.is_some() || self.raft.group.begin_restore().is_err() {
+                if self.removal.is_some() || self.awaits_rescue() || self.raft.group.begin_restore().is_err()
+                {
                     return new.finish(&self.raft, false);
                 }
                 tracing::debug!(
@@ -143,6 +266,7 @@ impl GroupTask {
     }
 
     pub(super) fn abort_snapshots_with(&mut self, node: NodeId) {
+        self.snapshots.unchecked.retain(|to| *to != node);
         self.snapshots.requested.retain(|to| *to != node);
         self.snapshots.transfers.abort_with(&mut self.raft, node);
     }
@@ -171,6 +295,10 @@ impl GroupTask {
                 self.finish_snapshot(id, false);
             }
             SnapshotEvent::Removal(step) => self.removal_step_done(step),
+            SnapshotEvent::Checked(progress) => self.continue_check(progress),
+            SnapshotEvent::Rescued => {
+                (self.snapshots.is_rescued, self.stage) = (true, Stage::AwaitsMetadata(0));
+            }
             SnapshotEvent::MarkerDeleted(id) => {
                 self.raft.group.finish_restore();
                 self.finish_snapshot(id, true);
@@ -192,6 +320,7 @@ impl GroupTask {
             self.step_down();
         }
         self.load_attempt += 1;
+        self.snapshots.is_rescued = false;
         self.stage = Stage::AwaitsMetadata(0);
         self.checkpoints.restart();
         self.snapshots.transfers.accept(&self.raft, snapshot);
@@ -221,11 +350,13 @@ impl GroupTask {
         self.queues.keys().for_each(|id| self.cold.delete_queue(*id));
         self.cold.send();
         let (group, groups) = (u64::from(self.raft.number()), u64::from(self.cluster.layout.groups));
+        // These belong to this node, whatever their numbers are.
+        let local = self.cluster.undeclared_queues();
         let mut number = self.shared.topology().next_queue_id().0;
         self.cold.run_after_writes(move |store| {
             let mut batch = ColdBatch::new();
             while let Some(found) = store.queue_from(number)? {
-                if 1 + found % groups.max(1) == group {
+                if 1 + found % groups.max(1) == group && !local.contains(&QueueId(found)) {
                     batch.delete_queue_all(found);
                 }
                 number = found.saturating_add(1);

@@ -34,6 +34,19 @@ impl GroupRecords {
         self.0.entry(group).or_insert_with(|| PersistentStateBuilder::new(group)).add(entry)
     }
 
+    /// Calls `note` for each of the groups up to `groups`, also for those without a record so far.
+    pub(super) fn for_all(&mut self, groups: GroupId, note: fn(&mut PersistentStateBuilder)) {
+        for group in METADATA_GROUP..=groups {
+            note(self.0.entry(group).or_insert_with(|| PersistentStateBuilder::new(group)));
+        }
+    }
+
+    /// Notes that a record of this shard is unreadable.
+    pub(super) fn skip_damage(&mut self, shard: u16) {
+        let group = shard - shard_of(METADATA_GROUP);
+        self.0.entry(group).or_insert_with(|| PersistentStateBuilder::new(group)).skip_damage();
+    }
+
     /// Combines log and cold store. `rows` is the cluster's part of the metadata.
     pub(super) fn finish(
         mut self,

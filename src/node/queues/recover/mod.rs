@@ -1,5 +1,6 @@
 //! Recovers the node's state from disk: rows and chunks of the cold store, and log records that are newer.
 
+mod gaps;
 mod groups;
 mod progress;
 mod salvage;
@@ -19,7 +20,10 @@ use crate::node::queues::shard::record;
 use crate::storage::log::{LogReader, LostRecords};
 use crate::storage::{ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError};
 
+use crate::node::shared::Shared;
 use crate::node::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
+use crate::replication::PersistentStateBuilder;
+use gaps::Gaps;
 use groups::GroupRecords;
 pub(crate) use groups::RecoveredGroup;
 #[cfg(test)]
@@ -27,6 +31,9 @@ pub(crate) use groups::recover_queue_group;
 use progress::Progress;
 pub(crate) use salvage::Salvage;
 pub use salvage::{Loss, SalvageReport};
+
+/// Kinds of records whose loss only repeats deliveries.
+const DISPENSABLE_KINDS: [u8; 4] = [record::STARTED, record::CLEAN_STOP, record::DELIVERED, record::SETTLE];
 
 /// State recovered from disk.
 pub(crate) struct RecoveredState {
@@ -42,6 +49,8 @@ pub(crate) struct RecoveredState {
     /// Groups that this node is or was a member of. Their queues are not in `queues`.
     pub(crate) groups: BTreeMap<GroupId, RecoveredGroup>,
     pub(crate) salvage_report: SalvageReport,
+    /// Queues of this node whose declarations were lost in its log. The other nodes have them.
+    pub(crate) undeclared: BTreeMap<QueueId, Queue>,
 }
 
 /// Reads the cold store and replays the log. Without `salvage`, damage is an error.
@@ -63,6 +72,7 @@ pub(crate) fn recover(
     let mark = cold.mark()?.filter(|_| !salvage.as_ref().is_some_and(Salvage::is_store_rebuilt));
     let mut replay = Replay::new(config, cold, now_ms)?;
     replay.begin_salvage(salvage);
+    replay.gaps = Gaps::new(layout.groups);
     let log = Log::recover_beside(mark, &dir.log_dir(), &options, &mut replay, is_salvage)?;
     replay.finish(log, layout)
 }
@@ -121,6 +131,7 @@ struct Replay<'a> {
     /// The first panic of each queue. Such a queue is not spilled, so the cold store keeps what it had.
     panics: BTreeMap<u64, String>,
     salvage: Option<Salvage>,
+    gaps: Gaps,
 }
 
 impl<'a> Replay<'a> {
@@ -150,6 +161,7 @@ impl<'a> Replay<'a> {
             groups: GroupRecords::default(),
             panics: BTreeMap::new(),
             salvage: None,
+            gaps: Gaps::default(),
         })
     }
 
@@ -167,7 +179,14 @@ impl<'a> Replay<'a> {
             return self.groups.add(&entry);
         }
         let index = self.indexes.entry(entry.shard).or_default();
+        let is_after_loss = self.gaps.is_after_loss(entry.shard, *index, entry.index);
         *index = (*index).max(entry.index);
+        if is_after_loss && entry.shard != METADATA_SHARD {
+            self.salvage.iter_mut().for_each(Salvage::note_unreplicated_loss);
+        }
+        if entry.shard == METADATA_SHARD && self.gaps.are_rows_incomplete() {
+            return Ok(());
+        }
         if ![METADATA_SHARD, TRANSACTIONS_SHARD].contains(&entry.shard) {
             self.clean_stops.insert(entry.shard, entry.kind == record::CLEAN_STOP);
         }
@@ -337,7 +356,21 @@ impl<'a> Replay<'a> {
             let (topology, _) = self.restore_topology(layout)?;
             self.redeclare_queues(&topology)?;
         }
+        if let Some(salvage) = self.salvage.as_ref().filter(|_| layout.groups > 0) {
+            if salvage.was_interrupted() {
+                self.groups.for_all(layout.groups, PersistentStateBuilder::skip_damage);
+            }
+            if salvage.has_damage() {
+                self.groups.for_all(layout.groups, PersistentStateBuilder::expect_damaged_store);
+                let index = self.indexes.get(&METADATA_SHARD).copied().unwrap_or(0);
+                gaps::keep_consistent_rows(self.cold, &mut self.rows, &mut self.batch, index)?;
+            }
+        }
         let (topology, cluster_rows) = self.restore_topology(layout)?;
+        if let Some(salvage) = self.salvage.as_ref().filter(|_| layout.groups > 0) {
+            let is_local = |queue: &Arc<QueueEntry>| queue.durable && queue.home == Home::Node(layout.node);
+            salvage.check_automatic(!self.queues.is_empty() || topology.all_queues().iter().any(is_local))?;
+        }
         self.rows.clear();
         let groups = std::mem::take(&mut self.groups).finish(self.cold, &cluster_rows)?;
         let is_replicated = |home| match home {
@@ -349,6 +382,9 @@ impl<'a> Replay<'a> {
         self.cold.write(std::mem::take(&mut self.batch))?;
         let with_entry = |(id, reason)| Some((Arc::clone(topology.queue_by_id(QueueId(id))?), reason));
         let broken_queues = self.panics.into_iter().filter_map(with_entry).collect();
+        let replayed = self.queues.into_iter().map(|(id, state)| (QueueId(id), state.queue));
+        let undeclared =
+            replayed.filter(|(id, _)| layout.groups > 0 && *id >= topology.next_queue_id()).collect();
         let salvage_report = self.salvage.map(Salvage::into_report).unwrap_or_default();
         Ok(RecoveredState {
             topology,
@@ -359,6 +395,7 @@ impl<'a> Replay<'a> {
             indexes: self.indexes,
             groups,
             salvage_report,
+            undeclared,
         })
     }
 
@@ -444,8 +481,25 @@ impl LogReader for Replay<'_> {
         // The other members of a group have its records.
         let is_elsewhere =
             |entry: &Entry<'_>| GroupRecords::is_group_shard(entry.shard) || is_stored(&self.applied, entry);
-        if let Some(salvage) = &mut self.salvage {
-            salvage.add_damage(error, lost, is_elsewhere);
+        let Some(salvage) = &mut self.salvage else { return };
+        let is_clustered = self.gaps.groups() > 0;
+        let is_replicated =
+            |entry: &Entry<'_>| is_elsewhere(entry) || (is_clustered && entry.shard == METADATA_SHARD);
+        salvage.add_damage(error, lost, is_replicated);
+        match lost {
+            _ if !is_clustered => {}
+            LostRecords::One(entry) if GroupRecords::is_group_shard(entry.shard) => {
+                self.groups.skip_damage(entry.shard);
+            }
+            LostRecords::One(entry) if !is_replicated(&entry) && !DISPENSABLE_KINDS.contains(&entry.kind) => {
+                salvage.note_unreplicated_loss();
+            }
+            LostRecords::One(entry) => self.gaps.skip_record(entry.shard),
+            LostRecords::Unknown | LostRecords::Released => {
+                self.gaps.skip_unknown();
+                self.groups.for_all(self.gaps.groups(), PersistentStateBuilder::skip_damage);
+            }
+            LostRecords::None => {}
         }
     }
 }
@@ -476,6 +530,17 @@ impl ReplayQueues for Replay<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the state with which a declared queue begins: empty, unless its messages were recovered before its
+/// declaration.
+pub(crate) fn declared_queue(shared: &Shared, entry: &QueueEntry, now_ms: u64) -> Queue {
+    let options = crate::node::queues::shard::queue_options(entry);
+    let recovered = shared.cluster.as_ref().and_then(|cluster| cluster.take_undeclared_queue(entry.id));
+    let Some(mut queue) = recovered else { return Queue::new(options, now_ms) };
+    queue.set_options(options);
+    queue.finish_recovery(None, now_ms);
+    queue
 }
 
 /// Loads a queue from the cold store: its row, if there is one, and its chunks.

@@ -20,10 +20,10 @@ use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{Queue, SeqRange};
 use crate::broker::seq_set::SeqSet;
-use crate::broker::topology::{Change, QueueEntry, Row};
+use crate::broker::topology::{Change, QueueEntry, Row, Topology};
 use crate::node::queues::shard::record;
 use crate::node::shared::METADATA_SHARD;
-use crate::storage::cold::ColdLosses;
+use crate::storage::cold::{ColdLosses, UnreadableChunk};
 use crate::storage::log::LostRecords;
 use crate::storage::{Entry, StorageError};
 
@@ -116,6 +116,12 @@ pub(crate) struct Salvage {
     declared: BTreeSet<u64>,
     /// IDs increase, so a lost declaration has at least this one. `None` while none can be lost.
     undeclared_from: Option<u64>,
+    /// Whether a node of a cluster skips the damage by itself. It must then lose nothing of which it has the only copy.
+    is_automatic: bool,
+    /// Whether an earlier start may have removed the traces of damage.
+    was_interrupted: bool,
+    /// The first damage that has cost data without a replica.
+    unreplicated_damage: Option<String>,
 }
 
 #[derive(Default)]
@@ -130,6 +136,54 @@ struct QueueTrace {
 }
 
 impl Salvage {
+    /// Begins the salvage of a node of a cluster. Without `accepts_loss`, only replicated data may be damaged.
+    pub(crate) fn of_member(accepts_loss: bool, was_interrupted: bool) -> Self {
+        Self { is_automatic: !accepts_loss, was_interrupted, ..Self::default() }
+    }
+
+    /// Whether the node skips damage without an order of its operator.
+    pub(crate) fn is_automatic(&self) -> bool {
+        self.is_automatic
+    }
+
+    pub(super) fn was_interrupted(&self) -> bool {
+        self.was_interrupted
+    }
+
+    /// Notes that data without a replica is lost.
+    pub(super) fn note_unreplicated_loss(&mut self) {
+        if self.unreplicated_damage.is_none() {
+            self.unreplicated_damage = self.report.damage.last().cloned();
+        }
+    }
+
+    /// Fails if the node must not start without its operator. `has_own_queues` says whether it has durable queues
+    /// without replicas.
+    pub(super) fn check_automatic(&self, has_own_queues: bool) -> Result<(), StorageError> {
+        // An older state may lack the declarations of such queues too.
+        let needs_operator =
+            self.is_automatic && (has_own_queues || self.report.losses.contains(&Loss::OlderState));
+        let Some(damage) = self.unreplicated_damage.as_ref().filter(|_| needs_operator) else {
+            return Ok(());
+        };
+        let reason = format!(
+            "{damage}. This has hit data of which the other nodes have no copy: restore a backup, or start with \
+             --salvage to keep everything readable; `warren check` says what that would lose"
+        );
+        Err(StorageError::Unreplicated { reason })
+    }
+
+    /// Counts the messages of chunks that were dropped after the replay.
+    pub(crate) fn losses_of_chunks(
+        topology: &Topology,
+        chunks: impl Iterator<Item = UnreadableChunk>,
+    ) -> Vec<Loss> {
+        let mut salvage = Self::default();
+        salvage.add_cold_losses(ColdLosses { chunks: chunks.collect(), ..ColdLosses::default() });
+        topology.all_queues().iter().for_each(|entry| salvage.count_losses(entry, None));
+        salvage.report.losses
+    }
+
     /// Adds the result of the cold store's salvage.
     pub(crate) fn add_cold_losses(&mut self, losses: ColdLosses) {
         self.is_store_rebuilt = losses.damage.is_some();
@@ -204,6 +258,7 @@ impl Salvage {
         self.add_hole(true);
         self.undeclared_from = Some(0);
         self.add_loss_once(Loss::OlderState);
+        self.note_unreplicated_loss();
     }
 
     fn suspect_declarations(&mut self, loss: Loss) {

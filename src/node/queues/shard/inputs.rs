@@ -18,6 +18,7 @@ use crate::broker::topology::QueueEntry;
 use crate::node::errors::stopped_error;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
+use crate::node::queues::recover::declared_queue;
 use crate::node::queues::requests::{
     ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
     ReplyTo,
@@ -113,7 +114,7 @@ impl Shard {
             }
             ShardInput::Create(entry) => {
                 self.for_queue(entry.id, |shard| {
-                    let queue = Queue::new(queue_options(&entry), now_ms);
+                    let queue = declared_queue(&shard.shared, &entry, now_ms);
                     shard.insert(entry, queue);
                 });
                 self.shared.statistics.count_churn(|churn| churn.queue_created += 1);

@@ -206,14 +206,16 @@ impl Shard {
             self.slots.get(&id).filter(|slot| !slot.is_stopped && slot.queue.needs_chunk(first))
         {
             let (vhost, queue) = (&*slot.entry.vhost, &*slot.entry.name);
-            tracing::error!(
-                vhost,
-                queue,
-                number = id.0,
-                first,
-                "messages of a queue are missing or damaged on disk, so its delivery stops at them: restart with \
+            if !self.shared.cluster.as_ref().is_some_and(|cluster| cluster.report_unreadable(&slot.entry)) {
+                tracing::error!(
+                    vhost,
+                    queue,
+                    number = id.0,
+                    first,
+                    "messages of a queue are missing or damaged on disk, so its delivery stops at them: restart with \
                  --salvage to drop only them, or purge or delete the queue"
-            );
+                );
+            }
             self.apply(id, QueueCommand::ChunkLost(first), now_ms);
         }
     }

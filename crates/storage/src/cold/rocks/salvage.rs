@@ -16,7 +16,7 @@ use std::{
 use rocksdb::DB;
 
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
-use crate::cold::damage::{ChunkState, ColdLosses, PartCount};
+use crate::cold::damage::{ChunkState, ColdLosses, PartCount, UnreadableChunk};
 use crate::cold::engine::{ColdRows, Engine, View};
 use crate::cold::{
     ColdBatch, ColdOptions, ColdStore, batch::Family, compression::decompress, keys, malformed,
@@ -44,6 +44,20 @@ impl ColdStore {
         options: &ColdOptions,
         part_count: PartCount,
     ) -> Result<(Self, ColdLosses), StorageError> {
+        let (store, losses) = Self::salvage_rows(dir, options, part_count)?;
+        let chunks = store.drop_unreadable_chunks(part_count, &|_| true)?;
+        Ok((store, ColdLosses { chunks, ..losses }))
+    }
+
+    /// Like [`Self::salvage`], but keeps the descriptors of unreadable chunks, so that their loss is still noticed.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written for another reason than damage.
+    pub fn salvage_rows(
+        dir: &Path,
+        options: &ColdOptions,
+        part_count: PartCount,
+    ) -> Result<(Self, ColdLosses), StorageError> {
         let (damaged_dir, work_dir) = (dir.with_extension("damaged"), dir.with_extension("salvage"));
         let new_dir = work_dir.join("cold");
         if !manifest::has_store(dir) && manifest::has_store(&damaged_dir) && manifest::has_store(&new_dir) {
@@ -53,7 +67,7 @@ impl ColdStore {
             remove_dir(&work_dir)?;
         }
         let damage = match Self::open(dir, options).and_then(Self::check_rows) {
-            Ok(store) => return store.delete_unreadable_chunks(part_count, ColdLosses::default()),
+            Ok(store) => return Ok((store, ColdLosses::default())),
             Err(error @ StorageError::DamagedStore { .. }) => error,
             Err(error) => return Err(error),
         };
@@ -62,6 +76,9 @@ impl ColdStore {
         remove_dir(&damaged_dir)?;
         remove_dir(&work_dir)?;
         let is_outdated = rebuild(dir, &work_dir.join("tables"), &new_dir, options, part_count)?;
+        let is_readable = |old: Rocks| old.rows_at(&(Family::Default, b"")).all(|row| row.is_ok());
+        let are_group_rows_outdated = work_dir.join("tables").join("lost").exists()
+            && !manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options)).is_ok_and(is_readable);
         fs::rename(dir, &damaged_dir).map_err(StorageError::io("rename", dir))?;
         replace_store(dir, &new_dir)?;
         remove_dir(&work_dir)?;
@@ -69,8 +86,9 @@ impl ColdStore {
             "salvage: the damaged store is kept as '{}'; delete it when no messages are missing",
             damaged_dir.display()
         );
-        let losses = ColdLosses { damage: Some(damage), is_outdated, chunks: Vec::new() };
-        Self::open(dir, options)?.delete_unreadable_chunks(part_count, losses)
+        let losses =
+            ColdLosses { damage: Some(damage), is_outdated, are_group_rows_outdated, chunks: Vec::new() };
+        Ok((Self::open(dir, options)?, losses))
     }
 
     fn check_rows(self) -> Result<Self, StorageError> {
@@ -80,26 +98,31 @@ impl ColdStore {
         Ok(self)
     }
 
-    /// Deletes chunks with missing or damaged parts, so that their queues continue with the next messages.
-    /// Adds them to `losses`.
-    fn delete_unreadable_chunks(
-        self,
+    /// Returns all chunks with missing or damaged parts. Deletes those of the queues that `is_dropped` selects, so that
+    /// these continue with their next messages.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written.
+    pub fn drop_unreadable_chunks(
+        &self,
         part_count: PartCount,
-        mut losses: ColdLosses,
-    ) -> Result<(Self, ColdLosses), StorageError> {
-        let mut batch = ColdBatch::new();
+        is_dropped: &dyn Fn(u64) -> bool,
+    ) -> Result<Vec<UnreadableChunk>, StorageError> {
+        let (mut batch, mut chunks) = (ColdBatch::new(), Vec::new());
         for row in self.rows(Family::Chunks, None) {
             let (key, descriptor) = row?;
             let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
             if self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged {
                 let parts = self.readable_part(queue, first)?.as_deref().map_or(1, part_count);
-                (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));
-                losses.chunks.push((queue, first, descriptor));
+                if is_dropped(queue) {
+                    (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));
+                }
+                chunks.push((queue, first, descriptor));
             }
         }
         self.write(batch)?;
         self.flush()?;
-        Ok((self, losses))
+        Ok(chunks)
     }
 }
 

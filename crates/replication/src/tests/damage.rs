@@ -1,0 +1,169 @@
+//! Tests of members with unreadable data, and of members that have more than the leader.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::cluster::{Cluster, Faults};
+use super::member::Bug;
+use crate::{Damage, Group};
+
+const QUIET: Faults = Faults { checkpoint: 0, ..Faults::NONE };
+const VOTERS: [u16; 3] = [1, 2, 3];
+
+fn run(cluster: &mut Cluster) {
+    (0..600).for_each(|_| cluster.step(&QUIET));
+}
+
+fn group(cluster: &mut Cluster, at: usize) -> &mut Group {
+    cluster.members[at].group.as_mut().unwrap()
+}
+
+fn leader(cluster: &Cluster) -> Option<usize> {
+    cluster.members.iter().position(|member| member.group.as_ref().is_some_and(Group::is_leader))
+}
+
+/// Returns a cluster, and the positions of its leader and its followers.
+fn three_members(seed: u64) -> (Cluster, [usize; 3]) {
+    let mut cluster = Cluster::new(seed, 3, &VOTERS, Bug::None);
+    cluster.quiet = true;
+    run(&mut cluster);
+    let first = leader(&cluster).unwrap();
+    (cluster, [first, (first + 1) % 3, (first + 2) % 3])
+}
+
+/// Commits entries one after another.
+fn commit(cluster: &mut Cluster, count: u8) {
+    let (at, before) = (leader(cluster).unwrap(), cluster.checker.confirms());
+    for number in 0..count {
+        let data = Bytes::from(vec![before as u8, number]);
+        assert!(cluster.members[at].propose(data, &mut cluster.checker));
+        (0..20).for_each(|_| cluster.step(&QUIET));
+    }
+    assert_eq!(cluster.checker.confirms(), before + usize::from(count));
+}
+
+fn assert_repaired(cluster: &mut Cluster) {
+    cluster.heal();
+    run(cluster);
+    assert!(
+        cluster.has_settled(&VOTERS),
+        "{:?}",
+        cluster.members.iter().map(|member| &member.group).collect::<Vec<_>>()
+    );
+    cluster.check_end(&VOTERS);
+    assert_eq!(cluster.checker.problem, None);
+}
+
+#[test]
+fn a_member_without_its_newest_entry_does_not_elect_one_that_lacks_it() {
+    let (mut cluster, [first, damaged, behind]) = three_members(1);
+    cluster.crash(behind);
+    commit(&mut cluster, 1);
+    cluster.crash(first);
+    cluster.crash(damaged);
+    cluster.members[damaged].disk.damage(1, 0);
+    cluster.start(behind);
+    // The second start finds no damage, and must remember it.
+    for _ in 0..2 {
+        cluster.crash(damaged);
+        cluster.start(damaged);
+        run(&mut cluster);
+        assert_eq!(leader(&cluster), None);
+    }
+    assert_repaired(&mut cluster);
+}
+
+#[test]
+fn two_members_with_damage_in_the_middle_of_their_logs_elect_the_third() {
+    let (mut cluster, [first, second, intact]) = three_members(2);
+    commit(&mut cluster, 5);
+    (0..3).for_each(|at| cluster.crash(at));
+    for at in [first, second] {
+        cluster.members[at].disk.damage(3, 2);
+    }
+    assert_repaired(&mut cluster);
+    assert_eq!(leader(&cluster), Some(intact));
+}
+
+#[test]
+fn a_member_with_unreadable_messages_passes_the_longest_log_to_an_intact_one() {
+    let (mut cluster, [first, damaged, behind]) = three_members(3);
+    cluster.crash(behind);
+    commit(&mut cluster, 3);
+    group(&mut cluster, damaged).report_damage(Damage::Messages);
+    cluster.crash(first);
+    cluster.start(behind);
+    run(&mut cluster);
+    assert_eq!(leader(&cluster), Some(behind));
+    assert!(group(&mut cluster, damaged).is_intact());
+    assert_repaired(&mut cluster);
+}
+
+#[test]
+fn a_group_whose_members_all_have_unreadable_messages_continues_and_replaces_nothing() {
+    let (mut cluster, all) = three_members(4);
+    for at in all {
+        group(&mut cluster, at).report_damage(Damage::Messages);
+    }
+    run(&mut cluster);
+    all.into_iter().for_each(|at| cluster.crash(at));
+    cluster.heal();
+    run(&mut cluster);
+    commit(&mut cluster, 3);
+    assert_eq!(all.map(|at| group(&mut cluster, at).damage()), [Damage::Messages; 3]);
+    let first = leader(&cluster).unwrap();
+    group(&mut cluster, first).clear_unreadable_messages();
+    assert_repaired(&mut cluster);
+}
+
+#[test]
+fn a_sole_survivor_continues_with_the_readable_entries() {
+    let (mut cluster, [survivor, ..]) = three_members(5);
+    commit(&mut cluster, 5);
+    (0..3).for_each(|at| cluster.crash(at));
+    cluster.members[survivor].disk.damage(3, 2);
+    cluster.start(survivor);
+    assert_eq!(group(&mut cluster, survivor).damage(), Damage::State);
+    assert_eq!(group(&mut cluster, survivor).continue_alone(), Ok(()));
+    run(&mut cluster);
+    let content = cluster.members[survivor].live.content.values();
+    assert_eq!(content.filter_map(|(_, data)| data.get(1).copied()).collect::<Vec<_>>(), [0, 1, 3, 4]);
+}
+
+#[test]
+fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
+    // The others elect their leader in a later term than that of the entries, or in the same one.
+    let mut are_terms_equal = BTreeSet::new();
+    for seed in 0..10 {
+        let (mut cluster, [first, second, third]) = three_members(seed);
+        let behind = if seed % 2 == 0 { first } else { third };
+        let copies = [first, second, third].map(|at| (at, cluster.members[at].disk.copy()));
+        cluster.crash(behind);
+        run(&mut cluster);
+        commit(&mut cluster, 5);
+        let complete = leader(&cluster).unwrap();
+        let (term, last) = (group(&mut cluster, complete).term(), group(&mut cluster, complete).last_index());
+        (0..3).for_each(|at| cluster.crash(at));
+        for (at, copy) in copies.into_iter().filter(|(at, _)| *at != complete) {
+            cluster.members[at].disk.reset_to(copy);
+            cluster.start(at);
+        }
+        run(&mut cluster);
+        let new = leader(&cluster).unwrap();
+        are_terms_equal.insert(group(&mut cluster, new).term() == term);
+        cluster.members.iter_mut().for_each(|member| member.may_diverge = true);
+        // With a later term it becomes the leader, and the others are the ones that must notice.
+        let loser = if term > group(&mut cluster, new).term() { new } else { complete };
+        cluster.start(complete);
+        let is_diverged = |cluster: &mut Cluster| {
+            cluster.step(&QUIET);
+            group(cluster, loser).damage() == Damage::Diverged
+        };
+        assert!((0..600).any(|_| is_diverged(&mut cluster)), "seed {seed}");
+        assert!(group(&mut cluster, complete).last_index() >= last, "seed {seed}");
+        run(&mut cluster);
+        assert!(cluster.has_settled(&VOTERS), "seed {seed}");
+    }
+    assert_eq!(are_terms_equal.len(), 2);
+}
