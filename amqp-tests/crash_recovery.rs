@@ -414,7 +414,7 @@ fn many_small_queues_are_recovered_in_linear_time() {
     let Some(mut broker) = Broker::own_with("[memory]\nmessages_bytes = 1048576\n") else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
-    (0..QUEUES).for_each(|number| ch.queue_declare(&format!("q{number}")).durable().nowait().send());
+    (0..QUEUES).for_each(|number| ch.queue_declare(format!("q{number}")).durable().nowait().send());
     ch.confirm_select().ok();
     for round in 0..4 {
         (0..QUEUES)

@@ -262,7 +262,8 @@ impl Salvage {
     }
 
     fn suspect_declarations(&mut self, loss: Loss) {
-        self.undeclared_from.get_or_insert(self.declared.last().map_or(0, |last| last + 1));
+        let next_id = self.declared.last().map_or(0, |last| last + 1);
+        self.undeclared_from.get_or_insert(next_id);
         self.add_loss_once(loss);
     }
 
