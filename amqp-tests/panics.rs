@@ -83,6 +83,42 @@ fn a_declaration_that_panics_is_undone_and_all_other_objects_stay() {
 }
 
 #[test]
+fn a_queue_that_panics_stops_alone_and_keeps_its_messages() {
+    let Some(mut broker) = Broker::with_small_log() else { return };
+    restart_with_bug_in("queue", &mut broker);
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().ok();
+    assert_eq!(publish(&conn, 2, "q", &["1", "2", POISON, "late"]), [true, true, false, false]);
+    assert_reported(&broker, "planted in the queue");
+    conn.channel(3).basic_get("q").expect_close(404, (60, 70), "...has stopped...");
+    conn.channel(4).consume("q", "").expect_close(404, (60, 20), "...has stopped...");
+    conn.channel(5).queue_purge("q").expect_close(404, (50, 30), "...has stopped...");
+    conn.channel(6).queue_delete("q").if_empty().expect_close(406, (50, 40), "...not empty...");
+    let tx = conn.channel(7);
+    tx.tx_select().ok();
+    tx.put("q", "in a transaction");
+    tx.tx_commit().expect_close(404, (90, 20), "...has stopped...");
+    // The queue had the last one in its memory when it panicked. A copy of it would stop its target too.
+    let shown = warren(&broker, &["peek", "q", "--output", "json"]).json();
+    assert_eq!([0, 1, 2].map(|at| shown[at]["payload"].as_str()), ["1", "2", POISON].map(Some));
+    // At least one of these shares its shard.
+    for number in 0..64 {
+        let other = format!("other{number}");
+        ch.queue_declare(&other).ok();
+        ch.put(&other, "passes");
+        assert_eq!(ch.pull_all(&other), ["passes"]);
+    }
+    ch.fill_log();
+    assert_eq!(publish(&conn, 8, "bulk", &["last"]), [true]);
+    eventually("a checkpoint", || (broker.metric("warren_log_bytes") < 12 << 20).then_some(()));
+
+    restart_with_bug_in("queue", &mut broker);
+    assert_eq!(broker.connect().channel(1).pull_all("q"), ["1", "2"]);
+    warren(&broker, &["health"]).expect_success();
+}
+
+#[test]
 fn a_queue_whose_replay_panics_can_be_exported_and_keeps_its_log() {
     let Some(mut broker) = Broker::with_small_log() else { return };
     let conn = broker.connect();

@@ -126,3 +126,43 @@ impl Refusals {
         has_diverged.then_some(index)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::metadata::replicated_state::NodeRun;
+
+    fn report(node: NodeId) -> MetadataEntry {
+        let command = MetadataCommand::Panicked { index: 7, position: 1 };
+        MetadataEntry { node_run: NodeRun { node, run: 1 }, number: 1, settled_below: 1, command }
+    }
+
+    fn encoded(entry: &MetadataEntry) -> Bytes {
+        let mut bytes = Vec::new();
+        entry.encode(&mut bytes);
+        bytes.into()
+    }
+
+    #[test]
+    fn a_command_is_refused_only_after_reports_of_different_nodes() {
+        let mut refusals = Refusals::new(6);
+        refusals.add_committed(7, Bytes::new());
+        refusals.add_committed(8, encoded(&report(1)));
+        refusals.wait_for_majority((7, 1));
+        refusals.add_committed(9, encoded(&report(1)));
+        assert_eq!(refusals.next_entry(3), None);
+        refusals.add_committed(10, encoded(&report(3)));
+        assert_eq!(refusals.next_entry(3), Some((7, Bytes::new())));
+        assert_eq!(refusals.refused_in(7), [1]);
+        assert_eq!(refusals.check_divergence(&report(3), 3), None);
+    }
+
+    #[test]
+    fn a_node_that_has_executed_a_refused_command_applies_nothing_more() {
+        let mut refusals = Refusals::new(6);
+        assert_eq!(refusals.check_divergence(&report(1), 3), None);
+        assert_eq!(refusals.check_divergence(&report(3), 3), Some(7));
+        refusals.add_committed(10, Bytes::new());
+        assert_eq!(refusals.next_entry(3), None);
+    }
+}
