@@ -108,7 +108,15 @@ fn an_unreadable_sector_costs_only_its_messages_and_the_check_predicts_them() {
         declare(&broker, queue, "classic");
     }
     publish(&broker, "stored", (0..MESSAGES).map(body));
-    publish(&broker, "large", (1..3).map(|byte| vec![byte; 5 << 20]));
+    // Messages of one transaction must not be lost together.
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.tx_select().ok();
+    for byte in 1..3 {
+        ch.publish("", "large", vec![byte; 5 << 20]).persistent().send();
+    }
+    ch.tx_commit().ok();
+    drop(conn);
     checkpoint(&broker);
     stop(&mut broker);
     // With a larger log, no checkpoint takes the next messages out of it.

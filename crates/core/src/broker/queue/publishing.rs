@@ -557,7 +557,7 @@ impl Queue {
             reservations.reserve_parts(messages, parts)
         } else {
             let lane = messages.publish_lane(&self.options);
-            vec![(reservations.reserve_in(messages, lane, batch.count), adapted)]
+            reservations.reserve_pieces(messages, lane, adapted)
         };
         // The highest priority is delivered first.
         numbered.sort_unstable_by_key(|(first, _)| *first);

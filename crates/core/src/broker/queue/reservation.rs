@@ -4,9 +4,11 @@
 //! delivered, expired, dropped or stored. If the cursor has passed their numbers by then, they are ready at
 //! once like requeued messages.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::messages::Messages;
+use super::segment::{LARGE_SEGMENT_BYTES, SEGMENT_BYTES_MAX};
 use crate::broker::batch::Batch;
 
 /// Consecutive message numbers.
@@ -45,14 +47,46 @@ impl Reservations {
         messages: &mut Messages,
         parts: Vec<(u8, Batch)>,
     ) -> Vec<(u64, Batch)> {
-        let parts = parts.into_iter().map(|(priority, part)| {
+        let parts = parts.into_iter().flat_map(|(priority, part)| {
             let lane = messages.lanes.lane_of_priority(priority);
-            (self.reserve_in(messages, lane, part.count), part)
+            self.reserve_pieces(messages, lane, part)
         });
         parts.collect()
     }
 
-    pub(super) fn reserve_in(&mut self, messages: &mut Messages, lane: usize, count: u32) -> u64 {
+    /// Reserves numbers in one lane, and returns the batches with their first numbers.
+    ///
+    /// A batch becomes one chunk on disk, and damage costs a whole chunk. A large transaction is therefore divided, so
+    /// that one bad sector does not cost all of its messages. The pieces are copies: as slices, the last one in memory
+    /// would keep the memory of all.
+    pub(super) fn reserve_pieces(
+        &mut self,
+        messages: &mut Messages,
+        lane: usize,
+        mut batch: Batch,
+    ) -> Vec<(u64, Batch)> {
+        if batch.count <= 1 || batch.records.len() < LARGE_SEGMENT_BYTES {
+            return vec![(self.reserve_in(messages, lane, batch.count), batch)];
+        }
+        let mut pieces = Vec::new();
+        while batch.count > 0 {
+            let mut bytes = 0;
+            let piece = batch.split_while(|message| {
+                let is_first = bytes == 0;
+                bytes += message.length();
+                is_first || bytes <= SEGMENT_BYTES_MAX
+            });
+            let piece = Batch {
+                records: Bytes::copy_from_slice(&piece.records),
+                has_excess_capacity: false,
+                ..piece
+            };
+            pieces.push((self.reserve_in(messages, lane, piece.count), piece));
+        }
+        pieces
+    }
+
+    fn reserve_in(&mut self, messages: &mut Messages, lane: usize, count: u32) -> u64 {
         let lane = messages.lanes.get_mut(lane);
         let (first, count) = (lane.next_seq, u64::from(count));
         lane.next_seq += count;
