@@ -1,4 +1,4 @@
-# The container image: Debian with the package of scripts/package. docs/installing.md shows how to build and run it.
+# The container image: Debian with the package of scripts/package. docs/guides/installing.md shows how to build and run it.
 
 FROM docker.io/library/rust:1-bookworm AS build
 WORKDIR /source

@@ -250,7 +250,7 @@ fn measure(node: &Broker, arguments: &[&str]) -> (u64, Duration) {
     (peak_kib * 1024, started.elapsed())
 }
 
-/// `WARREN_BACKUP_MB=5000` gives the figures of `docs/performance.md`.
+/// `WARREN_BACKUP_MB=5000` gives the figures of `docs/reference/performance.md`.
 #[test]
 fn a_large_queue_needs_little_memory() {
     const CONFIG: &str = "[memory]\nmessages_bytes = 33554432\n";

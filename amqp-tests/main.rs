@@ -1,6 +1,6 @@
 //! Black-box tests: they start the real broker and connect over TCP, with a raw AMQP client or with lapin.
 //!
-//! "behaviour 48" in a comment refers to number 48 in `docs/behaviours.md`.
+//! "behaviour 48" in a comment refers to number 48 in `docs/reference/behaviours.md`.
 #![expect(
     clippy::print_stderr,
     reason = "skipped tests print a note, and failed tests print the broker's log"

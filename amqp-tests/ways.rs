@@ -1,12 +1,12 @@
-//! The ways into a queue. Each cell of the table in `docs/ways-into-a-queue.md` is a test, which takes the expected
-//! result from that page. The unit tests of the queue have the row for migrations, which need a cluster.
+//! The ways into a queue. Each cell of the table in `docs/reference/ways-into-a-queue.md` is a test, which
+//! takes the expected result from that page. The unit tests of the queue have the row for migrations, which need a cluster.
 
 use serde_json::json;
 
 use crate::support::backup::BackupFile;
 use crate::support::wire::*;
 
-const GUIDE: &str = include_str!("../docs/ways-into-a-queue.md");
+const GUIDE: &str = include_str!("../docs/reference/ways-into-a-queue.md");
 
 /// The columns of the table.
 #[derive(Clone, Copy, PartialEq)]

@@ -1,4 +1,4 @@
-//! Checks `docs/behaviours.md`: the numbers are complete, and each line names existing tests or says what is
+//! Checks `docs/reference/behaviours.md`: the numbers are complete, and each line names existing tests or says what is
 //! missing. Also checks the commands for single tests in the other documents.
 //!
 //! Uses only the standard library, so that `scripts/behaviours` can run it without building the broker.
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LIST: &str = "docs/behaviours.md";
+const LIST: &str = "docs/reference/behaviours.md";
 
 /// Minimum number of lines; new ones are added at the end.
 const LINES: usize = 284;

@@ -280,9 +280,7 @@ fn links_in_documents_exist() {
 
 #[test]
 fn programs_in_user_documents_are_tested_examples() {
-    let in_python =
-        entries("amqp-tests/python").into_iter().filter(|file| name(file).starts_with("example_"));
-    let files = rust_files("examples").into_iter().chain(in_python);
+    let files = text_files().into_iter().filter(|file| file.starts_with(root().join("examples")));
     let examples: Vec<_> = files.map(|file| without_lint_settings(&read(&file))).collect();
     let mut problems = Vec::new();
     for document in documents().into_iter().filter(|file| is_for_users(file)) {
@@ -507,9 +505,10 @@ fn documents() -> Vec<PathBuf> {
     files
 }
 
-/// Returns whether users read the document: the README and the pages directly in `docs/`.
+/// Returns whether users read the document: the README and the pages in `docs/`, except the internals.
 fn is_for_users(document: &Path) -> bool {
-    document.parent().is_some_and(|folder| folder == root().join("docs"))
+    let docs = root().join("docs");
+    document.starts_with(&docs) && !document.starts_with(docs.join("internals"))
         || document == root().join("README.md")
 }
 

@@ -11,8 +11,8 @@ import pytest
 from conftest import HOST, PORT
 from test_http_api import ADDRESS, send
 
-FOLDER = pathlib.Path(__file__).parent
-RUST_EXAMPLES = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", FOLDER / "../../target")) / "release/examples"
+ROOT = pathlib.Path(__file__).parents[2]
+RUST_EXAMPLES = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release/examples"
 URL = f"amqp://{HOST}:{PORT}"
 ENVIRONMENT = {**os.environ, "AMQP_URL": URL, "PYTHONUNBUFFERED": "1"}
 TIMEOUT_S = 60
@@ -36,7 +36,7 @@ def clean(channel):
 
 
 def python(name, *arguments):
-    return [sys.executable, str(FOLDER / f"example_{name}.py"), *arguments]
+    return [sys.executable, str(ROOT / f"examples/python/{name}.py"), *arguments]
 
 
 def rust(name):
@@ -109,8 +109,8 @@ def test_messages_go_from_one_node_to_another():
 
 def shown(page, name):
     """Returns the output that a page shows below the command of an example."""
-    text = (FOLDER / f"../../docs/{page}.md").read_text()
-    return [line.strip() for line in re.search(rf"example_{name}\.py\n\n((?:    .+\n)+)", text)[1].splitlines()]
+    text = (ROOT / f"docs/guides/{page}.md").read_text()
+    return [line.strip() for line in re.search(rf"python/{name}\.py\n\n((?:    .+\n)+)", text)[1].splitlines()]
 
 
 @pytest.mark.parametrize("language", [python, rust])
@@ -144,13 +144,13 @@ def test_a_message_is_traced():
     api, policy = f"http://{ADDRESS}/api", '{"pattern": "^traced$", "definition": {"trace": true}}'
     assert send(f"curl -X PUT $api/policies/%2F/trace -d '{policy}'", api)[0] in (201, 204)
     try:
-        assert sorted(output(python("trace"))) == sorted(shown("streams", "trace"))
+        assert sorted(output(python("tracing"))) == sorted(shown("streams", "tracing"))
     finally:
         send("curl -X DELETE $api/policies/%2F/trace", api)
 
 
 def test_the_demonstration_keeps_orders_in_sequence_and_serves_quiet_tenants():
-    program = FOLDER / "../../examples/order_and_fairness.py"
+    program = ROOT / "examples/python/order_and_fairness.py"
     text = "\n".join(output([sys.executable, str(program), "--orders", "300", "--backlog", "2000"]))
     plain, grouped = map(int, re.findall(r"(\d+) orders out of sequence", text))
     assert plain > 0 and grouped == 0, text

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/http-api.md in order and compares each response with the one on the page.
+"""Runs the examples of docs/reference/http-api.md in order and compares each response with the one on the page.
 
 A block of the language `sh` holds `curl` commands, each with its status in a comment if that is not 200. A block of the
 language `json` shows fields of the last response; fields that are not shown may have any value.
@@ -14,7 +14,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "http-api.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "http-api.md"
 ADDRESS = os.environ.get("WARREN_TEST_MANAGEMENT", "127.0.0.1:15672")
 ADDRESS_ON_THE_PAGE = "127.0.0.1:15672"
 # Different in each run. Later requests use the real ID of a job instead of the one on the page.

@@ -98,7 +98,7 @@ pub(super) struct History {
     pub(super) dead_letter_targets: BTreeMap<QueueId, QueueId>,
     /// All queues have message groups, tenants and producer sequences.
     pub(super) is_keyed: bool,
-    /// Clocks may differ by more than a second, so a repeated dead letter may lack its mark (`docs/clusters.md`).
+    /// Clocks may differ by more than a second, so a repeated dead letter may lack its mark (`docs/guides/clusters.md`).
     pub(super) has_skewed_clocks: bool,
     pub(super) observations: Vec<(u64, Observation)>,
 }

@@ -1,5 +1,5 @@
 //! Headers of messages that wait in an exchange under an ID: delayed messages that can be cancelled or replaced, and
-//! the half messages of transactions. See `docs/delayed-messages.md` and `docs/transactional-messages.md`.
+//! the half messages of transactions. See `docs/guides/delayed-messages.md` and `docs/guides/transactional-messages.md`.
 
 use amq_protocol::types::AMQPValue;
 

@@ -1,5 +1,5 @@
 //! Undeliverable messages: confirmed messages that the broker could not place, such as a dead letter whose exchange
-//! is misspelled. Each vhost keeps them in an internal queue. See `docs/undeliverable-messages.md`.
+//! is misspelled. Each vhost keeps them in an internal queue. See `docs/guides/undeliverable-messages.md`.
 //!
 //! A record in that queue has [`Role::Undeliverable`]. Its header is an [`Undeliverable`], and its body is the whole
 //! record of the message as it would have arrived. So the message needs no header that clients could see or forge,

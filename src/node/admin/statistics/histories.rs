@@ -203,7 +203,7 @@ mod tests {
         let exchanges = full_size::<{ ExchangeCounts::COUNT }>(HISTORIES_MAX);
         let vhosts = full_size::<VHOST_METRIC_COUNT>(VHOST_HISTORIES_MAX);
         let sum = channels + connections + queues + exchanges + vhosts;
-        // `docs/http-api.md` contains this number.
+        // `docs/reference/http-api.md` contains this number.
         assert!((65_000_000..75_000_000).contains(&sum), "{sum}");
     }
 }

@@ -1,6 +1,6 @@
 //! The ways into a queue, and the checks that each of them meets.
 //!
-//! [`Way::rules`] is the table of `docs/ways-into-a-queue.md`, and `publishing` follows it. Two questions decide a
+//! [`Way::rules`] is the table of `docs/reference/ways-into-a-queue.md`, and `publishing` follows it. Two questions decide a
 //! row. Can the sender be refused and keep the message? Then a tenant's share applies. Does the sender repeat messages
 //! whose fate it does not know? Only then a known ID or sequence number shows a duplicate. A dead letter or a moved
 //! message with a known ID may well be the only copy that is left.

@@ -1,4 +1,4 @@
-//! The row for migrations in `docs/ways-into-a-queue.md`. The tests with clients have the other rows.
+//! The row for migrations in `docs/reference/ways-into-a-queue.md`. The tests with clients have the other rows.
 
 use amq_protocol::types::AMQPValue;
 
@@ -10,7 +10,7 @@ use crate::broker::deduplication::{DEFAULT_HEADER, Deduplication};
 use crate::broker::queue::migration::MigratedItem;
 use crate::broker::queue::{MigrationState, Options, QueueCommand};
 
-const GUIDE: &str = include_str!("../../../../../../../docs/ways-into-a-queue.md");
+const GUIDE: &str = include_str!("../../../../../../../docs/reference/ways-into-a-queue.md");
 
 #[test]
 fn migrated_messages_meet_the_checks_of_the_table() {
