@@ -3,7 +3,7 @@
 1. 50 workers process the steps of 10,000 orders. They reject messages and crash at random.
 2. One noisy tenant fills a queue, then 200 quiet tenants send one job each.
 
-Needs pika. Each worker has a channel of its own, and timers stand for its work, so that one thread runs all of them.
+Needs pika. Each worker has a channel of its own, and so a thread of its own, on which it sleeps instead of working.
 The exit code is 1 if the queue with groups has processed an order out of sequence.
 """
 
@@ -13,6 +13,7 @@ import os
 import random
 import statistics
 import sys
+import threading
 import time
 import uuid
 
@@ -27,12 +28,14 @@ JOB_S = 0.02
 
 
 class Workers:
-    """A temporary queue and its consumers. `finish(channel, tag, headers, body)` is called after `work_s()` seconds."""
+    """A temporary queue and its consumers. `finish(channel, tag, headers, body)` is called after `work_s()` seconds,
+    for one worker at a time. It returns True to let that worker crash."""
 
     def __init__(self, arguments, work_s, finish):
-        self.connection = pika.BlockingConnection(pika.URLParameters(os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")))
+        self.connection = pika.Connection(pika.URLParameters(os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")))
         self.channel = self.connection.channel()
         self.queue, self.work_s, self.finish = f"demonstration-{uuid.uuid4()}", work_s, finish
+        self.turn = threading.Condition()
         self.channel.queue_declare(self.queue, exclusive=True, arguments=arguments)
 
     def publish(self, body, **headers):
@@ -45,11 +48,17 @@ class Workers:
             channel.basic_consume(self.queue, self.work)
 
     def work(self, channel, method, properties, body):
-        self.connection.call_later(self.work_s(), lambda: self.finish(channel, method.delivery_tag, properties.headers, body))
+        time.sleep(self.work_s())
+        with self.turn:
+            has_crashed = self.finish(channel, method.delivery_tag, properties.headers, body)
+            self.turn.notify()
+        if has_crashed:
+            self.start(1)
+            channel.close()
 
     def run_until(self, is_done):
-        while not is_done():
-            self.connection.process_data_events(time_limit=1)
+        with self.turn:
+            self.turn.wait_for(is_done)
         self.connection.close()
 
 
@@ -60,15 +69,15 @@ def process_orders(title, arguments, orders):
     def finish(channel, tag, headers, step):
         if random.random() < CRASH_CHANCE:
             counts["crashes"] += 1
-            channel.close()
-            workers.start(1)
-        elif random.random() < REJECT_CHANCE:
+            return True
+        if random.random() < REJECT_CHANCE:
             counts["rejects"] += 1
             channel.basic_reject(tag, requeue=True)
         else:
             counts["done"] += 1
             processed[headers["order"]].append(step)
             channel.basic_ack(tag)
+        return False
 
     workers = Workers(arguments, lambda: random.uniform(0, 0.01), finish)
     for order in range(orders):

@@ -2,11 +2,13 @@
 
 import os
 import time
+from queue import Queue
 
 import pika
 
 url = os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")
-channel = pika.BlockingConnection(pika.URLParameters(url)).channel()
+connection = pika.Connection(pika.URLParameters(url))
+channel = connection.channel()
 
 channel.queue_declare("payments.failed", durable=True)
 arguments = {
@@ -21,11 +23,14 @@ channel.queue_declare("payments", durable=True, arguments=arguments)
 channel.basic_publish("", "payments", b"42 euros", pika.BasicProperties(delivery_mode=2))
 
 start = time.monotonic()
-for method, properties, body in channel.consume("payments"):
+deliveries = Queue()
+channel.basic_consume("payments", lambda _, *delivery: deliveries.put(delivery))
+while True:
+    method, properties, body = deliveries.get()
     failures = (properties.headers or {}).get("x-delivery-count", 0)
     print(f"{time.monotonic() - start:.1f} s: attempt {failures + 1}")
     if failures == 2:
         channel.basic_ack(method.delivery_tag)
         break
     channel.basic_nack(method.delivery_tag)  # back to the queue
-channel.connection.close()
+connection.close()

@@ -3,21 +3,27 @@
 import json
 import os
 import uuid
+from queue import Queue
 
 import pika
 
 url = os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")
-channel = pika.BlockingConnection(pika.URLParameters(url)).channel()
-channel.confirm_delivery()
+connection = pika.Connection(pika.URLParameters(url))
+channel = connection.channel()
+confirms = Queue()
+channel.confirm_delivery(confirms.put)
 channel.queue_declare("traced", durable=True)
 message_id = str(uuid.uuid4())
 channel.basic_publish("", "traced", b"hello", pika.BasicProperties(message_id=message_id))
+if not isinstance(confirms.get(timeout=30).method, pika.spec.Basic.Ack):
+    raise RuntimeError("the broker has refused the message")
 channel.basic_ack(channel.basic_get("traced")[0].delivery_tag)
 
 channel.basic_qos(prefetch_count=100)
-entries = channel.consume("warren.trace", arguments={"x-stream-offset": "1h", "x-stream-filter": message_id})
+entries, wanted = Queue(), {"x-stream-offset": "1h", "x-stream-filter": message_id}
+channel.basic_consume("warren.trace", lambda _, *entry: entries.put(entry), arguments=wanted)
 for _ in range(4):
-    method, _, body = next(entries)
+    method, _, body = entries.get()
     print(json.loads(body)["event"])
     channel.basic_ack(method.delivery_tag)
-channel.connection.close()
+connection.close()

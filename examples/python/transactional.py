@@ -3,12 +3,15 @@
 import os
 import sqlite3
 import uuid
+from queue import Queue
 
 import pika
 
 url = os.environ.get("AMQP_URL", "amqp://127.0.0.1:5672")
-channel = pika.BlockingConnection(pika.URLParameters(url)).channel()
-channel.confirm_delivery()
+connection = pika.Connection(pika.URLParameters(url))
+channel = connection.channel()
+confirms = Queue()
+channel.confirm_delivery(confirms.put)
 channel.queue_declare("shop.checks", durable=True)
 arguments = {"x-transaction-check-queue": "shop.checks", "x-transaction-timeout": 1000}
 channel.exchange_declare("shop", "fanout", durable=True, arguments=arguments)
@@ -22,6 +25,8 @@ database.executescript("CREATE TABLE paid (name); CREATE TABLE outcomes (id PRIM
 def send(action, transaction, text=""):
     headers = {"x-transaction-id": transaction, "x-transaction-action": action}
     channel.basic_publish("shop", "", text.encode(), pika.BasicProperties(delivery_mode=2, headers=headers))
+    if not isinstance(confirms.get(timeout=30).method, pika.spec.Basic.Ack):
+        raise RuntimeError("the broker has refused the message")
 
 
 def pay(order, fails_after=None):
@@ -48,7 +53,10 @@ pay("order 2", fails_after="database")
 pay("order 3", fails_after="prepare")
 
 # In an application, every instance consumes checks all the time.
-for method, properties, body in channel.consume("shop.checks"):
+deliveries = Queue()
+channel.basic_consume("shop.checks", lambda _, *delivery: deliveries.put(delivery))
+while True:
+    method, properties, body = deliveries.get()
     transaction = properties.headers["x-transaction-id"]
     action = decide(transaction)
     send(action, transaction)
@@ -59,4 +67,4 @@ for method, properties, body in channel.consume("shop.checks"):
 
 while body := channel.basic_get("shipping", auto_ack=True)[2]:
     print(f"shipping {body.decode()}")
-channel.connection.close()
+connection.close()

@@ -34,7 +34,7 @@ function amqpAddress(listeners) {
 const program = (address) => `# First run: pip install pika
 import pika
 
-connection = pika.BlockingConnection(pika.URLParameters("${address}"))
+connection = pika.Connection(pika.URLParameters("${address}"))
 channel = connection.channel()
 channel.queue_declare("hello", durable=True)
 channel.basic_publish("", "hello", b"Hello!")
