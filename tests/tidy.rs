@@ -284,7 +284,7 @@ fn programs_in_user_documents_are_tested_examples() {
     let examples: Vec<_> = files.map(|file| without_lint_settings(&read(&file))).collect();
     let mut problems = Vec::new();
     for document in documents().into_iter().filter(|file| is_for_users(file)) {
-        for program in code_blocks(&read(&document), &["python", "rust"]) {
+        for program in code_blocks(&read(&document), &["python", "rust", "java", "javascript", "go"]) {
             if !examples.contains(&program) {
                 let first = program.lines().next().unwrap_or_default();
                 problems.push(format!(
@@ -292,6 +292,31 @@ fn programs_in_user_documents_are_tested_examples() {
                     document.display()
                 ));
             }
+        }
+    }
+    assert_none(&problems);
+}
+
+/// The site contains only the pages of the summary.
+#[test]
+fn every_page_is_in_the_summary() {
+    let docs = root().join("docs");
+    let listed: Vec<_> = links(&read(&docs.join("SUMMARY.md"))).iter().map(|link| docs.join(link)).collect();
+    let pages = documents().into_iter().filter(|page| page.starts_with(&docs) && name(page) != "SUMMARY.md");
+    let missing = pages.filter(|page| !listed.contains(page));
+    assert_none(&missing.map(|page| format!("docs/SUMMARY.md lacks {}", page.display())).collect::<Vec<_>>());
+}
+
+/// The guide of a feature is one that has a reference page of the same name.
+#[test]
+fn feature_guides_have_a_diagram_an_example_and_three_things_to_know() {
+    let mut problems = Vec::new();
+    for guide in entries("docs/guides") {
+        if root().join("docs/reference").join(name(&guide)).exists() {
+            let text = read(&guide);
+            let parts = ["```mermaid", "## Example", "## Three things to know", "](../reference/"];
+            let missing = parts.iter().filter(|part| !text.contains(**part));
+            problems.extend(missing.map(|part| format!("{} lacks {part}", guide.display())));
         }
     }
     assert_none(&problems);
@@ -491,9 +516,10 @@ fn without_comments(text: &str) -> String {
         .join("\n")
 }
 
-/// Returns all Markdown files at the root and below `docs/`.
+/// Returns all Markdown files at the root and below `docs/`, and the list of the examples.
 fn documents() -> Vec<PathBuf> {
     let mut files: Vec<_> = entries("").into_iter().filter(|path| path.is_file()).collect();
+    files.push(root().join("examples/README.md"));
     let mut folders = vec![root().join("docs")];
     while let Some(folder) = folders.pop() {
         for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
@@ -551,7 +577,8 @@ fn text_files() -> Vec<PathBuf> {
     while let Some(folder) = folders.pop() {
         for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
             let is_generated =
-                [".git", "target", "data", "cluster-data", "proptest-regressions"].contains(&name(&path));
+                [".git", "target", "node_modules", "site", "data", "cluster-data", "proptest-regressions"]
+                    .contains(&name(&path));
             if path.is_dir() && !is_generated {
                 folders.push(path);
             } else if path.is_file() && !["LICENSE", "Cargo.lock"].contains(&name(&path)) {

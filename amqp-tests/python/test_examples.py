@@ -1,21 +1,42 @@
 """The example programs of the documents do what the documents say."""
 
+import base64
+import json
 import os
 import pathlib
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import textwrap
+import time
+import urllib.request
 
 import pytest
 from conftest import HOST, PORT
 from test_http_api import ADDRESS, send
 
 ROOT = pathlib.Path(__file__).parents[2]
-RUST_EXAMPLES = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release/examples"
+BUILT = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
 URL = f"amqp://{HOST}:{PORT}"
-ENVIRONMENT = {**os.environ, "AMQP_URL": URL, "PYTHONUNBUFFERED": "1"}
+# Maven runs too briefly to gain from the optimising compiler of the JVM, which would double its CPU time.
+ENVIRONMENT = {"MAVEN_OPTS": "-XX:TieredStopAtLevel=1", **os.environ, "AMQP_URL": URL, "PYTHONUNBUFFERED": "1"}
 TIMEOUT_S = 60
+# The first run of an example in another language downloads and compiles its client library.
+FIRST_RUN_TIMEOUT_S = 500
+# For each language, the commands that print the versions of its tools, with the oldest versions that work.
+TOOLCHAINS = {
+    "java": [("javac -version", (17, 0)), ("mvn --version", (3, 6))],
+    "node": [("node --version", (18, 0)), ("npm --version", (7, 0))],
+    "go": [("go version", (1, 22))],
+}
+
+
+@pytest.fixture
+def connection(dial):
+    """A connection without heartbeats, because it cannot answer them while an example runs or is built."""
+    return dial(heartbeat=0)
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +48,9 @@ def clean(channel):
             channel.queue_delete(queue)
         for queue in ["events", "reminders", "shop.checks", "shipping", "steps", "work", "invoices", "traced", "warren.trace"]:
             channel.queue_delete(queue)
-        for exchange in ["kettle", "later", "shop"]:
+        for queue in ["paid", "tickets", "mail.welcome", "offers", "offers.expired", "outgoing", "orders.backlog"]:
+            channel.queue_delete(queue)
+        for exchange in ["kettle", "later", "shop", "expired"]:
             channel.exchange_delete(exchange)
 
     delete()
@@ -36,11 +59,11 @@ def clean(channel):
 
 
 def python(name, *arguments):
-    return [sys.executable, str(ROOT / f"examples/python/{name}.py"), *arguments]
+    return [sys.executable, "-W", "error::DeprecationWarning", str(ROOT / f"examples/python/{name}.py"), *arguments]
 
 
 def rust(name):
-    program = RUST_EXAMPLES / name
+    program = BUILT / "examples" / name
     if not program.exists():
         pytest.skip(f"{program} is not built")
     return [str(program)]
@@ -48,7 +71,7 @@ def rust(name):
 
 def output(command):
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert done.returncode == 0, done.stderr
+    assert (done.returncode, done.stderr) == (0, ""), "the example succeeds without warnings"
     return done.stdout.splitlines()
 
 
@@ -127,6 +150,8 @@ def test_a_named_consumer_continues_in_the_next_run(language):
         (python, "groups", "message-groups"),
         (python, "tenants", "fair-queues"),
         (python, "sequences", "producer-sequences"),
+        (python, "outbox", "patterns"),
+        (python, "peak", "patterns"),
     ],
 )
 def test_the_output_is_as_in_the_guide(language, name, page):
@@ -144,15 +169,130 @@ def test_a_message_is_traced():
     api, policy = f"http://{ADDRESS}/api", '{"pattern": "^traced$", "definition": {"trace": true}}'
     assert send(f"curl -X PUT $api/policies/%2F/trace -d '{policy}'", api)[0] in (201, 204)
     try:
-        assert sorted(output(python("tracing"))) == sorted(shown("streams", "tracing"))
+        assert sorted(output(python("tracing"))) == sorted(shown("tracing", "tracing"))
     finally:
         send("curl -X DELETE $api/policies/%2F/trace", api)
 
 
 def test_the_demonstration_keeps_orders_in_sequence_and_serves_quiet_tenants():
-    program = ROOT / "examples/python/order_and_fairness.py"
-    text = "\n".join(output([sys.executable, str(program), "--orders", "300", "--backlog", "2000"]))
+    text = "\n".join(output(python("order_and_fairness", "--orders", "300", "--backlog", "2000")))
     plain, grouped = map(int, re.findall(r"(\d+) orders out of sequence", text))
     assert plain > 0 and grouped == 0, text
     plain, fair = map(int, re.findall(r"(\d+) noisy jobs were still waiting", text))
     assert plain < 50 and fair > 500, text
+
+
+def blocks(page, heading):
+    """Returns the indented blocks of a section, which are commands and their output."""
+    section = (ROOT / f"docs/{page}.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    prose = "".join(section.split("```")[::2])
+    return [textwrap.dedent(block) for block in re.findall(r"(?<=\n\n)(?:    .+\n)+", prose)]
+
+
+def shell(commands, folder=None, timeout_s=TIMEOUT_S):
+    """Runs the commands of a page, with `warren` pointed at the broker under test, and returns the lines of output."""
+    environment = {**ENVIRONMENT, "PATH": f"{BUILT}{os.pathsep}{os.environ['PATH']}", "WARREN_NODE": f"http://{ADDRESS}"}
+    done = subprocess.run(["bash", "-ec", commands], cwd=folder, env=environment, capture_output=True, text=True, timeout=timeout_s)
+    assert done.returncode == 0, done.stdout + done.stderr
+    # Some versions of Maven print codes that reset the colour.
+    return [line.rstrip() for line in done.stdout.replace("\x1b[0m", "").splitlines()]
+
+
+def eventually(command, expected):
+    """Repeats a command that only reads, because the broker does some work after its reply."""
+    end = time.monotonic() + TIMEOUT_S
+    while (lines := shell(command)) != expected and time.monotonic() < end:
+        time.sleep(0.1)
+    assert lines == expected
+
+
+@pytest.mark.parametrize("language", TOOLCHAINS)
+def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
+    for command, oldest in TOOLCHAINS[language]:
+        printed = subprocess.run(command, shell=True, capture_output=True, text=True).stdout
+        version = re.search(r"(\d+)(?:\.(\d+))?", re.sub(r"\x1b\[\d*m", "", printed))
+        if not version or tuple(map(int, version.groups("0"))) < oldest:
+            pytest.skip(f"the examples in {language} need {command.split()[0]} {oldest[0]}.{oldest[1]} or newer")
+    # In a copy, so that the builds leave nothing in the repository.
+    folder = shutil.copytree(ROOT / "examples" / language, tmp_path / "examples" / language)
+
+    commands, expected = blocks(f"tutorials/{language}", "A first queue")
+    lines = shell(commands, tmp_path, FIRST_RUN_TIMEOUT_S)
+    for word in ("sent", "received"):
+        assert [line for line in lines if line.startswith(word)] == re.findall(f"{word}.*", expected)
+
+    commands, _ = blocks(f"tutorials/{language}", "A delay")
+    check_times(shell(commands, folder, FIRST_RUN_TIMEOUT_S), [(1, "green"), (2, "white"), (3, "black")])
+    for queue in ("hello", "tea"):
+        assert channel.queue_declare(queue, passive=True).method.message_count == 0, "all messages were acknowledged"
+
+
+@pytest.mark.parametrize(
+    ("page", "clean_up"),
+    [
+        ("policies", "warren delete policy short"),
+        ("shovels", "warren delete parameter shovel to-paris; warren delete vhost paris --yes"),
+        ("undeliverable-messages", "warren undeliverable delete --source offers --yes"),
+    ],
+    ids=["policies", "shovels", "undeliverable"],
+)
+def test_the_commands_of_a_guide_print_what_it_shows(page, clean_up):
+    steps = blocks(f"guides/{page}", "Example")
+    assert steps
+    try:
+        for commands, expected in zip(steps[::2], steps[1::2]):
+            *changes, listing = commands.splitlines()
+            shell("\n".join(changes))
+            eventually(listing, expected.splitlines())
+    finally:
+        shell(clean_up)
+
+
+def test_the_policy_for_retries_delays_a_failed_message(channel, fetch):
+    channel.queue_declare("payments", durable=True, arguments={"x-queue-type": "quorum"})
+    try:
+        shell(blocks("guides/patterns", "Retries")[0])
+        channel.basic_publish("", "payments", b"42 euros")
+        method, _, _ = fetch("payments", auto_ack=False)
+        start = time.monotonic()
+        channel.basic_nack(method.delivery_tag)
+        method, _, _ = fetch("payments", auto_ack=False)
+        assert time.monotonic() - start > 0.99
+        channel.basic_reject(method.delivery_tag, requeue=False)
+        assert fetch("payments.failed")[2] == b"42 euros"
+    finally:
+        shell("warren delete policy retries")
+
+
+def test_a_backlog_is_moved_aside_and_back(channel):
+    channel.confirm_delivery()
+    channel.queue_declare("orders", durable=True)
+    for _ in range(10):
+        channel.basic_publish("", "orders", b"old")
+    printed = "\n".join(shell("".join(blocks("guides/patterns", "Working off a backlog"))))
+    assert printed.count("10 of 10") == 2, printed
+    assert channel.queue_declare("orders", passive=True).method.message_count == 10
+
+
+def test_the_user_for_keda_reads_the_length_of_a_queue(channel, fetch, until):
+    manifest = (ROOT / "examples/kubernetes/keda.yaml").read_text()
+    assert manifest in (ROOT / "docs/guides/patterns.md").read_text()
+    login = base64.b64encode(re.search(r"http://(.+)@", manifest)[1].encode()).decode()
+    request = urllib.request.Request(f"http://{ADDRESS}/api/queues/%2F/orders", headers={"authorization": f"Basic {login}"})
+
+    def counts():
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+            queue = json.load(response)
+        return (queue["messages"], queue["messages_ready"], queue["messages_unacknowledged"])
+
+    channel.queue_declare("orders", durable=True, arguments={"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000})
+    for _ in range(3):
+        channel.basic_publish("", "orders", b"")
+    channel.basic_nack(fetch("orders", auto_ack=False)[0].delivery_tag)
+    fetch("orders", auto_ack=False)
+    try:
+        shell(blocks("guides/patterns", "Autoscaling with KEDA")[0])
+        # One message is ready, one is unacknowledged, and one waits for its retry.
+        until(lambda: counts() == (3, 1, 1) or None)
+    finally:
+        shell("warren delete user keda --yes")
