@@ -1,6 +1,9 @@
 //! Provides build information for `warren --version`. The commit is taken from WARREN_COMMIT and not from
-//! git, because cargo would not rerun this script after every commit.
+//! git, because cargo would not rerun this script after every commit. Also lets the program find a prebuilt RocksDB.
 #![expect(clippy::disallowed_methods, reason = "cargo passes its settings in environment variables")]
+
+#[path = "crates/storage/rocksdb_path.rs"]
+mod rocksdb_path;
 
 use std::env::var;
 use std::process::Command;
@@ -8,6 +11,7 @@ use std::process::Command;
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=WARREN_COMMIT");
+    rocksdb_path::record_in_programs();
     let variable = |name: &str| var(name).ok().filter(|text| !text.is_empty());
     let unknown = || "unknown".to_owned();
     let rustc =

@@ -18,6 +18,9 @@ fail() {
     exit 1
 }
 
+# shellcheck source=scripts/rocksdb.sh
+source scripts/rocksdb.sh
+
 # Runs a command as root, or fails with the command to run.
 as_root() {
     if [ "$(id -u)" = 0 ]; then
@@ -55,7 +58,7 @@ candidate_version() { apt-cache policy "$1" 2>/dev/null | sed -n 's/^ *Candidate
 cargo_version() { cargo --version 2>/dev/null | cut -d ' ' -f 2; }
 
 # Installs a C++ compiler and libclang for RocksDB, protoc for the Raft messages, and a recent cargo.
-ensure_build_tools() {
+ensure_compilers() {
     local missing=() wanted found
     command -v c++ >/dev/null || missing+=(g++)
     if [ "$(uname)" = Linux ] && [ -z "${LIBCLANG_PATH:-}" ] &&
@@ -71,6 +74,18 @@ ensure_build_tools() {
     found=$(cargo_version) || true
     [ -n "$found" ] && at_least "$found" "$wanted" || install_cargo "$wanted" "${found:-none}"
     mkdir -p "$CARGO_TARGET_DIR"
+}
+
+# Prepares for cargo commands. All scripts must choose the same RocksDB, or each would discard the build of the last.
+ensure_build_tools() {
+    ensure_compilers
+    choose_rocksdb
+}
+
+# Builds $CARGO_TARGET_DIR/release/warren.
+build_warren() {
+    say "building in $CARGO_TARGET_DIR"
+    cargo build --release --locked --bin warren
 }
 
 # Installs cargo from the packages of the distribution, never with a script from the network.

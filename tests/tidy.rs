@@ -357,6 +357,7 @@ fn scripts_can_be_executed() {
         "scripts/test",
         "scripts/install",
         "scripts/check",
+        "scripts/cargo",
         "scripts/bench",
         "scripts/behaviours",
         "scripts/conformance",
