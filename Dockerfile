@@ -1,4 +1,7 @@
-# The container image: Debian with the package of scripts/package. docs/guides/installing.md shows how to build and run it.
+# The container images: Debian with the package of scripts/package. docs/guides/containers.md shows how to run them.
+#
+#   docker build -t warren .
+#   docker build -t warren:rabbitmq --target rabbitmq .
 
 FROM docker.io/library/rust:1-bookworm AS build
 WORKDIR /source
@@ -9,13 +12,33 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/root/.cache/warren \
     scripts/package /packages
 
-FROM docker.io/library/debian:bookworm-slim
+FROM docker.io/library/debian:bookworm-slim AS installed
 # The user has a fixed ID, so that volumes stay readable by later images.
 RUN --mount=from=build,source=/packages,target=/packages \
     useradd --uid 5672 --home-dir /var/lib/warren warren \
     && apt-get update \
     && apt-get install -y /packages/*.deb \
     && rm -rf /var/lib/apt/lists/*
+
+# Replaces RabbitMQ's image. It starts as root; rabbitmq-server then continues as the user 999, as in that image.
+FROM installed AS rabbitmq
+LABEL org.opencontainers.image.title="Warren" \
+      org.opencontainers.image.description="Warren, an AMQP 0-9-1 broker that accepts the settings and commands of RabbitMQ's image. It is not RabbitMQ."
+RUN groupadd --system --gid 999 rabbitmq \
+    && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq rabbitmq \
+    && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/log/rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d \
+    && for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins; do \
+           ln -s /usr/bin/warren "/usr/local/bin/$name"; \
+       done
+COPY --chmod=755 config/container/docker-entrypoint.sh /usr/local/bin/
+VOLUME /var/lib/rabbitmq
+EXPOSE 5672 5671 15672 15671 15692
+HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["rabbitmq-diagnostics", "-q", "ping"]
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["rabbitmq-server"]
+
+# The last target is the one that is built without --target.
+FROM installed AS warren
 USER 5672
 WORKDIR /var/lib/warren
 VOLUME /var/lib/warren

@@ -345,3 +345,15 @@ fn the_environment_overrides_the_file_with_the_node() {
     assert_eq!(bad.code, 1);
     assert!(bad.err.contains("nod"), "{}", bad.err);
 }
+
+#[test]
+fn each_command_has_a_manual_page() {
+    let folder = crate::support::certificates::Folder::new();
+    run(&[], &["man-pages", folder.path("man1").to_str().unwrap()], "").expect_success();
+    for (page, text) in
+        [("warren", "server"), ("warren-server", "salvage"), ("warren-declare-queue", "quorum")]
+    {
+        let roff = std::fs::read_to_string(folder.path(&format!("man1/{page}.1"))).unwrap();
+        assert!(roff.contains(".SH SYNOPSIS") && roff.contains(text), "{page}: {roff}");
+    }
+}

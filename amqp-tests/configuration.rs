@@ -57,6 +57,103 @@ fn the_environment_overrides_the_file() {
 }
 
 #[test]
+fn sizes_and_durations_can_have_units_in_the_file_and_in_variables() {
+    let valid = [
+        ("memory.limit_bytes", "4GiB", 4_i64 << 30),
+        ("memory.limit_bytes", "1.5 gb", 1_500_000_000),
+        ("memory.limit_bytes", "512M", 512 << 20),
+        ("storage.scrub_bytes_per_s", "0.1kib", 102),
+        ("limits.send_timeout_ms", "30s", 30_000),
+        ("limits.send_timeout_ms", "250ms", 250),
+        ("limits.consumer_timeout_ms", "1h 30m", 5_400_000),
+        ("limits.heartbeat_s", "1.5min", 90),
+        ("limits.heartbeat_s", "7", 7),
+        ("cluster.rebuild_after_s", "7d", 604_800),
+    ];
+    let invalid = [
+        ("memory.limit_bytes", "30s", "a size such as"),
+        ("memory.limit_bytes", "GiB", "a size such as"),
+        ("memory.limit_bytes", "1.2.3GB", "a size such as"),
+        ("memory.limit_bytes", "99999999999999999999TB", "a size such as"),
+        ("limits.heartbeat_s", "500ms", "whole seconds"),
+        ("limits.send_timeout_ms", "4GiB", "a duration such as"),
+        ("limits.send_timeout_ms", "1h30", "a duration such as"),
+        ("limits.send_timeout_ms", "-1s", "a duration such as"),
+        ("limits.send_timeout_ms", "", "a duration such as"),
+    ];
+    let schema = schema();
+    let is_in_schema = |key: &str, text: &str| {
+        let pattern =
+            schema.pointer(&format!("/properties/{}/pattern", key.replace('.', "/properties/"))).unwrap();
+        fancy_regex::Regex::new(pattern.as_str().unwrap()).unwrap().is_match(text).unwrap()
+    };
+    let variable = |key: &str| format!("WARREN_{}", key.replace('.', "__").to_uppercase());
+    for (key, text, number) in valid {
+        let (table, name) = key.split_once('.').unwrap();
+        for shown in [shown(&format!("{key} = {text:?}"), &[]), shown("", &[(&variable(key), text)])] {
+            assert_eq!(
+                shown.parse::<toml::Table>().unwrap()[table][name].as_integer(),
+                Some(number),
+                "{text}"
+            );
+        }
+        assert!(is_in_schema(key, text), "{text}");
+    }
+    for (key, text, allowed) in invalid {
+        for error in
+            [check_error(&format!("{key} = {text:?}"), &[]), check_error("", &[(&variable(key), text)])]
+        {
+            assert!(error.contains(&format!("{key} is {text:?}")) && error.contains(allowed), "{error}");
+        }
+    }
+    assert!(!is_in_schema("memory.limit_bytes", "30s") && !is_in_schema("limits.heartbeat_s", "4GiB"));
+    assert!(check_error("limits.frame_max_bytes = '2GiB'", &[]).contains("allowed is 8192 to 1073741824"));
+    assert!(check_error("limits.channel_max = '2k'", &[]).contains("allowed is a whole number"));
+}
+
+#[test]
+fn listeners_can_have_host_names() {
+    let config = "[listener]\nadditional_binds = [\"localhost:0\"]\n";
+    let Some(broker) = Broker::own_at("localhost:0", config) else { return };
+    for address in [broker.address(), &broker.additional_addresses()[0]] {
+        assert!(address.starts_with("127.0.0.1:"), "{address}");
+        Dial::to(address).open();
+    }
+    let error = check_error("[management]\nbind = \"no name:1\"\n", &[]);
+    assert!(error.contains("line 2: management.bind") && error.contains("a known host name"), "{error}");
+}
+
+fn schema() -> serde_json::Value {
+    crate::support::program::run(&[], &["config", "schema"], "").json()
+}
+
+#[test]
+fn the_schema_describes_every_key_with_the_limits_that_are_checked() {
+    let schema = schema();
+    let all_tables =
+        "[cluster]\ntick_ms = 10\n[storage]\nsegment_bytes = 1048576\nlog_bytes_max = 8589934592\n";
+    for (table, keys) in shown(all_tables, &[]).parse::<toml::Table>().unwrap() {
+        assert_eq!(schema["properties"][&table]["additionalProperties"], false);
+        for (key, value) in keys.as_table().unwrap() {
+            let described = &schema["properties"][&table]["properties"][key];
+            assert!(described["description"].is_string() && !described["default"].is_null(), "{table}.{key}");
+            assert_eq!(value.is_integer(), described["minimum"].is_i64(), "{table}.{key}");
+            let Some(maximum) = described["maximum"].as_i64() else { continue };
+            let variable = format!("WARREN_{table}__{key}").to_uppercase();
+            let error = check_error(all_tables, &[(&variable, &(maximum + 1).to_string())]);
+            assert!(
+                error.contains(&format!("allowed is {} to {maximum}\n", described["minimum"])),
+                "{error}"
+            );
+        }
+    }
+    let at = |path: &str| schema.pointer(&path.replace('.', "/properties/")).unwrap();
+    assert_eq!(at(".storage.sync/enum"), &serde_json::json!(["always", "interval", "os"]));
+    assert_eq!(at(".security.oauth2.leeway_s/maximum"), 600);
+    assert_eq!(at(".tls.certificates/items.names/type"), "array");
+}
+
+#[test]
 fn oauth2_can_be_configured_by_the_environment() {
     let variables = [
         ("WARREN_SECURITY__OAUTH2__RESOURCE_SERVER_ID", "rabbitmq"),

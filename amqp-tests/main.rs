@@ -68,6 +68,7 @@ mod length_limits;
 mod command_line;
 mod command_line_features;
 mod configuration;
+mod container;
 mod control_socket;
 mod definitions;
 mod events;
@@ -76,6 +77,7 @@ mod log_exchange;
 mod management;
 mod message_jobs;
 mod metrics;
+mod rabbitmq_conf;
 mod undeliverable_tools;
 
 // Messages between brokers

@@ -25,7 +25,7 @@ use warren::config::{Config, EffectiveConfig};
 use warren::management;
 use warren::node::{FileLimits, HttpListener, HttpListeners, Logging, Node, StartError};
 
-use cli::{CliError, print_line, print_warning};
+use cli::{CliError, print_line, print_warning, rabbitmq};
 use reload::Reload;
 use settings::ServerArgs;
 
@@ -72,7 +72,7 @@ enum Command {
         after_help = "Examples:\n  warren check /var/lib/warren/data\n  warren check --config /etc/warren/warren.toml"
     )]
     Check(check::CheckArgs),
-    /// Validates or shows a configuration without starting a broker
+    /// Validates, shows or translates a configuration without starting a broker
     Config {
         #[command(subcommand)]
         command: settings::ConfigCommand,
@@ -84,6 +84,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    if let Some(program) = rabbitmq::Program::called() {
+        return exit_code(program.run(|server| run(Command::Server(server))));
+    }
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
@@ -92,7 +95,11 @@ fn main() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { CliError::USAGE } else { 0 });
         }
     };
-    let Err(error) = run(arguments.command) else { return ExitCode::SUCCESS };
+    exit_code(run(arguments.command))
+}
+
+fn exit_code(result: Result<(), CliError>) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
     print_warning(&error.text);
     ExitCode::from(error.code)
 }
@@ -116,6 +123,7 @@ fn run(command: Command) -> Result<(), CliError> {
 fn run_server(server: ServerArgs) -> Result<(), String> {
     let (config, effective) = settings::for_server(&server)?;
     let logging = Arc::new(logging::start(&config)?);
+    rabbitmq::warn_about_ignored_settings(server.acts_as_rabbitmq);
     let start_threads = |builder: &mut tokio::runtime::Builder| {
         builder.enable_all().build().map_err(|error| format!("cannot start threads: {error}"))
     };
@@ -150,9 +158,11 @@ fn run_server(server: ServerArgs) -> Result<(), String> {
 /// reason of a failure.
 fn restart() -> String {
     use std::os::unix::process::CommandExt;
-    let program = std::env::current_exe();
+    let (program, mut arguments) = (std::env::current_exe(), std::env::args_os());
+    // The program acts by the name that it was called with.
+    let name = arguments.next().unwrap_or_default();
     let error = match program {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Ok(program) => std::process::Command::new(program).arg0(name).args(arguments).exec(),
         Err(error) => error,
     };
     format!("cannot restart to repair the cold store: {error}; start the node again")
@@ -180,17 +190,17 @@ async fn serve(
     listeners.write_addresses(&mut config);
     let unavailable = |listeners| management::start_unavailable(listeners, management_threads);
     let (management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));
-    let has_users = load_definitions::has_users(definitions.as_ref());
+    let has_users = load_definitions::has_users(&definitions);
     let starting = async {
         let starting = Node::start(config.clone(), server.salvage, tls.clone(), file_limits, has_users);
         let mut node = Box::pin(starting).await.map_err(start_error)?;
         node.set_logging(Arc::clone(&logging));
-        load_definitions::load(&node, &config, definitions).await?;
+        let import = load_definitions::load(&node, &config, definitions).await?;
         // The port opens last: a client that can connect finds its user and its queues.
         node.accept_clients().map_err(start_error)?;
-        Ok::<_, String>(node)
+        Ok::<_, String>((node, import))
     };
-    let node =
+    let (node, import) =
         exit_on_signal(systemd::extend_start_timeout(starting), &mut terminate, &mut interrupt, &logging)
             .await?;
     let effective = Arc::new(ArcSwap::from_pointee(effective));
@@ -203,6 +213,9 @@ async fn serve(
     let management = serve_api(management.stop().await);
     let metrics = management::metrics::start(node.control(), metrics.stop().await, management_threads);
     tracing::info!(data_dir = %config.node.data_dir.display(), "started");
+    if server.acts_as_rabbitmq {
+        rabbitmq::announce_start(&node.control(), &config, import).await;
+    }
     // The web UI's address is the last line on a terminal.
     let _ = logging.output.flush(FLUSH_TIMEOUT);
     print_addresses(&node, &config);
@@ -300,7 +313,7 @@ async fn print_web_ui(node: &Node, config: &Config) {
         _ => {}
     }
     let (user, password) = (&config.security.default_user, &config.security.default_password);
-    let login = match node.control().has_default_login().await {
+    let login = match node.control().has_login(user, password).await {
         true if password == "guest" => format!("log in as {user} with the password {password}"),
         true => format!("log in as {user} with the configured password"),
         false => "log in as a user with the tag management or administrator".to_owned(),

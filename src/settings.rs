@@ -1,6 +1,5 @@
 //! The configuration of this process. Options override environment variables, which override the file.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -8,20 +7,22 @@ use clap::{Args, Subcommand};
 use warren::config::{Config, EffectiveConfig, Overlay};
 use warren::node::Tls;
 
+use crate::cli::rabbitmq;
+
 /// Options of `warren server`. They override the configuration file.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct ServerArgs {
     /// Directory for all persistent data [default: ./data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Address and port for AMQP clients [default: 0.0.0.0:5672]
     #[arg(long, value_name = "ADDR:PORT")]
-    bind: Option<SocketAddr>,
+    bind: Option<String>,
     /// Address and port of the HTTP API and the web UI, or off [default: 0.0.0.0:15672]
-    #[arg(long, value_name = "ADDR:PORT|off", value_parser = address_or_off)]
+    #[arg(long, value_name = "ADDR:PORT|off")]
     management_bind: Option<String>,
     /// Address and port of the Prometheus metrics, or off [default: 0.0.0.0:15692]
-    #[arg(long, value_name = "ADDR:PORT|off", value_parser = address_or_off)]
+    #[arg(long, value_name = "ADDR:PORT|off")]
     metrics_bind: Option<String>,
     /// Configuration file; without it, the defaults apply
     #[arg(long, value_name = "FILE")]
@@ -36,14 +37,9 @@ pub(crate) struct ServerArgs {
     /// cold/ directory. `warren check` says beforehand what is lost
     #[arg(long)]
     pub(crate) salvage: bool,
-}
-
-fn address_or_off(text: &str) -> Result<String, &'static str> {
-    if text == "off" {
-        return Ok(text.to_owned());
-    }
-    let address: SocketAddr = text.parse().map_err(|_| "expected an IP address and a port, or off")?;
-    Ok(address.to_string())
+    /// Set if the program was called as `rabbitmq-server`: RabbitMQ's files and variables then come before all others.
+    #[arg(skip)]
+    pub(crate) acts_as_rabbitmq: bool,
 }
 
 fn log_format(text: &str) -> Result<String, &'static str> {
@@ -63,6 +59,19 @@ pub(crate) enum ConfigCommand {
         /// Configuration file; without it, the defaults are shown
         file: Option<PathBuf>,
     },
+    /// Prints the JSON schema of warren.toml, with which editors complete and check the file
+    #[command(after_help = "Examples:\n  warren config schema > warren.schema.json")]
+    Schema,
+    /// Translates RabbitMQ's configuration and prints it as warren.toml, with ignored keys as comments
+    #[command(
+        after_help = "Examples:\n  warren config from-rabbitmq /etc/rabbitmq/rabbitmq.conf > warren.toml\n  \
+        warren config from-rabbitmq rabbitmq.conf conf.d/*.conf"
+    )]
+    FromRabbitmq {
+        /// Files in the format of rabbitmq.conf; later ones win
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+    },
 }
 
 /// Runs `warren config` and returns its output.
@@ -75,8 +84,10 @@ pub(crate) fn run_config_command(command: &ConfigCommand) -> Result<String, Stri
             Ok(format!("configuration {name} is valid"))
         }
         ConfigCommand::Show { file } => {
-            Ok(read(file.as_deref(), Vec::new())?.1.to_toml().trim_end().to_owned())
+            Ok(read(file.as_deref(), Vec::new(), Vec::new())?.1.to_toml().trim_end().to_owned())
         }
+        ConfigCommand::Schema => Ok(format!("{:#}", warren::config::json_schema())),
+        ConfigCommand::FromRabbitmq { files } => rabbitmq::translate_to_toml(files),
     }
 }
 
@@ -94,13 +105,14 @@ pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig
     };
     let options = [
         overlay("--data-dir", "node.data_dir", server.data_dir.as_ref().map(|dir| dir.display().to_string())),
-        overlay("--bind", "listener.bind", server.bind.map(|bind| bind.to_string())),
+        overlay("--bind", "listener.bind", server.bind.clone()),
         http("management", &server.management_bind),
         http("metrics", &server.metrics_bind),
         overlay("--log", "logging.filter", server.log.clone()),
         overlay("--log-format", "logging.format", server.log_format.clone()),
     ];
-    read(server.config.as_deref(), options.into_iter().flatten().collect())
+    let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };
+    read(server.config.as_deref(), translated, options.into_iter().flatten().collect())
 }
 
 /// Loads the TLS certificates of a configuration, if any. Errors name the configuration file.
@@ -114,12 +126,17 @@ pub(crate) fn load_certificates(config: &Config, file: Option<&Path>) -> Result<
 
 /// Returns the configuration in a file, overridden by the environment.
 pub(crate) fn for_file(file: Option<&Path>) -> Result<Config, String> {
-    Ok(read(file, Vec::new())?.0)
+    Ok(read(file, Vec::new(), Vec::new())?.0)
 }
 
-fn read(file: Option<&Path>, options: Vec<Overlay>) -> Result<(Config, EffectiveConfig), String> {
+/// Later sources win: the file, settings that were translated from RabbitMQ's, the environment, options.
+fn read(
+    file: Option<&Path>,
+    translated: Vec<Overlay>,
+    options: Vec<Overlay>,
+) -> Result<(Config, EffectiveConfig), String> {
     let texts = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let overlays: Vec<_> = Overlay::from_environment(texts).into_iter().chain(options).collect();
+    let overlays = [translated, Overlay::from_environment(texts), options].concat();
     Config::load_with_overlays(file, &overlays).map_err(|error| error.to_string())
 }

@@ -8,6 +8,7 @@ pub(crate) mod certificates;
 pub(crate) mod channel;
 pub(crate) mod codec;
 pub(crate) mod conn;
+pub(crate) mod container;
 pub(crate) mod event;
 pub(crate) mod fixtures;
 pub(crate) mod http_api;

@@ -38,6 +38,11 @@ pub(crate) fn run(variables: &[(&str, &str)], arguments: &[&str], input: &str) -
     let mut command = Command::new(program());
     command.args(arguments).env_remove("WARREN_USER").env_remove("WARREN_PASSWORD");
     command.env("XDG_CONFIG_HOME", "/nowhere").envs(variables.iter().copied());
+    output_of(&mut command, input)
+}
+
+/// Runs any program with this standard input.
+pub(crate) fn output_of(command: &mut Command, input: &str) -> CommandOutput {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the program starts");
     let mut stdin = child.stdin.take().expect("a pipe");

@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Deserialize;
@@ -85,6 +85,15 @@ pub(crate) struct Target {
     pub(crate) token: Option<String>,
     /// Trusted certificate authorities; `None` means the public ones.
     pub(crate) authorities: Option<Vec<Certificate<'static>>>,
+}
+
+impl Target {
+    /// Returns the control socket of the node with this data directory.
+    pub(crate) fn local(data_dir: &Path) -> Self {
+        let socket = control_socket_path(data_dir);
+        let (node, user, password) = (socket.display().to_string(), String::new(), String::new());
+        Self { node, socket: Some(socket), user, password, token: None, authorities: None }
+    }
 }
 
 /// Options of commands for objects in one virtual host.
@@ -203,7 +212,7 @@ fn read_certificates(file: &str) -> Result<Vec<Certificate<'static>>, CliError> 
 }
 
 /// Returns the value of an environment variable unless it is empty.
-fn variable(name: &str) -> Option<String> {
+pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

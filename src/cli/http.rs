@@ -41,8 +41,12 @@ impl ApiResponse {
 
 impl ApiClient {
     pub(crate) fn new(target: Target) -> Self {
-        let mut config =
-            Agent::config_builder().http_status_as_error(false).timeout_global(Some(REQUEST_TIMEOUT));
+        Self::with_timeout(target, REQUEST_TIMEOUT)
+    }
+
+    /// Returns a client whose requests fail after `timeout`.
+    pub(crate) fn with_timeout(target: Target, timeout: Duration) -> Self {
+        let mut config = Agent::config_builder().http_status_as_error(false).timeout_global(Some(timeout));
         if let Some(authorities) = &target.authorities {
             let authorities = RootCerts::new_with_certs(authorities);
             config = config.tls_config(TlsConfig::builder().root_certs(authorities).build());

@@ -7,6 +7,7 @@
 //!   `status`, `log_level`: the subcommands
 //! - `backup`: `warren backup` and `warren restore`
 //! - `cluster`, `cluster_table`: `warren cluster`
+//! - `rabbitmq`: the programs of RabbitMQ's container image, and the translation of its configuration
 
 mod access;
 mod backup;
@@ -24,9 +25,12 @@ mod messages;
 mod migrate;
 mod output;
 mod positions;
+pub(crate) mod rabbitmq;
 mod status;
 mod undeliverable;
 mod waiting;
+
+use std::path::PathBuf;
 
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
@@ -182,9 +186,16 @@ pub(crate) enum ClientCommand {
         #[arg(value_enum)]
         shell: Shell,
     },
+    /// Writes a manual page for each command
+    #[command(after_help = "Examples:\n  warren man-pages ~/.local/share/man/man1")]
+    ManPages {
+        /// Folder for the pages; it is created if needed
+        #[arg(value_name = "DIR")]
+        folder: PathBuf,
+    },
 }
 
-/// Runs a command. `program` is the complete command line interface, which completions need.
+/// Runs a command. `program` is the complete command line interface, which completions and manual pages need.
 pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), CliError> {
     match command {
         ClientCommand::Cluster(args) => cluster::run(args),
@@ -220,6 +231,11 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
             print_line(String::from_utf8_lossy(&script).trim_end());
             Ok(())
         }
+        ClientCommand::ManPages { folder } => std::fs::create_dir_all(&folder)
+            .and_then(|()| clap_mangen::generate_to(program, &folder))
+            .map_err(|error| {
+                CliError::usage(format!("cannot write the pages to {}: {error}", folder.display()))
+            }),
     }
 }
 

@@ -38,7 +38,7 @@ pub struct Config {
     /// `proxy_protocol.trusted`: proxies that may set the client address with a PROXY header.
     pub trusted_proxies: Vec<IpNetwork>,
     pub management: HttpConfig,
-    /// `management.load_definitions`: a definitions file that is imported at each start.
+    /// `management.load_definitions`: a definitions file, or a folder of them, that is imported at each start.
     pub load_definitions: Option<PathBuf>,
     /// `management.requests_per_user`: maximum number of concurrent HTTP requests of one user.
     pub management_requests_per_user: usize,
@@ -66,6 +66,8 @@ pub struct Node {
     pub shards: u16,
     /// Time after which a single node finalizes an upgrade; 0 means only by command.
     pub finalize_upgrade_after_s: u64,
+    /// Default queue type that vhosts get when they are created without one; `None` means classic.
+    pub default_queue_type: Option<&'static str>,
 }
 
 impl Node {
@@ -73,12 +75,14 @@ impl Node {
         let name = section.parse("name", &NODE_NAME)?;
         let name_in_cluster =
             cluster.map_or(Ok(None), |cluster| cluster.parse_optional("name", &NODE_NAME))?;
+        let queue_types = [("classic", None), ("quorum", Some("quorum")), ("stream", Some("stream"))];
         let no_directory = || section.invalid("data_dir", "the path of a directory");
         Ok(Self {
             data_dir: section.optional_text("data_dir").ok_or_else(no_directory)?,
             name: name_in_cluster.unwrap_or(name),
             shards: section.number("shards", 0..=1024)?,
             finalize_upgrade_after_s: section.number("finalize_upgrade_after_s", 0..=31_536_000)?,
+            default_queue_type: section.choice("default_queue_type", &queue_types)?,
         })
     }
 }
@@ -258,6 +262,8 @@ pub struct Security {
     pub default_user: String,
     /// Plain text password of that user.
     pub default_password: String,
+    /// Vhost that a new node creates. The default user has all permissions in it.
+    pub default_vhost: String,
     /// Users that may log in from the local machine only.
     pub loopback_users: Vec<String>,
     /// User for clients that log in with ANONYMOUS; `None` disables the mechanism.
@@ -278,6 +284,7 @@ impl Security {
         Ok(Self {
             default_user: section.parse("default_user", &SHORT_STRING)?,
             default_password: read_password(section)?,
+            default_vhost: section.parse("default_vhost", &SHORT_STRING)?,
             loopback_users: section.parse_list("loopback_users", &SHORT_STRING)?,
             anonymous_user: section.parse_optional("anonymous_user", &SHORT_STRING)?,
             certificate_user: section.choice("certificate_user", &fields)?,
@@ -386,7 +393,7 @@ impl Config {
         Ok((Self::read(&Section::root(&sources, values.clone()))?, EffectiveConfig(values)))
     }
 
-    fn read(root: &Section<'_>) -> Result<Self, ConfigError> {
+    pub(super) fn read(root: &Section<'_>) -> Result<Self, ConfigError> {
         let (cluster, management) = (root.optional_table("cluster"), root.table("management"));
         Ok(Self {
             node: Node::read(&root.table("node"), cluster.as_ref())?,

@@ -105,6 +105,10 @@ impl ClusterConfig {
     pub(super) fn read(section: &Section<'_>) -> Result<Self, ConfigError> {
         let bind = section.parse("bind", &BIND_ADDRESS)?;
         let advertise = section.parse_optional("advertise", &HOST_AND_PORT)?;
+        // A host name is advertised as it is: it stays valid when a container gets a new address, and it is the text by
+        // which the node finds itself among the seeds.
+        let is_named = section.text("bind").parse::<SocketAddr>().is_err() && bind.port() > 0;
+        let advertise = advertise.or_else(|| is_named.then(|| section.text("bind").to_owned()));
         if bind.ip().is_unspecified() && advertise.is_none() {
             let allowed = format!(
                 "the host and port where other nodes reach this node, because cluster.bind is {bind}"

@@ -46,6 +46,12 @@ fn is_secret(key: &str) -> bool {
 }
 
 impl EffectiveConfig {
+    /// Returns the value of a key. Secrets are not masked.
+    #[must_use]
+    pub fn value(&self, table: &str, key: &str) -> Option<&Value> {
+        self.0.get(table)?.get(key)
+    }
+
     /// Formats the settings as a TOML file with masked secrets.
     #[must_use]
     pub fn to_toml(&self) -> String {

@@ -13,7 +13,9 @@ mod network;
 mod oauth2;
 mod overlay;
 mod recovery;
+mod schema;
 mod section;
+mod units;
 mod values;
 
 pub use checked::{
@@ -26,6 +28,8 @@ pub use network::{CertificateFiles, HttpConfig, IpNetwork, NamedCertificate, Tls
 pub use oauth2::{Oauth2, TokenKey};
 pub use overlay::Overlay;
 pub use recovery::Recovery;
+pub use schema::json_schema;
+pub use units::Unit;
 pub use values::ConfigError;
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ impl TlsConfig {
         let min_version =
             tls.choice("min_version", &[("1.2", TlsVersion::Tls12), ("1.3", TlsVersion::Tls13)])?;
         let (bind, ca) = (tls.parse_optional("bind", &BIND_ADDRESS)?, tls.optional_text("ca"));
-        let named = tls.tables("certificates", &toml::toml! { names = [] certificate = "" key = "" })?;
+        let named = tls.tables("certificates", &named_certificate_defaults())?;
         if tls.text("certificate").is_empty() && tls.text("key").is_empty() {
             let has_https =
                 ["management", "metrics"].iter().any(|name| !root.table(name).text("tls_bind").is_empty());
@@ -63,6 +63,11 @@ impl TlsConfig {
         let certificates = named.iter().map(NamedCertificate::read).collect::<Result<_, _>>()?;
         Ok(Some(Self { bind, certificate, certificates, ca, verify, min_version }))
     }
+}
+
+/// Returns the keys of `[[tls.certificates]]`.
+pub(super) fn named_certificate_defaults() -> toml::Table {
+    toml::toml! { names = [] certificate = "" key = "" }
 }
 
 /// PEM files of one certificate.

@@ -1,7 +1,10 @@
 //! Reads and checks the values in one table of the configuration.
 
-use std::net::SocketAddr;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 
 use toml::{Table, Value};
 
@@ -14,11 +17,29 @@ pub(super) struct Section<'a> {
     /// The name of the table and a dot.
     prefix: String,
     values: Table,
+    /// The ranges and choices that were checked so far, by the names of their keys. All tables of a configuration share
+    /// them; they become part of the JSON schema.
+    allowed: Rc<RefCell<BTreeMap<String, Allowed>>>,
+}
+
+/// The valid values of a key.
+pub(super) enum Allowed {
+    Range(RangeInclusive<i64>),
+    Choices(Vec<String>),
 }
 
 impl<'a> Section<'a> {
     pub(super) fn root(sources: &'a Sources<'a>, values: Table) -> Self {
-        Self { sources, prefix: String::new(), values }
+        Self { sources, prefix: String::new(), values, allowed: Rc::default() }
+    }
+
+    /// Returns the ranges and choices of all keys that were read.
+    pub(super) fn take_allowed(&self) -> BTreeMap<String, Allowed> {
+        self.allowed.take()
+    }
+
+    fn note_allowed(&self, key: &str, allowed: Allowed) {
+        self.allowed.borrow_mut().insert(format!("{}{key}", self.prefix), allowed);
     }
 
     pub(super) fn table(&self, key: &str) -> Self {
@@ -27,7 +48,12 @@ impl<'a> Section<'a> {
 
     pub(super) fn optional_table(&self, key: &str) -> Option<Self> {
         let values = self.values.get(key)?.as_table()?.clone();
-        Some(Self { sources: self.sources, prefix: format!("{}{key}.", self.prefix), values })
+        Some(Self {
+            sources: self.sources,
+            prefix: format!("{}{key}.", self.prefix),
+            values,
+            allowed: Rc::clone(&self.allowed),
+        })
     }
 
     /// Returns a list of tables that have the keys of `defaults`.
@@ -39,6 +65,7 @@ impl<'a> Section<'a> {
                 values: self.sources.with_defaults(&prefix, table, defaults)?,
                 sources: self.sources,
                 prefix,
+                allowed: Rc::clone(&self.allowed),
             })
         };
         self.list(key).iter().map(section).collect()
@@ -53,6 +80,7 @@ impl<'a> Section<'a> {
         key: &str,
         allowed: RangeInclusive<i64>,
     ) -> Result<T, ConfigError> {
+        self.note_allowed(key, Allowed::Range(allowed.clone()));
         let number = self.values[key].as_integer().filter(|number| allowed.contains(number));
         let number = number.and_then(|number| T::try_from(number).ok());
         number.ok_or_else(|| self.invalid(key, &format!("{} to {}", allowed.start(), allowed.end())))
@@ -97,6 +125,10 @@ impl<'a> Section<'a> {
 
     /// Returns the value with the configured name.
     pub(super) fn choice<T: Copy>(&self, key: &str, choices: &[(&str, T)]) -> Result<T, ConfigError> {
+        self.note_allowed(
+            key,
+            Allowed::Choices(choices.iter().map(|(name, _)| (*name).to_owned()).collect()),
+        );
         let chosen = choices.iter().find(|(name, _)| *name == self.text(key));
         chosen.map(|(_, value)| *value).ok_or_else(|| {
             let mut names: Vec<_> = choices.iter().map(|(name, _)| format!("{name:?}")).collect();
@@ -133,9 +165,17 @@ pub(super) struct TextForm<T> {
     pub(super) parse: fn(&str) -> Option<T>,
 }
 
+/// The address of a listener. A host name is resolved when the configuration is read. Of several addresses the first
+/// for IPv4 is used: resolvers differ in their order, and `localhost` should mean the same on all machines.
 pub(super) const BIND_ADDRESS: TextForm<SocketAddr> = TextForm {
-    allowed: "an IP address and a port such as \"0.0.0.0:5672\"",
-    parse: |text| text.parse().ok(),
+    allowed: "an IP address and a port such as \"0.0.0.0:5672\", or a known host name and a port",
+    parse: |text| {
+        // The resolver would read `::1:5672` as an address and a port, although it is an IPv6 address by itself.
+        let is_name = text.matches(':').count() == 1;
+        text.parse()
+            .ok()
+            .or_else(|| is_name.then(|| text.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6))?)
+    },
 };
 
 /// A name that fits into an AMQP short string.

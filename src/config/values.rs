@@ -7,13 +7,17 @@ use toml::{Table, Value};
 
 use super::lines::line_of;
 use super::overlay::Overlay;
+use super::units::Unit;
 
 /// Tables that exist only if they are configured.
 const OPTIONAL_TABLES: [&str; 2] = ["cluster", "security.oauth2"];
 
+/// The file that documents all keys.
+pub(super) const DOCUMENTED: &str = include_str!("../../config/warren.toml");
+
 /// All keys with their types and defaults. In the file, the lines of optional tables begin with `#` without a space.
 pub(super) static DEFAULTS: LazyLock<Table> = LazyLock::new(|| {
-    let lines = include_str!("../../config/warren.toml").lines().filter(|line| !line.starts_with("# "));
+    let lines = DOCUMENTED.lines().filter(|line| !line.starts_with("# "));
     let lines: Vec<_> = lines.map(|line| line.trim_start_matches('#')).collect();
     lines.join("\n").parse().expect("the documented configuration is valid TOML")
 });
@@ -62,8 +66,11 @@ impl Sources<'_> {
             let key = format!("{prefix}{name}");
             let value = match (given.get(name), default) {
                 (None, _) if OPTIONAL_TABLES.contains(&key.as_str()) => continue,
+                (Some(Value::String(text)), Value::Integer(_)) if Unit::of(name).is_some() => {
+                    self.number_with_unit(&key, text, default)?
+                }
                 (Some(value), _) if !value.same_type(default) => {
-                    return Err(self.invalid(&key, type_name(value), type_name(default)));
+                    return Err(self.invalid(&key, type_name(value), allowed_type(&key, default)));
                 }
                 (given, Value::Table(defaults)) => {
                     let given = given.and_then(Value::as_table).unwrap_or(&empty);
@@ -74,6 +81,12 @@ impl Sources<'_> {
             values.insert(name.clone(), value);
         }
         Ok(values)
+    }
+
+    /// Converts a size or duration to the plain number of its key.
+    fn number_with_unit(&self, key: &str, text: &str, default: &Value) -> Result<Value, ConfigError> {
+        let number = Unit::of(key).and_then(|unit| unit.parse(text)).map(Value::Integer);
+        number.ok_or_else(|| self.invalid(key, &format!("{text:?}"), allowed_type(key, default)))
     }
 
     /// Sets the value of an overlay at `path` in a table.
@@ -87,6 +100,10 @@ impl Sources<'_> {
         let (name, rest) = path.split_once('.').unwrap_or((path, ""));
         match (defaults.get(name), table.entry(name).or_insert_with(|| Table::new().into())) {
             (Some(Value::Table(defaults)), Value::Table(inner)) => self.apply(overlay, rest, inner, defaults),
+            (Some(default @ Value::Integer(_)), value) if rest.is_empty() && Unit::of(name).is_some() => {
+                *value = self.number_with_unit(&overlay.key, &overlay.value, default)?;
+                Ok(())
+            }
             (Some(default), value) if rest.is_empty() => {
                 let invalid =
                     || self.invalid(&overlay.key, &format!("{:?}", overlay.value), type_name(default));
@@ -117,6 +134,11 @@ impl Sources<'_> {
             (None, None) => "configuration".to_owned(),
         }
     }
+}
+
+/// Describes the values that a key with this default accepts.
+fn allowed_type(key: &str, default: &Value) -> &'static str {
+    Unit::of(key).filter(|_| default.is_integer()).map_or_else(|| type_name(default), Unit::allowed)
 }
 
 fn type_name(value: &Value) -> &'static str {

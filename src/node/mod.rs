@@ -74,7 +74,7 @@ pub use cluster::manager::cluster_status::{
 pub use cluster::manager::join_command::join_cluster;
 pub use cluster::repair::is_repair_due;
 pub use queues::recover::{Loss, SalvageReport};
-pub use resources::machine::FileLimits;
+pub use resources::machine::{FileLimits, memory_bytes};
 pub use shovels::status::{ShovelState, ShovelStatus};
 pub use start::{CheckResult, Node, StartError, check_directory};
 pub use upgrade::NodeVersions;

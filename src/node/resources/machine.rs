@@ -31,7 +31,8 @@ pub(crate) fn resident_bytes() -> io::Result<u64> {
 
 /// Returns the memory available to this process in bytes: that of the machine, or the limit of its control
 /// group if lower. `None` if unknown.
-pub(crate) fn memory_bytes() -> Option<u64> {
+#[must_use]
+pub fn memory_bytes() -> Option<u64> {
     let machine = read_to_string("/proc/meminfo").ok().and_then(|text| memory_total(&text));
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits = limit_files(&groups).into_iter().filter_map(|file| read_to_string(file).ok());

@@ -213,11 +213,14 @@ impl Node {
         Ok(node)
     }
 
-    /// Creates the vhost `/` on a new node, and the default user unless the caller will create users.
+    /// Creates the default vhost on a new node, and the default user unless the caller will create users.
     async fn create_defaults(&self, skip_default_user: bool) -> Result<(), StartError> {
         let control = self.control();
         let result = if skip_default_user {
-            control.apply(Command::CreateVhost { name: "/".to_owned() }).await.map(drop)
+            control
+                .apply(Command::CreateVhost { name: self.shared.config.security.default_vhost.clone() })
+                .await
+                .map(drop)
         } else {
             control.create_default_user().await
         };

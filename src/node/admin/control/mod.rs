@@ -131,7 +131,36 @@ impl Control {
     ///
     /// # Errors
     /// Fails if the command is invalid; nothing has changed then.
-    pub async fn apply(&self, command: Command) -> Result<bool, ControlError> {
+    pub async fn apply(&self, mut command: Command) -> Result<bool, ControlError> {
+        // `node.default_queue_type` is stored in each new vhost instead of being read at each declaration. So all nodes of
+        // a cluster agree on it, and a changed setting does not make redeclarations of existing queues fail.
+        let Some(queue_type) = self.shared.config.node.default_queue_type else {
+            return self.apply_unchanged(command).await;
+        };
+        let vhost = match &mut command {
+            Command::CreateVhost { name } => Some(name.clone()),
+            Command::UpdateVhostMetadata { name, default_queue_type: default @ None, .. } => {
+                *default = self.topology().vhost_settings(name).and_then(|it| it.default_queue_type.clone());
+                None
+            }
+            _ => None,
+        };
+        let is_new = self.apply_unchanged(command).await?;
+        if let Some(name) = vhost.filter(|_| is_new) {
+            let (description, tags, default_queue_type) =
+                (String::new(), String::new(), Some(queue_type.to_owned()));
+            self.apply_unchanged(Command::UpdateVhostMetadata {
+                name,
+                description,
+                tags,
+                default_queue_type,
+            })
+            .await?;
+        }
+        Ok(is_new)
+    }
+
+    async fn apply_unchanged(&self, command: Command) -> Result<bool, ControlError> {
         policies::check_match_time(&self.shared, &command)?;
         let trace_stream = policies::missing_trace_stream(&command, &self.topology());
         let mut applied = self.shared.apply(&self.identity.name, command).await?;

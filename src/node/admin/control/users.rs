@@ -63,7 +63,7 @@ impl Control {
             .map_err(ControlError::Invalid)
     }
 
-    /// Creates the configured default user and the vhost `/`, unless users and vhosts exist.
+    /// Creates the configured default user and vhost, unless users and vhosts exist.
     ///
     /// A user without any vhost is left by a start that was interrupted between the two steps: the user is
     /// kept, the rest is created.
@@ -82,22 +82,18 @@ impl Control {
         if !has_users {
             self.put_user(name, password, "administrator").await?;
         }
-        let (user, vhost) = (name.clone(), "/".to_owned());
+        let (user, vhost) = (name.clone(), security.default_vhost.clone());
         self.apply(Command::CreateVhost { name: vhost.clone() }).await?;
         self.apply(Command::SetPermissions { user, vhost, spec: PermissionSpec::all() }).await.map(drop)
     }
 
-    /// Returns whether the configured default user exists and still has the configured password.
-    pub async fn has_default_login(&self) -> bool {
-        let shared = Arc::clone(&self.shared);
-        let Some(user) = shared.topology().user(&shared.config.security.default_user).cloned() else {
-            return false;
-        };
-        let is_unchanged = move || {
-            let password = shared.config.security.default_password.as_bytes();
-            shared.logins.passwords.verify(&user.name, &user.password_hash, password)
-        };
-        auth::run_hashing(is_unchanged).await.unwrap_or(false)
+    /// Returns whether a user exists and has this password. This does not count as a login.
+    pub async fn has_login(&self, name: &str, password: &str) -> bool {
+        let (shared, password) = (Arc::clone(&self.shared), password.to_owned());
+        let Some(user) = shared.topology().user(name).cloned() else { return false };
+        let verify =
+            move || shared.logins.passwords.verify(&user.name, &user.password_hash, password.as_bytes());
+        auth::run_hashing(verify).await.unwrap_or(false)
     }
 
     /// Checks a user's name and password for the management API. Delays the answer after repeated failures.

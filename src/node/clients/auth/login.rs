@@ -48,7 +48,16 @@ pub(crate) async fn authenticate(
         record(shared, protocol, name, source, found.is_ok());
         return found;
     }
-    let user = find_user(shared, name, source);
+    let user = find_user(shared, name, source).and_then(|user| {
+        // Every web page knows this login, so it must stay closed to them even where `guest` is no loopback user.
+        if source.may_be_foreign_page && name == "guest" && password == b"guest" {
+            return Err(LoginError::new(
+                "guest with the password guest may only log in by an IP address or a host name without a dot, so that \
+                 web pages of other hosts cannot use it; change the password",
+            ));
+        }
+        Ok(user)
+    });
     if let Ok(user) = &user
         && shared.logins.passwords.is_known(name, &user.password_hash, password)
     {

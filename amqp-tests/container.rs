@@ -1,0 +1,418 @@
+//! Warren as a replacement for RabbitMQ's container image: `rabbitmq-server` and RabbitMQ's tools, called through links.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+
+use crate::support::certificates::Authority;
+use crate::support::codec::Decoder;
+use crate::support::container::{Container, STARTUP_LINE};
+use crate::support::wire::*;
+
+const CONF: &str = "etc/rabbitmq/rabbitmq.conf";
+const GUEST_WARNING: &str = "guest has the password guest";
+const HEALTH_CHECKS: [&str; 6] = [
+    "ping",
+    "status",
+    "check_running",
+    "check_port_connectivity",
+    "check_virtual_hosts",
+    "node_health_check",
+];
+
+fn names(http: &HttpApi, path: &str) -> Vec<String> {
+    let (status, list) = http.get(path);
+    assert_eq!(status, 200, "{list}");
+    list.as_array()
+        .expect("a list")
+        .iter()
+        .map(|object| object["name"].as_str().expect("a name").to_owned())
+        .collect()
+}
+
+#[test]
+fn the_variables_create_the_user_and_the_vhost_of_a_new_data_directory() {
+    let mut container = Container::new();
+    container.set("RABBITMQ_DEFAULT_USER", "app");
+    container.set("RABBITMQ_DEFAULT_PASS", "se#cret");
+    container.set("RABBITMQ_DEFAULT_VHOST", "shop");
+    container.start();
+    container.dial("app", "se#cret", "shop").open().channel(1).queue_declare("orders").durable().ok();
+    let http = container.http().with_login("app", "se#cret");
+    assert_eq!((names(&http, "/users"), names(&http, "/vhosts")), (vec!["app".into()], vec!["shop".into()]));
+    assert_eq!(container.lines_with(STARTUP_LINE).len(), 1);
+    assert!(!container.log().contains("RABBITMQ_") && !container.log().contains("se#cret"));
+
+    let owner = std::fs::metadata(container.path("var/lib/rabbitmq/warren/log")).unwrap().uid();
+    let own_user = rustix::process::geteuid();
+    assert_eq!(owner, if own_user.is_root() { 999 } else { own_user.as_raw() });
+    for thread in std::fs::read_dir(format!("/proc/{}/task", container.pid())).unwrap() {
+        // A thread may have ended since.
+        let Ok(status) = std::fs::read_to_string(thread.unwrap().path().join("status")) else { continue };
+        assert!(status.contains(&format!("Uid:\t{owner}\t{owner}\t{owner}\t{owner}\n")), "{status}");
+    }
+
+    container.set("RABBITMQ_DEFAULT_PASS", "later");
+    container.start();
+    assert_eq!(names(&container.http().with_login("app", "se#cret"), "/queues"), ["orders"]);
+}
+
+#[test]
+fn later_sources_win() {
+    let mut container = Container::new();
+    let file = container
+        .put("own/name.conf", "channel_max = 1\nframe_max = 10000\nheartbeat = 1\ndefault_user = first\n");
+    container.put(CONF, "default_vhost = unread\n");
+    container
+        .put("etc/rabbitmq/conf.d/20-b.conf", "channel_max = 20\nheartbeat = 20\ndefault_user = second\n");
+    container.put("etc/rabbitmq/conf.d/10-a.conf", "channel_max = 10\ndefault_pass = $(SECRET)!\n");
+    container.put("etc/rabbitmq/conf.d/30-c.conf.old", "channel_max = 30\n");
+    container.set("RABBITMQ_CONFIG_FILE", file.trim_end_matches(".conf"));
+    container.set("SECRET", "hidden");
+    container.set("RABBITMQ_DEFAULT_USER", "third");
+    container.set("RABBITMQ_DEFAULT_VHOST", "");
+    container.set("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "+S 1:1 -rabbit heartbeat 30 max_message_size 5");
+    container.set("WARREN_LIMITS__HEARTBEAT_S", "40s");
+    container.start();
+    let dial = Dial { channel_max: 20, frame_max: 10_000, ..container.dial("third", "hidden!", "/") };
+    let tune = dial.send_start_ok().next(0).method().is((10, 30));
+    let mut offer = Decoder(&tune.args);
+    assert_eq!((offer.u16(), offer.u32(), offer.u16()), (20, 10_000, 40));
+    let conn = dial.open();
+    conn.channel(1).put("nowhere", "123456");
+    assert_eq!(conn.next(1).method().close().code, 406);
+}
+
+#[test]
+fn guest_is_no_loopback_user_but_closed_to_web_pages_while_it_has_its_default_password() {
+    let mut container = Container::new();
+    // A loopback user would be refused under this name, whatever its password.
+    let status_by_public_name = |container: &Container, login: &str| {
+        use base64::Engine as _;
+        let login = base64::engine::general_purpose::STANDARD.encode(login);
+        let mut stream = TcpStream::connect(container.address("HTTP, management")).unwrap();
+        write!(
+            stream,
+            "GET /api/whoami HTTP/1.0\r\nhost: mq.example\r\nauthorization: Basic {login}\r\n\r\n"
+        )
+        .unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response.split(' ').nth(1).unwrap().to_owned()
+    };
+    container.start();
+    assert_eq!(container.lines_with(GUEST_WARNING).len(), 1);
+    container.dial("guest", "guest", "/").open();
+    assert_eq!(status_by_public_name(&container, "guest:guest"), "401");
+    container.run("rabbitmqctl change_password guest other").expect_success();
+    container.start();
+    assert_eq!(status_by_public_name(&container, "guest:other"), "200");
+    assert!(!container.log().contains(GUEST_WARNING));
+    container.put(CONF, "loopback_users.guest = true\n");
+    container.start();
+    assert_eq!(status_by_public_name(&container, "guest:other"), "401");
+}
+
+#[test]
+fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
+    let mut container = Container::new();
+    container.put(CONF, "hipe_compile = false\ncluster_name = $(NOT_SET)\nlog.console.level = warning\n");
+    container.put(
+        "etc/rabbitmq/advanced.config",
+        "% {cluster_nodes, []}\n[{rabbit, [{auth_backends, [rabbit_auth_backend_internal]}]}].",
+    );
+    container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_management,\n rabbitmq_mqtt,rabbitmq_stomp].\n");
+    container.set("RABBITMQ_ERLANG_COOKIE", "crumbs");
+    container.set("RABBITMQ_NODENAME", "rabbit@one");
+    container.start();
+    let [warning] = &container.lines_with("are ignored")[..] else { panic!("several warnings") };
+    for name in
+        ["hipe_compile", "cluster_name", "advanced.config", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_NODENAME"]
+    {
+        assert!(warning.contains(name), "{name} is not in {warning}");
+    }
+    assert!(!warning.contains("listeners") && !warning.contains("crumbs"), "{warning}");
+    let plugins = container.lines_with("this plugin");
+    assert!(
+        plugins.len() == 2 && plugins[0].contains("rabbitmq_mqtt") && plugins[1].contains("rabbitmq_stomp")
+    );
+    assert!(container.log().contains(STARTUP_LINE) && !container.log().contains("INFO"));
+}
+
+#[test]
+fn the_plain_server_warns_once_about_variables_of_rabbitmq() {
+    let mut container = Container::new();
+    container.set("RABBITMQ_DEFAULT_USER", "app");
+    container.set("RABBITMQ_DEFAULT_PASS", "hidden");
+    let mut server = container.with_variables(Command::new(program()));
+    server.args([
+        "server",
+        "--bind",
+        "localhost:0",
+        "--management-bind",
+        "off",
+        "--metrics-bind",
+        "off",
+        "--data-dir",
+    ]);
+    server.arg(container.path("data"));
+    container.start_with(server);
+    let [warning] = &container.lines_with("RABBITMQ_")[..] else { panic!("several warnings") };
+    assert!(warning.contains("RABBITMQ_DEFAULT_PASS, RABBITMQ_DEFAULT_USER") && !warning.contains("hidden"));
+    assert!(!container.log().contains(STARTUP_LINE));
+    container.dial("guest", "guest", "/").open();
+}
+
+#[test]
+fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_the_data() {
+    let advanced = "etc/rabbitmq/advanced.config";
+    let cases = [
+        (CONF, "auth_backends.1 = internal\nauth_backends.2 = ldap", "auth_backends.2 (", "operating.md"),
+        (CONF, "auth_backends.1.authn = http", "auth_backends.1.authn", "operating.md"),
+        (CONF, "auth_oauth2.resource_server_id = mq", "auth_oauth2.resource_server_id", "operating.md"),
+        (
+            CONF,
+            "cluster_formation.classic_config.nodes.1 = a@b",
+            "cluster_formation.classic_config",
+            "clusters.md",
+        ),
+        (CONF, "auth_mechanisms.1 = EXTERNAL", "auth_mechanisms.1", "operating.md"),
+        (CONF, "default_permissions.write = ^$", "default_permissions.write", "containers.md"),
+        (CONF, "management.ssl.fail_if_no_peer_cert = true", "management.ssl.fail_if", "operating.md"),
+        (
+            advanced,
+            "[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]}]}].",
+            "advanced.config",
+            "operating.md",
+        ),
+        (
+            "etc/rabbitmq/rabbitmq.config",
+            "[{rabbit, [{default_pass, <<\"x\">>}]}].",
+            "default_pass",
+            "containers.md",
+        ),
+    ];
+    for (file, text, key, document) in cases {
+        let mut container = Container::new();
+        container.put(file, text);
+        let error = container.refusal();
+        assert!(error.contains(key) && error.contains(document), "{text}: {error}");
+        let named = error.split_whitespace().last().unwrap();
+        assert!(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(named).exists(), "{named}");
+        assert!(!container.path("var").exists());
+    }
+}
+
+#[test]
+fn data_of_rabbitmq_prevents_the_first_start_and_is_never_changed() {
+    let mut container = Container::new();
+    let file = container.put("var/lib/rabbitmq/mnesia/rabbit@one/schema.DAT", "queues");
+    let state = || (std::fs::read(&file).unwrap(), std::fs::metadata(&file).unwrap().uid());
+    let before = state();
+    for _ in 0..2 {
+        let error = container.refusal();
+        assert!(
+            error.contains("`warren migrate`") && error.contains("WARREN_IGNORE_RABBITMQ_DATA=true"),
+            "{error}"
+        );
+    }
+    container.set("WARREN_IGNORE_RABBITMQ_DATA", "true");
+    container.start();
+    container.set("WARREN_IGNORE_RABBITMQ_DATA", "");
+    container.start();
+    assert_eq!(state(), before);
+    assert_eq!(std::fs::read_dir(container.path("var/lib/rabbitmq/mnesia")).unwrap().count(), 1);
+}
+
+#[test]
+fn the_data_is_on_the_volume_if_that_is_mounted_at_the_folder_of_rabbitmq() {
+    let mut container = Container::new();
+    let (volume, mnesia) = (container.path("volume"), container.path("var/lib/rabbitmq/mnesia"));
+    [&volume, &mnesia].iter().for_each(|folder| std::fs::create_dir_all(folder).unwrap());
+    let with_volume = |program: &std::path::Path| {
+        let mut command = container.with_variables(Command::new("unshare"));
+        command.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && exec \"$2\""]);
+        command.args([&volume, &mnesia]).arg(program).stderr(Stdio::null());
+        command
+    };
+    if !with_volume("true".as_ref()).status().is_ok_and(|status| status.success()) {
+        return eprintln!("skipped: this test needs the right to mount a folder");
+    }
+    let server = with_volume(&container.path("rabbitmq-server"));
+    container.start_with(server);
+    assert!(volume.join("warren/log").exists() && !container.path("var/lib/rabbitmq/warren").exists());
+}
+
+#[test]
+fn a_folder_of_definitions_is_imported_by_name_with_the_default_queue_type() {
+    let mut container = Container::new();
+    let user = |password| json!({"name": "ann", "password": password, "tags": "administrator"});
+    let all = json!({"user": "ann", "vhost": "shop", "configure": ".*", "write": ".*", "read": ".*"});
+    let vhosts =
+        json!([{"name": "shop", "description": "d"}, {"name": "old", "default_queue_type": "classic"}]);
+    let queues = json!([
+        {"vhost": "shop", "name": "a"}, {"vhost": "shop", "name": "b", "type": "classic"}, {"vhost": "old", "name": "c"},
+    ]);
+    container.put("defs/2.json", &json!({"users": [user("second")], "queues": queues}).to_string());
+    container.put(
+        "defs/1.json",
+        &json!({"users": [user("first")], "vhosts": vhosts, "permissions": [all]}).to_string(),
+    );
+    container.put("defs/.1.json.swp", "no JSON");
+    let folder = container.path("defs");
+    container
+        .put(CONF, &format!("default_queue_type = quorum\ndefinitions.local.path = {}\n", folder.display()));
+    container.start();
+    container.dial("ann", "second", "shop").open().channel(1).queue_declare("d").durable().ok();
+    let http = container.http().with_login("ann", "second");
+    assert_eq!(names(&http, "/users"), ["ann"]);
+    for (queue, kind) in
+        [("shop/a", "quorum"), ("shop/b", "classic"), ("old/c", "classic"), ("shop/d", "quorum")]
+    {
+        assert_eq!(http.get(&format!("/queues/{queue}")).1["type"], kind, "{queue}");
+    }
+    container.run("rabbitmqctl add_vhost later").expect_success();
+    assert_eq!(http.get("/vhosts/later").1["default_queue_type"], "quorum");
+}
+
+#[test]
+fn a_node_of_a_cluster_announces_its_start_after_the_import() {
+    let mut container = Container::new();
+    let file = container.put("defs.json", r#"{"queues": [{"vhost": "/", "name": "a"}]}"#);
+    container.put(CONF, &format!("load_definitions = {file}\n"));
+    container.set("WARREN_CLUSTER__BIND", "localhost:0");
+    container.set("WARREN_CLUSTER__GROUPS", "1");
+    container.start();
+    container.lines_with(STARTUP_LINE);
+    assert_eq!(names(&container.http(), "/queues"), ["a"]);
+}
+
+#[test]
+fn the_variables_of_testcontainers_for_tls_open_a_listener_that_requires_certificates() {
+    let mut container = Container::new();
+    let authority = Authority::new("authority");
+    let signed = authority.sign("localhost");
+    for (name, text) in
+        [("CACERTFILE", &authority.pem()), ("CERTFILE", &signed.certificate), ("KEYFILE", &signed.key)]
+    {
+        container.set(&format!("RABBITMQ_SSL_{name}"), &container.put(name, text));
+    }
+    container.put(CONF, "listeners.ssl.default = 127.0.0.1:0\n");
+    container.start();
+    container.address("AMQP 0-9-1, TLS");
+    let address = container.address("HTTP, management");
+    let request = ureq::get(format!("http://{address}/api/config/effective"));
+    let response = request.header("authorization", "Basic Z3Vlc3Q6Z3Vlc3Q=").call();
+    let settings = response.unwrap().body_mut().read_to_string().unwrap();
+    assert!(settings.contains("verify = \"required\""), "{settings}");
+}
+
+#[test]
+fn health_checks_succeed_only_while_the_node_accepts_clients() {
+    let mut container = Container::new();
+    let codes = |container: &Container, checks: &[&str]| {
+        let lines = checks
+            .iter()
+            .flat_map(|check| [format!("rabbitmqctl {check}"), format!("rabbitmq-diagnostics -q {check}")]);
+        let mut codes: Vec<_> = lines.map(|line| container.run(&line).code).collect();
+        codes.dedup();
+        codes
+    };
+    let alarm_checks = ["check_local_alarms", "check_alarms"];
+    assert_eq!(codes(&container, &HEALTH_CHECKS), [69]);
+    assert_eq!(container.run("rabbitmqctl await_startup -t 1").code, 69);
+    let mut waiting = [&["await_startup"][..], &["wait", "--timeout", "60", "/nowhere/pid"]]
+        .map(|words| container.command("rabbitmqctl").args(words).stdout(Stdio::null()).spawn().unwrap());
+    container.start();
+    assert!(waiting.iter_mut().all(|child| child.wait().unwrap().success()));
+    assert_eq!((codes(&container, &HEALTH_CHECKS), codes(&container, &alarm_checks)), (vec![0], vec![0]));
+    assert!(container.run("rabbitmqctl status").out.contains("Warren"));
+    assert_eq!(container.run("rabbitmq-diagnostics -n rabbit@one ping -s -t 30 -q").expect_success().out, "");
+
+    container.put(CONF, "disk_free_limit.absolute = 900TB\n");
+    container.start();
+    eventually("the alarm", || (codes(&container, &alarm_checks) == [69]).then_some(()));
+    assert_eq!(codes(&container, &["ping"]), [0]);
+    let stopped = Command::new("sh").args(["-c", &format!("kill -STOP {}", container.pid())]).status();
+    assert!(stopped.unwrap().success());
+    assert_eq!(container.run("rabbitmqctl -t 1 ping").code, 69);
+    // A killed server leaves its socket behind.
+    container.kill();
+    assert_eq!(codes(&container, &["ping", "check_alarms"]), [69]);
+}
+
+#[test]
+fn rabbitmqctl_sets_up_users_vhosts_and_policies_with_the_arguments_of_rabbitmq() {
+    let mut container = Container::new();
+    assert_eq!(container.run("rabbitmqctl add_user ann first").code, 69);
+    container.start();
+    let file = container.put("defs.json", r#"{"queues": [{"vhost": "shop", "name": "a"}]}"#);
+    for line in [
+        "add_user ann first",
+        "-q set_user_tags ann monitoring policymaker",
+        "change_password -- ann -second",
+        "add_vhost shop --description sales",
+        "add_vhost shop",
+        "set_permissions -p shop ann ^a .* ^$",
+        r#"set_policy --vhost=shop cap ^a {"max-length":9} --priority -3 --apply-to queues -n rabbit"#,
+        &format!("import_definitions {file}"),
+    ] {
+        container.run(&format!("rabbitmqctl {line}")).expect_success();
+    }
+    container.run_with_input("rabbitmqctl add_user bob", "third\n").expect_success();
+    container
+        .run_with_input("rabbitmqctl import_definitions", r#"{"vhosts": [{"name": "piped"}]}"#)
+        .expect_success();
+    for (line, code, text) in [
+        ("add_user ann replaced", 70, "already exists"),
+        ("change_password carl x", 67, "does not exist"),
+        ("set_user_tags carl administrator", 67, "does not exist"),
+        ("set_permissions -p nowhere ann a b c", 70, "nowhere"),
+        ("set_permissions ann", 64, "USER CONFIGURE WRITE READ"),
+        ("list_queues name messages", 64, "run: warren list queues --data-dir /"),
+        ("list_queues --no-table-headers", 64, "run: warren list queues"),
+        ("stop_app", 64, "not RabbitMQ"),
+    ] {
+        let output = container.run(&format!("rabbitmqctl {line}"));
+        assert!(output.code == code && output.err.contains(text), "{line}: {} {}", output.code, output.err);
+    }
+    container.dial("ann", "-second", "shop").open();
+    container.dial("bob", "third", "/").send_start_ok().next(0).method().is((10, 30));
+    let http = container.http();
+    assert_eq!(names(&http, "/users"), ["ann", "bob", "guest"]);
+    assert_eq!(names(&http, "/vhosts"), ["/", "piped", "shop"]);
+    assert_eq!(http.get("/users/ann").1["tags"], json!(["monitoring", "policymaker"]));
+    assert_eq!(http.get("/vhosts/shop").1["description"], "sales");
+    let permissions = http.get("/permissions/shop/ann").1;
+    assert_eq!([&permissions["configure"], &permissions["write"], &permissions["read"]], ["^a", ".*", "^$"]);
+    let policy = http.get("/policies/shop/cap").1;
+    assert_eq!((&policy["priority"], &policy["apply-to"]), (&json!(-3), &json!("queues")));
+    assert_eq!(http.get("/queues/shop/a").1["policy"], "cap");
+}
+
+#[test]
+fn only_plugins_that_are_built_in_can_be_enabled() {
+    let container = Container::new();
+    container
+        .run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_delayed_message_exchange")
+        .expect_success();
+    container.run("rabbitmq-plugins enable rabbitmq_shovel").expect_success();
+    let output = container.run("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_management rabbitmq_stomp");
+    assert!(output.code == 70 && output.err.contains(": rabbitmq_mqtt, rabbitmq_stomp."), "{}", output.err);
+    assert_eq!(container.run("rabbitmq-plugins disable rabbitmq_management").code, 64);
+}
+
+#[test]
+fn the_compose_files_set_valid_settings() {
+    let read = |file| std::fs::read_to_string(format!("{}/{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    for file in ["compose.yaml", "config/cluster/compose.yaml"] {
+        let text = read(file);
+        let pairs = text.lines().filter_map(|line| line.trim().split_once(": "));
+        let variables: Vec<_> = pairs.filter(|(name, _)| name.starts_with("WARREN_")).collect();
+        assert!(!variables.is_empty(), "{file}");
+        crate::support::program::run(&variables, &["config", "check"], "").expect_success();
+    }
+}

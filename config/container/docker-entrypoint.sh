@@ -1,0 +1,4 @@
+#!/bin/sh
+# The entry point of the image warren:rabbitmq. Scripts for RabbitMQ's image call it by this name. Warren's
+# rabbitmq-server prepares the data directory and changes the user itself.
+exec "$@"

@@ -1,0 +1,129 @@
+//! The data directory of `rabbitmq-server`: `/var/lib/rabbitmq/warren`, beside RabbitMQ's `mnesia`, whose files are never
+//! read or changed.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use super::sources::system_path;
+use crate::cli::access::variable;
+
+/// User and group of the broker in RabbitMQ's image. Existing volumes and certificates belong to them.
+const RABBITMQ_ID: u32 = 999;
+
+const NAME: &str = "warren";
+const IGNORE_VARIABLE: &str = "WARREN_IGNORE_RABBITMQ_DATA";
+
+pub(super) struct DataDir {
+    path: PathBuf,
+    /// The folder in which RabbitMQ would keep its data.
+    mnesia: PathBuf,
+}
+
+impl DataDir {
+    /// Finds the directory without reading the configuration files, so that health checks stay cheap.
+    pub(super) fn find() -> Self {
+        let named =
+            variable("RABBITMQ_MNESIA_BASE").or_else(|| variable("RABBITMQ_MNESIA_DIR")).map(PathBuf::from);
+        if let Some(path) = variable("WARREN_NODE__DATA_DIR").map(PathBuf::from) {
+            return Self { mnesia: named.unwrap_or_else(|| path.with_file_name("mnesia")), path };
+        }
+        let mnesia = named.unwrap_or_else(|| system_path("var/lib/rabbitmq/mnesia"));
+        // Many Compose files mount their volume at `mnesia` itself. A folder beside it would be outside the volume, and
+        // all confirmed messages would be lost when the container is created again.
+        let path = if is_mount_point(&mnesia) { mnesia.join(NAME) } else { mnesia.with_file_name(NAME) };
+        Self { path, mnesia }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Refuses to start beside RabbitMQ's data. As root, creates the directory for the user 999 and becomes that user.
+    /// The process must not have other threads yet.
+    pub(super) fn prepare(&self) -> Result<(), String> {
+        let (path, mnesia) = (self.path.display(), self.mnesia.display());
+        let is_ignored = variable(IGNORE_VARIABLE).is_some_and(|value| value == "true");
+        if !is_ignored && !self.path.exists() && has_files(&self.mnesia) {
+            return Err(format!(
+                "{mnesia} contains data of RabbitMQ, which Warren cannot read, so its queues would seem to be lost. Move \
+                 them from the running RabbitMQ with `warren migrate` (docs/guides/from-rabbitmq.md), or set \
+                 {IGNORE_VARIABLE}=true to start with an empty broker. RabbitMQ's files stay as they are."
+            ));
+        }
+        if !rustix::process::geteuid().is_root() {
+            return Ok(());
+        }
+        self.hand_over().and_then(|()| become_rabbitmq()).map_err(|error| {
+            format!(
+                "cannot continue as the user {RABBITMQ_ID} with the data directory {path}: {error}. Start the container as \
+                 a user who may write there, for instance with --user {RABBITMQ_ID}"
+            )
+        })
+    }
+
+    fn hand_over(&self) -> io::Result<()> {
+        let parent = self.path.parent().unwrap_or(&self.path);
+        fs::create_dir_all(parent)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        // A folder with another name was chosen by the user, and may contain files that are not ours.
+        if !self.path.ends_with(NAME) {
+            return lchown(&self.path, Some(RABBITMQ_ID), Some(RABBITMQ_ID));
+        }
+        // A mounted folder of the host may be closed to other users. RabbitMQ's image takes it over as well.
+        if parent == system_path("var/lib/rabbitmq") && fs::metadata(parent)?.mode() & 0o001 == 0 {
+            lchown(parent, Some(RABBITMQ_ID), None)?;
+        }
+        hand_over_tree(&self.path)
+    }
+}
+
+/// Gives a folder with its content to the user 999, for instance after it was copied. The folder itself comes last, so an
+/// interrupted change is repeated by the next start. Links are not followed.
+fn hand_over_tree(path: &Path) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.uid() == RABBITMQ_ID {
+        return Ok(());
+    }
+    if metadata.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| hand_over_tree(&entry?.path()))?;
+    }
+    lchown(path, Some(RABBITMQ_ID), Some(RABBITMQ_ID))
+}
+
+/// Changes the user of this thread, from which all later threads inherit it.
+#[cfg(target_os = "linux")]
+fn become_rabbitmq() -> io::Result<()> {
+    use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid};
+    set_thread_groups(&[])?;
+    set_thread_gid(Gid::from_raw(RABBITMQ_ID))?;
+    Ok(set_thread_uid(Uid::from_raw(RABBITMQ_ID))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn become_rabbitmq() -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Returns whether a folder contains a file at any depth. One that cannot be read counts as filled, except the
+/// `lost+found` of a new file system.
+fn has_files(folder: &Path) -> bool {
+    match fs::read_dir(folder) {
+        Ok(entries) => entries
+            .flatten()
+            .filter(|entry| entry.file_name() != "lost+found")
+            .any(|entry| !entry.file_type().is_ok_and(|kind| kind.is_dir()) || has_files(&entry.path())),
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
+}
+
+/// Compares with the list of mounts, because a folder that is mounted from the same file system has the same device.
+fn is_mount_point(folder: &Path) -> bool {
+    let Ok(folder) = folder.canonicalize() else { return false };
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .any(|path| Path::new(&path.replace("\\040", " ")) == folder)
+}

@@ -1,0 +1,210 @@
+//! Collects the settings of `rabbitmq-server` from RabbitMQ's files and environment variables.
+
+use std::path::{Path, PathBuf};
+
+use super::conf::{Entries, read_text};
+use super::{plugins, refusals};
+use crate::cli::access::variable;
+use crate::load_definitions::files_in;
+
+/// Variables that stand for one key. Those for TLS are from images before RabbitMQ 3.9; Testcontainers sets them.
+const VARIABLES: [(&str, &str); 12] = [
+    ("RABBITMQ_DEFAULT_USER", "default_user"),
+    ("RABBITMQ_DEFAULT_PASS", "default_pass"),
+    ("RABBITMQ_DEFAULT_VHOST", "default_vhost"),
+    ("RABBITMQ_SSL_CERTFILE", "ssl_options.certfile"),
+    ("RABBITMQ_SSL_KEYFILE", "ssl_options.keyfile"),
+    ("RABBITMQ_SSL_CACERTFILE", "ssl_options.cacertfile"),
+    ("RABBITMQ_SSL_VERIFY", "ssl_options.verify"),
+    ("RABBITMQ_SSL_FAIL_IF_NO_PEER_CERT", "ssl_options.fail_if_no_peer_cert"),
+    ("RABBITMQ_MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
+    ("RABBITMQ_MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
+    ("RABBITMQ_MANAGEMENT_SSL_VERIFY", "management.ssl.verify"),
+    ("RABBITMQ_MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT", "management.ssl.fail_if_no_peer_cert"),
+];
+
+/// Keys that a variable implies unless they are set, with their values.
+const IMPLIED: [(&str, &str, &str); 4] = [
+    ("RABBITMQ_SSL_CERTFILE", "listeners.ssl.default", "5671"),
+    ("RABBITMQ_SSL_CACERTFILE", "ssl_options.verify", "verify_peer"),
+    ("RABBITMQ_SSL_CACERTFILE", "ssl_options.fail_if_no_peer_cert", "true"),
+    ("RABBITMQ_MANAGEMENT_SSL_CERTFILE", "management.ssl.port", "15671"),
+];
+
+/// Variables that name a file with the value of a key. Without them the login would be `guest`.
+const FILE_VARIABLES: [(&str, &str); 2] =
+    [("RABBITMQ_DEFAULT_USER_FILE", "default_user"), ("RABBITMQ_DEFAULT_PASS_FILE", "default_pass")];
+
+/// Settings that Compose files often pass as arguments of Erlang, such as `-rabbit consumer_timeout 3600000`, with their keys.
+const ERLANG_ARGUMENTS: [(&str, &str); 8] = [
+    ("channel_max", "channel_max"),
+    ("consumer_timeout", "consumer_timeout"),
+    ("disk_free_limit", "disk_free_limit.absolute"),
+    ("frame_max", "frame_max"),
+    ("heartbeat", "heartbeat"),
+    ("load_definitions", "load_definitions"),
+    ("max_message_size", "max_message_size"),
+    ("vm_memory_high_watermark", "vm_memory_high_watermark.relative"),
+];
+
+/// Everything that is configured for RabbitMQ.
+pub(super) struct Sources {
+    pub(super) entries: Entries,
+    /// Variables and files that have no effect.
+    pub(super) ignored: Vec<String>,
+    /// Names of the enabled plugins.
+    pub(super) plugins: Vec<String>,
+}
+
+impl Sources {
+    /// Reads `rabbitmq.conf`, `conf.d` and the variables, in this order.
+    pub(super) fn read() -> Result<Self, String> {
+        let mut sources =
+            Self { entries: Entries::default(), ignored: variable_names(), plugins: Vec::new() };
+        // `DataDir` uses these.
+        sources
+            .ignored
+            .retain(|name| !["RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"].contains(&name.as_str()));
+        sources.entries.add_variable("the default of the image", "loopback_users.guest", "false");
+        sources.read_files()?;
+        sources.read_variables()?;
+        Ok(sources)
+    }
+
+    /// Returns the value of a variable, which then does not count as ignored.
+    fn take_variable(&mut self, name: &str) -> Option<String> {
+        self.ignored.retain(|other| other != name);
+        variable(name)
+    }
+
+    fn read_files(&mut self) -> Result<(), String> {
+        let folder = system_path("etc/rabbitmq");
+        let named = self.take_variable("RABBITMQ_CONFIG_FILE");
+        let main = named.as_ref().map_or_else(|| folder.join("rabbitmq"), PathBuf::from);
+        // The name may lack its extension.
+        let candidates =
+            ["", ".conf", ".config"].map(|end| PathBuf::from(format!("{}{end}", main.display())));
+        match candidates.iter().find(|file| file.is_file()) {
+            Some(file) if file.extension().is_some_and(|end| end == "config") => {
+                self.ignore_erlang_file(file)?;
+            }
+            Some(file) => self.entries.add_file(file)?,
+            None => {
+                self.ignored.extend(named.map(|name| format!("RABBITMQ_CONFIG_FILE ({name} is no file)")));
+            }
+        }
+        let find = |named: Option<String>, name: &str| {
+            let beside = Some(main.with_file_name(name)).filter(|path| path.exists());
+            named.map(PathBuf::from).or(beside).unwrap_or_else(|| folder.join(name))
+        };
+        let additional = find(self.take_variable("RABBITMQ_CONFIG_FILES"), "conf.d");
+        for file in additional_files(&additional)? {
+            self.entries.add_file(&file)?;
+        }
+        let advanced = find(self.take_variable("RABBITMQ_ADVANCED_CONFIG_FILE"), "advanced.config");
+        if advanced.is_file() {
+            self.ignore_erlang_file(&advanced)?;
+        }
+        let shell_file = find(self.take_variable("RABBITMQ_CONF_ENV_FILE"), "rabbitmq-env.conf");
+        self.ignored.extend(shell_file.is_file().then(|| shell_file.display().to_string()));
+        let plugins_file = find(self.take_variable("RABBITMQ_ENABLED_PLUGINS_FILE"), "enabled_plugins");
+        self.plugins = match self.take_variable("RABBITMQ_ENABLED_PLUGINS") {
+            Some(list) => plugins::names(&list),
+            None if plugins_file.is_file() => plugins::names(&without_comments(&read_text(&plugins_file)?)),
+            None => Vec::new(),
+        };
+        Ok(())
+    }
+
+    fn ignore_erlang_file(&mut self, file: &Path) -> Result<(), String> {
+        let name = file.display().to_string();
+        refusals::check_erlang(&name, &without_comments(&read_text(file)?))?;
+        self.ignored.push(name);
+        Ok(())
+    }
+
+    fn read_variables(&mut self) -> Result<(), String> {
+        for name in ["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_SERVER_START_ARGS"] {
+            let Some(arguments) = self.take_variable(name) else { continue };
+            refusals::check_erlang(name, &arguments)?;
+            self.read_erlang_arguments(name, &arguments);
+        }
+        for (name, key) in VARIABLES {
+            if let Some(value) = self.take_variable(name) {
+                self.entries.add_variable(name, key, &value);
+            }
+        }
+        for (name, key, value) in IMPLIED {
+            if variable(name).is_some() && self.entries.get(key).is_none() {
+                self.entries.add_variable(name, key, value);
+            }
+        }
+        for (name, key) in FILE_VARIABLES {
+            let Some(file) = self.take_variable(name) else { continue };
+            let text = read_text(Path::new(&file)).map_err(|error| format!("{name}: {error}"))?;
+            self.entries.add_variable(name, key, text.trim_end_matches(['\r', '\n']));
+        }
+        let (host, port) =
+            (self.take_variable("RABBITMQ_NODE_IP_ADDRESS"), self.take_variable("RABBITMQ_NODE_PORT"));
+        if host.is_some() || port.is_some() {
+            let name = if port.is_some() { "RABBITMQ_NODE_PORT" } else { "RABBITMQ_NODE_IP_ADDRESS" };
+            let address =
+                format!("{}:{}", host.as_deref().unwrap_or("0.0.0.0"), port.as_deref().unwrap_or("5672"));
+            self.entries.remove_below("listeners.tcp");
+            self.entries.add_variable(name, "listeners.tcp.default", &address);
+        }
+        Ok(())
+    }
+
+    /// Reads the settings of [`ERLANG_ARGUMENTS`] that have a plain value. The variable counts as ignored if it
+    /// contains anything else.
+    fn read_erlang_arguments(&mut self, variable: &str, arguments: &str) {
+        let mut words = arguments.split_whitespace().peekable();
+        let (mut is_for_rabbitmq, mut has_others) = (false, false);
+        while let Some(word) = words.next() {
+            if word.starts_with(['-', '+']) {
+                is_for_rabbitmq = ["-rabbit", "-rabbitmq_management"].contains(&word);
+                has_others |= !is_for_rabbitmq;
+                continue;
+            }
+            let key = ERLANG_ARGUMENTS.iter().find(|(name, _)| is_for_rabbitmq && *name == word);
+            match key.and_then(|(_, key)| Some((key, words.next_if(|value| !value.contains(['{', '[']))?))) {
+                Some((key, value)) => {
+                    self.entries.add_variable(variable, key, value.trim_matches(['"', '\'', '\\']));
+                }
+                None => has_others = true,
+            }
+        }
+        self.ignored.extend(has_others.then(|| format!("parts of {variable}")));
+    }
+}
+
+/// Returns the names of all variables for RabbitMQ that are set.
+pub(super) fn variable_names() -> Vec<String> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let mut names: Vec<_> = names.filter(|name| name.starts_with("RABBITMQ_")).collect();
+    names.sort();
+    names
+}
+
+/// Returns one of RabbitMQ's fixed paths. As in RabbitMQ, the variable `SYS_PREFIX` moves all of them.
+pub(super) fn system_path(path: &str) -> PathBuf {
+    Path::new(variable("SYS_PREFIX").as_deref().unwrap_or("/")).join(path)
+}
+
+/// Returns the files `*.conf` of a folder, or the files that match a path with one `*` in its last part.
+fn additional_files(path: &Path) -> Result<Vec<PathBuf>, String> {
+    let path = if path.is_dir() { path.join("*.conf") } else { path.to_owned() };
+    let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let pattern = name_of(&path);
+    let (Some(folder), Some((start, end))) = (path.parent(), pattern.split_once('*')) else {
+        return Ok(Vec::from_iter(path.is_file().then_some(path)));
+    };
+    let mut files = files_in(folder).map_err(|error| format!("cannot read {}: {error}", folder.display()))?;
+    files.retain(|file| name_of(file).strip_prefix(start).is_some_and(|rest| rest.ends_with(end)));
+    Ok(files)
+}
+
+fn without_comments(erlang: &str) -> String {
+    erlang.lines().filter_map(|line| line.split('%').next()).collect::<Vec<_>>().join("\n")
+}
