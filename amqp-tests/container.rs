@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::support::certificates::Authority;
 use crate::support::codec::Decoder;
 use crate::support::container::{Container, STARTUP_LINE};
+use crate::support::program::output_of;
 use crate::support::wire::*;
 
 const CONF: &str = "etc/rabbitmq/rabbitmq.conf";
@@ -342,6 +343,27 @@ fn health_checks_succeed_only_while_the_node_accepts_clients() {
     // A killed server leaves its socket behind.
     container.kill();
     assert_eq!(codes(&container, &["ping", "check_alarms"]), [69]);
+}
+
+/// Loading the program is not counted, because most of that time goes to RocksDB if it is a shared library, which the
+/// image does not have.
+#[test]
+fn a_health_check_needs_little_more_processor_time_than_loading_the_program() {
+    let mut container = Container::new();
+    container.start();
+    // The shell's `times` prints its own processor time, then that of its children, as `0m0.012s 0m0.004s`.
+    let time_ms = |line: &str| {
+        let mut shell = container.with_variables(Command::new("bash"));
+        shell.env("LC_ALL", "C").current_dir(container.path("")).args(["-c", &format!("./{line} && times")]);
+        let times = output_of(&mut shell, "").expect_success().out;
+        let digits = |time: &str| time.replace(|c: char| !c.is_ascii_digit(), "").parse::<u64>().unwrap();
+        times.lines().last().unwrap().split(' ').map(digits).sum::<u64>()
+    };
+    let pairs = (0..15)
+        .map(|_| (time_ms("rabbitmq-diagnostics ping"), time_ms("rabbitmq-plugins enable amqp_client")));
+    let (checks, loads): (Vec<_>, Vec<_>) = pairs.unzip();
+    // The least time is the cost of the command itself; other programs on the machine only add to it.
+    assert!(*checks.iter().min().unwrap() < loads.iter().min().unwrap() + 10, "{checks:?} ms, {loads:?} ms");
 }
 
 #[test]
