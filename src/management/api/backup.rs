@@ -1,6 +1,7 @@
 //! The requests of `warren backup` and `warren restore`. They keep no state, see `node::admin::message_jobs::backup`.
 
 use axum::Router;
+use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
@@ -53,10 +54,11 @@ async fn check(caller: Administrator, body: Body) -> ApiResult {
 
 async fn restore(
     caller: Administrator,
-    Query(name): Query<QueueName>,
+    name: Result<Query<QueueName>, QueryRejection>,
     parameters: Parameters,
     request: Request,
 ) -> ApiResult {
+    let Query(name) = name.map_err(|problem| ApiError::bad_request(problem.body_text()))?;
     let messages = read_body_up_to(request, SAVED_BYTES_MAX).await?;
     let backups = caller.control.messages().backups();
     let outcome = match backups.restore(&name, &messages, parameters.is_set("restart_ttl")).await {

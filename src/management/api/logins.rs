@@ -1,5 +1,6 @@
 //! The current user, login with a form, and statistics of login attempts.
 
+use axum::extract::rejection::FormRejection;
 use axum::extract::{DefaultBodyLimit, Form, Path, State};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -47,8 +48,10 @@ struct Credentials {
 async fn login(
     State(api): State<Api>,
     peer: Option<Extension<Peer>>,
-    Form(Credentials { username, password }): Form<Credentials>,
+    form: Result<Form<Credentials>, FormRejection>,
 ) -> ApiResult {
+    let Form(Credentials { username, password }) =
+        form.map_err(|problem| ApiError::new(problem.status(), "bad_request", problem.body_text()))?;
     let Extension(peer) = peer.ok_or_else(|| ApiError::bad_request("the control socket needs no login"))?;
     let caller = Caller::by_password(&api, &username, &password, peer).await?;
     let value = STANDARD.encode(format!("{username}:{password}"));

@@ -16,6 +16,7 @@ mod logs;
 mod messages;
 mod nodes;
 mod numbers;
+mod openapi;
 mod overview;
 mod parameters;
 mod permissions;
@@ -44,6 +45,7 @@ pub(super) fn routes() -> Router<Api> {
         .merge(connections::routes())
         .merge(consumers::routes())
         .merge(nodes::routes())
+        .merge(openapi::routes())
         .merge(overview::routes())
         .merge(parameters::routes())
         .merge(exchanges::routes())
