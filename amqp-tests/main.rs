@@ -80,6 +80,10 @@ mod metrics;
 mod rabbitmq_conf;
 mod undeliverable_tools;
 
+// The broker for tests, and the demo
+mod temporary_broker;
+mod test_clock;
+
 // Messages between brokers
 mod migration;
 mod shovels;

@@ -48,7 +48,7 @@ pub(crate) async fn load(
     config: &Config,
     files: Vec<Value>,
 ) -> Result<Option<JoinHandle<()>>, String> {
-    if config.load_definitions.is_none() {
+    if files.is_empty() {
         return Ok(None);
     }
     let (control, is_new) = (node.control(), node.is_new());

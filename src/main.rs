@@ -11,8 +11,10 @@ mod logging;
 mod reload;
 mod settings;
 mod systemd;
+mod temporary;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use warren::config::{Config, EffectiveConfig};
 use warren::management;
+use warren::node::{DEMO_DEFINITIONS, start_demo_traffic};
 use warren::node::{FileLimits, HttpListener, HttpListeners, Logging, Node, StartError};
 
 use cli::{CliError, print_line, print_warning, rabbitmq};
@@ -66,6 +69,8 @@ struct Arguments {
 enum Command {
     /// Runs a broker until SIGTERM or SIGINT
     Server(ServerArgs),
+    /// Runs a temporary broker with the queues and the traffic of a small shop, to look at in the web UI
+    Demo(settings::DemoArgs),
     /// Looks for damage in the data directory of a stopped node or in a copy, and says what --salvage would lose;
     /// changes nothing
     #[command(
@@ -108,6 +113,7 @@ fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Client(client) => cli::run(*client, Arguments::command()),
         Command::Server(server) => run_server(server).map_err(CliError::usage),
+        Command::Demo(demo) => run_server(demo.into()).map_err(CliError::usage),
         Command::Check(arguments) => check::run(arguments),
         Command::Config { command } => {
             let text = settings::run_config_command(&command).map_err(CliError::usage)?;
@@ -181,9 +187,15 @@ async fn serve(
     let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
+    // After the signals are caught, so that none of them leaves the directory behind.
+    let _directory = temporary::Directory::create(&config)?;
+    let (is_temporary, is_demo) = (config.node.is_temporary, server.is_demo);
     systemd::status("recovering data from disk");
     let tls = settings::load_certificates(&config, server.config.as_deref())?;
-    let definitions = load_definitions::read(&config)?;
+    let definitions = match is_demo {
+        true => vec![serde_json::from_str(DEMO_DEFINITIONS).map_err(|error| error.to_string())?],
+        false => load_definitions::read(&config)?,
+    };
     let file_limits = FileLimits::acquire();
     let start_error = |error: StartError| error.to_string();
     let listeners = HttpListeners::open(&config, tls.as_ref(), file_limits).map_err(start_error)?;
@@ -200,9 +212,12 @@ async fn serve(
         node.accept_clients().map_err(start_error)?;
         Ok::<_, String>((node, import))
     };
-    let (node, import) =
-        exit_on_signal(systemd::extend_start_timeout(starting), &mut terminate, &mut interrupt, &logging)
-            .await?;
+    let starting = Box::pin(systemd::extend_start_timeout(starting));
+    let (node, import) = match is_temporary {
+        // Its start is short, and an exit in the middle would not delete the directory.
+        true => starting.await?,
+        false => exit_on_signal(starting, &mut terminate, &mut interrupt, &logging).await?,
+    };
     let effective = Arc::new(ArcSwap::from_pointee(effective));
     let serve_api = |listeners| {
         management::start(node.control(), &config, Arc::clone(&effective), listeners, management_threads)
@@ -218,17 +233,22 @@ async fn serve(
     }
     // The web UI's address is the last line on a terminal.
     let _ = logging.output.flush(FLUSH_TIMEOUT);
-    print_addresses(&node, &config);
-    print_web_ui(&node, &config).await;
+    announce(&node, &config, is_demo).await?;
     let status = format!("accepting clients on {}", config.listener.bind);
     systemd::ready(&status);
     let reload = Reload { server, effective, logging, tls };
+    let mut input_closed = pin!(temporary::input_closed(is_temporary && !is_demo));
     loop {
         tokio::select! {
+            () = &mut input_closed => tracing::info!("standard input is closed: stopping"),
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
             () = node.stopped() => *restarts = warren::node::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
+                if is_demo {
+                    // Its terminal was closed, and it has no configuration to reload.
+                    break;
+                }
                 systemd::reloading();
                 reload.run(&node);
                 systemd::ready(&status);
@@ -248,6 +268,9 @@ async fn serve(
     }
     let (management, metrics) = (unavailable(management.stop().await), unavailable(metrics.stop().await));
     control_socket.stop().await;
+    if let Some(testing) = node.control().testing() {
+        testing.close_connections("shutdown").await;
+    }
     node.stop().await?;
     management.stop().await;
     metrics.stop().await;
@@ -275,6 +298,22 @@ async fn exit_on_signal<T>(
     // data directory is released. An exit that runs destructors is not safe either: they free memory that
     // RocksDB's threads use.
     signal_hook::low_level::exit(0)
+}
+
+/// Prints how to reach the node, and opens the shop of a demo.
+async fn announce(node: &Node, config: &Config, is_demo: bool) -> Result<(), String> {
+    let Some(&(amqp, _)) = node.addresses().first() else { return Ok(()) };
+    if config.node.is_temporary && !is_demo {
+        temporary::print_addresses(config, amqp);
+        return Ok(());
+    }
+    print_addresses(node, config);
+    if is_demo {
+        start_demo_traffic(&temporary::amqp_url(config, amqp))?;
+        print_line("a small shop is taking orders; Ctrl-C ends it and deletes its data");
+    }
+    print_web_ui(node, config).await;
+    Ok(())
 }
 
 /// Prints one line per listener. The main AMQP listener comes last: scripts that wait for its line wait for
@@ -306,12 +345,8 @@ fn print_address(address: SocketAddr, protocol: &str) {
 async fn print_web_ui(node: &Node, config: &Config) {
     let (http, https) = (config.management.bind, config.management.tls_bind);
     let urls = http.map(|address| ("http", address)).or_else(|| https.map(|address| ("https", address)));
-    let Some((scheme, mut address)) = urls else { return };
-    match address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
-        IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
-        _ => {}
-    }
+    let Some((scheme, address)) = urls else { return };
+    let address = temporary::reachable(address);
     let (user, password) = (&config.security.default_user, &config.security.default_password);
     let login = match node.control().has_login(user, password).await {
         true if password == "guest" => format!("log in as {user} with the password {password}"),

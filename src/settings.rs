@@ -8,6 +8,7 @@ use warren::config::{Config, EffectiveConfig, Overlay};
 use warren::node::Tls;
 
 use crate::cli::rabbitmq;
+use crate::temporary;
 
 /// Options of `warren server`. They override the configuration file.
 #[derive(Args, Default)]
@@ -40,6 +41,39 @@ pub(crate) struct ServerArgs {
     /// Set if the program was called as `rabbitmq-server`: RabbitMQ's files and variables then come before all others.
     #[arg(skip)]
     pub(crate) acts_as_rabbitmq: bool,
+    /// Start a broker for tests: with a temporary data directory, free ports of 127.0.0.1 and a clock that they can
+    /// advance. It prints its addresses as JSON, and ends when its standard input is closed
+    #[arg(long, conflicts_with_all = ["data_dir", "salvage"])]
+    temporary: bool,
+    /// Set by `warren demo`.
+    #[arg(skip)]
+    pub(crate) is_demo: bool,
+}
+
+/// Options of `warren demo`.
+#[derive(Args)]
+pub(crate) struct DemoArgs {
+    /// Address and port for AMQP clients [default: 127.0.0.1:5672, or a free port if that is in use]
+    #[arg(long, value_name = "HOST:PORT")]
+    bind: Option<String>,
+    /// Address and port of the web UI [default: 127.0.0.1:15672, or a free port if that is in use]
+    #[arg(long, value_name = "HOST:PORT")]
+    management_bind: Option<String>,
+}
+
+impl From<DemoArgs> for ServerArgs {
+    fn from(demo: DemoArgs) -> Self {
+        let if_free =
+            |address: &str| std::net::TcpListener::bind(address).is_ok().then(|| address.to_owned());
+        Self {
+            bind: demo.bind.or_else(|| if_free("127.0.0.1:5672")),
+            management_bind: demo.management_bind.or_else(|| if_free("127.0.0.1:15672")),
+            log: Some("warn".to_owned()),
+            temporary: true,
+            is_demo: true,
+            ..Self::default()
+        }
+    }
 }
 
 fn log_format(text: &str) -> Result<String, &'static str> {
@@ -112,7 +146,15 @@ pub(crate) fn for_server(server: &ServerArgs) -> Result<(Config, EffectiveConfig
         overlay("--log-format", "logging.format", server.log_format.clone()),
     ];
     let translated = if server.acts_as_rabbitmq { rabbitmq::overlays()? } else { Vec::new() };
-    read(server.config.as_deref(), translated, options.into_iter().flatten().collect())
+    let options: Vec<_> = options.into_iter().flatten().collect();
+    let (config, effective) = read(server.config.as_deref(), translated.clone(), options.clone())?;
+    if !server.temporary {
+        return Ok((config, effective));
+    }
+    let (mut config, effective) =
+        read(server.config.as_deref(), translated, temporary::overlays(&config, options)?)?;
+    config.node.is_temporary = true;
+    Ok((config, effective))
 }
 
 /// Loads the TLS certificates of a configuration, if any. Errors name the configuration file.

@@ -63,7 +63,7 @@ jobs:
         with:
           persist-credentials: false
       - run: scripts/package dist
-      - run: scripts/test-packages contents
+      - run: scripts/test-packages contents wrappers
       - run: tests/packages/restart.sh ~/.cache/warren/target/release/warren
       # The job "chart" builds it once, with the name of the published image.
       - run: rm "dist/warren-$VERSION.tgz"

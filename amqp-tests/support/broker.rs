@@ -62,6 +62,45 @@ impl Broker {
         Self::own_at("127.0.0.1:0", config)
     }
 
+    /// Starts a broker whose time the test can advance, with `--temporary`. It cannot be restarted.
+    pub(crate) fn temporary() -> Option<Self> {
+        Self::temporary_with("")
+    }
+
+    /// Like [`Self::temporary`], with this text in the configuration file.
+    pub(crate) fn temporary_with(config: &str) -> Option<Self> {
+        Self::may_start().then(|| {
+            let dir = TempDir::with_prefix("warren-test-").expect("a temporary directory");
+            let (file, log) = (dir.path().join("warren.toml"), dir.path().join("log"));
+            std::fs::write(&file, config).expect("a configuration file");
+            let mut command = Command::new(program());
+            command.args(["server", "--temporary", "--log", "warn", "--config"]).arg(file);
+            command.env("TMPDIR", dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut child =
+                command.stderr(File::create(&log).expect("a log file")).spawn().expect("it starts");
+            let mut line = String::new();
+            BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("a line");
+            let urls: serde_json::Value = serde_json::from_str(&line)
+                .unwrap_or_else(|_| panic!("no addresses: {line:?}, {:?}", std::fs::read_to_string(log)));
+            let address = |key: &str| {
+                let mut parts = urls[key].as_str().expect("a URL").split(['@', '/']);
+                parts.find(|part| part.starts_with("127.0.0.1:")).expect("a local address").to_owned()
+            };
+            let addresses = Addresses {
+                amqp: address("amqp_url"),
+                management: address("http_url"),
+                ..Addresses::default()
+            };
+            Self { watchdog: watch(child.id(), &dir), child, addresses, dir }
+        })
+    }
+
+    /// Skips time on a temporary broker. Everything that became due has then reached its queue.
+    pub(crate) fn advance(&self, by_ms: u64) {
+        let (status, body) = HttpApi::of(self).post("/test/clock", &serde_json::json!({"advance_ms": by_ms}));
+        assert_eq!(status, 200, "{body}");
+    }
+
     /// Starts a broker that checkpoints its log into the cold store after 2 MiB.
     pub(crate) fn with_small_log() -> Option<Self> {
         Self::own_with(SMALL_LOG)

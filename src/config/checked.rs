@@ -68,6 +68,8 @@ pub struct Node {
     pub finalize_upgrade_after_s: u64,
     /// Default queue type that vhosts get when they are created without one; `None` means classic.
     pub default_queue_type: Option<&'static str>,
+    /// Set by `--temporary`. There is no key for it, because it lets administrators delete everything with one request.
+    pub is_temporary: bool,
 }
 
 impl Node {
@@ -78,6 +80,7 @@ impl Node {
         let queue_types = [("classic", None), ("quorum", Some("quorum")), ("stream", Some("stream"))];
         let no_directory = || section.invalid("data_dir", "the path of a directory");
         Ok(Self {
+            is_temporary: false,
             data_dir: section.optional_text("data_dir").ok_or_else(no_directory)?,
             name: name_in_cluster.unwrap_or(name),
             shards: section.number("shards", 0..=1024)?,

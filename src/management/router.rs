@@ -14,14 +14,19 @@ use super::ui;
 /// Returns the router for all paths.
 pub(super) fn router(state: Api) -> Router {
     let websocket = from_fn_with_state(state.clone(), amqp_over_websocket);
-    routes().fallback(not_found).layer(from_fn(audit::log_changes)).layer(websocket).with_state(state)
+    let testing = api::testing::routes(&state.control);
+    routes()
+        .merge(testing)
+        .fallback(not_found)
+        .layer(from_fn(audit::log_changes))
+        .layer(websocket)
+        .with_state(state)
 }
 
-/// Returns the routes of all paths. A test compares them with the OpenAPI description.
+/// Returns the routes that every broker has. A test compares them with the OpenAPI description.
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .merge(api::routes())
-        // Routes that depend on the state of the node belong in `router`.
         .merge(definitions::routes())
         .merge(ui::routes())
         .merge(health::routes())

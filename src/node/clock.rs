@@ -5,6 +5,10 @@
 //! a time to live lasts as long as it says, even if the clock was wrong when the message arrived. Time in which
 //! the machine was suspended or the node did not run counts. A node that starts while others of its cluster run
 //! takes over their time, so that all agree. [`Clock::to_unix_ms`] converts times for people.
+//!
+//! Tests may move the time of a temporary broker ([`Clock::advance`]). A client that is silent while an hour is skipped
+//! has not missed its heartbeats, and its token is still valid. So everything that concerns the real world uses the
+//! *steady* time, which is the node's time without these advances. On all other brokers the two are equal.
 #![expect(clippy::disallowed_methods, reason = "all other modules get the time as an argument")]
 
 use std::path::Path;
@@ -41,6 +45,8 @@ struct ClockState {
     ahead_ms: AtomicI64,
     /// Time in which the machine was suspended since the start. [`Instant`] does not count it.
     suspended_ms: AtomicU64,
+    /// Time that tests have skipped.
+    advanced_ms: AtomicU64,
     file: Option<StateFile>,
 }
 
@@ -116,6 +122,32 @@ impl Clock {
     /// Returns the current time in Unix microseconds.
     #[must_use]
     pub(crate) fn now_us(&self) -> u64 {
+        self.steady_us() + self.advanced_ms() * 1000
+    }
+
+    /// Returns the current time without the advances of tests, in Unix milliseconds.
+    #[must_use]
+    pub(crate) fn steady_ms(&self) -> u64 {
+        self.steady_us() / 1000
+    }
+
+    /// Returns the time that tests have skipped.
+    #[must_use]
+    pub(crate) fn advanced_ms(&self) -> u64 {
+        self.shared.advanced_ms.load(Ordering::Acquire)
+    }
+
+    /// Skips time. Timers that run already do not notice it, so the caller must wake their tasks.
+    pub(crate) fn advance(&self, by_ms: u64) {
+        self.shared.advanced_ms.fetch_add(by_ms, Ordering::AcqRel);
+    }
+
+    /// Undoes all advances. The time goes back, so no queue may exist.
+    pub(crate) fn rewind(&self) {
+        self.shared.advanced_ms.store(0, Ordering::Release);
+    }
+
+    fn steady_us(&self) -> u64 {
         #[cfg(test)]
         if let Some(simulated_ms) = self.simulated_ms {
             return simulated_ms.load(Ordering::Relaxed) * 1000;
@@ -128,6 +160,12 @@ impl Clock {
     /// has. After the machine was suspended, the instant is earlier than before.
     #[must_use]
     pub(crate) fn instant_of(&self, at_ms: u64) -> tokio::time::Instant {
+        self.instant_of_steady(at_ms.saturating_sub(self.advanced_ms()))
+    }
+
+    /// Like [`Self::instant_of`], for a time of [`Self::steady_ms`].
+    #[must_use]
+    pub(crate) fn instant_of_steady(&self, at_ms: u64) -> tokio::time::Instant {
         let suspended_ms = self.shared.suspended_ms.load(Ordering::Relaxed);
         let since_start = Duration::from_millis(at_ms.saturating_sub(self.started_ms + suspended_ms));
         tokio::time::Instant::from_std(self.started + since_start.min(MAX_DELAY))
@@ -153,9 +191,9 @@ impl Clock {
 
     /// Compares the node's time with the clocks of the system. Returns the first change since the last call.
     pub(crate) fn follow(&self) -> Option<ClockChange> {
-        let now_ms = self.now_ms();
+        let now_ms = self.steady_ms();
         let (unix_ms, counted_ms) = (unix_ms(), to_ms(self.started.elapsed()));
-        if self.now_ms() > now_ms + READING_MS_MAX {
+        if self.steady_ms() > now_ms + READING_MS_MAX {
             return None;
         }
         self.compare(now_ms, unix_ms, counted_ms)
@@ -195,7 +233,7 @@ impl Clock {
     /// Records the time for the next start.
     pub(crate) fn save(&self) {
         let ahead_ms = self.shared.ahead_ms.load(Ordering::Relaxed).cast_unsigned();
-        let saved = self.shared.file.as_ref().map(|file| file.write(TIME, [self.now_ms(), ahead_ms]));
+        let saved = self.shared.file.as_ref().map(|file| file.write(TIME, [self.steady_ms(), ahead_ms]));
         if let Some(Err(error)) = saved {
             tracing::warn!("messages may expire at a wrong time after a restart: {error}");
         }

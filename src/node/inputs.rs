@@ -29,6 +29,9 @@ pub(crate) struct ClientLink {
     pub(crate) mailbox: Mailbox<ClientInput>,
 }
 
+/// Reply channel for the time at which a task has its next work that clients can notice. Only tests ask for it.
+pub(crate) type DueReply = oneshot::Sender<Option<u64>>;
+
 /// Inputs of a client task.
 #[derive(Debug)]
 pub(crate) enum ClientInput {
@@ -58,6 +61,8 @@ pub(crate) enum ClientInput {
     MajorityMissing,
     /// The connection must be closed with this error.
     Close(Box<AmqpError>),
+    /// Replies with the next consumer timeout, when the received input and the due timeouts are handled.
+    NextDue(DueReply),
     Stopping,
 }
 
@@ -108,6 +113,8 @@ pub(crate) enum ShardInput {
     DueMessagesLoaded(QueueId, Box<DueMessages>),
     /// Writes the complete state to the cold store. Replies with the log index that it includes.
     Checkpoint(oneshot::Sender<u64>),
+    /// Replies with the next timer of a queue, when all due work is done and its messages have reached their queues.
+    NextDue(DueReply),
     /// The node stops. Logs what the next start needs, then replies.
     Stop(oneshot::Sender<()>),
 }

@@ -8,6 +8,7 @@
 //! - `cluster`: connects several nodes to one broker
 //! - `admin`: what operators use: statistics, events, logs, message jobs, and the interface for the HTTP API
 //! - `shovels`: tasks that move messages between brokers
+//! - `demo`: the shop of `warren demo`
 //! - `resources`: limits for memory, disk space and file descriptors
 //! - `shared`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
 //! - `clock`, `clock_monitor`, `timer`: time
@@ -19,6 +20,7 @@ mod clock;
 mod clock_monitor;
 mod cluster;
 mod containment;
+mod demo;
 mod errors;
 mod inputs;
 mod mailbox;
@@ -59,6 +61,7 @@ pub use admin::message_jobs::job_request::{
 };
 pub use admin::message_jobs::undeliverable::UndeliverableGroup;
 pub use admin::statistics;
+pub use admin::testing::{AdvanceError, TestAlarm, TestControl};
 pub(crate) use clients::auth::{HashingAlgorithm, StoredHash};
 pub use clients::auth::{
     Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Requester, rabbitmq_hash,
@@ -73,6 +76,7 @@ pub use cluster::manager::cluster_status::{
 };
 pub use cluster::manager::join_command::join_cluster;
 pub use cluster::repair::is_repair_due;
+pub use demo::{DEMO_DEFINITIONS, start_demo_traffic};
 pub use queues::recover::{Loss, SalvageReport};
 pub use resources::machine::{FileLimits, memory_bytes};
 pub use shovels::status::{ShovelState, ShovelStatus};

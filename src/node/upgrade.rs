@@ -76,7 +76,7 @@ pub(super) fn own_versions(shared: &Shared) -> NodeVersions {
         .cluster
         .as_ref()
         .map_or(config.node.finalize_upgrade_after_s, |cluster| cluster.finalize_upgrade_after_s);
-    let uptime_s = shared.clock.now_ms().saturating_sub(shared.clock.started_ms()) / 1000;
+    let uptime_s = shared.clock.steady_ms().saturating_sub(shared.clock.started_ms()) / 1000;
     NodeVersions {
         in_use: shared.topology().cluster_version(),
         newest: newest_version(),

@@ -24,6 +24,7 @@ mod policies;
 mod queues;
 mod rights;
 mod shovels;
+pub(super) mod testing;
 mod users;
 mod vhosts;
 

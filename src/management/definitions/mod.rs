@@ -22,6 +22,7 @@ mod step;
 mod users;
 mod vhosts;
 
+pub(super) use export::export;
 pub use export::{limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
 pub use import::{Mode, import, read};

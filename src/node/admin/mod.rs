@@ -4,12 +4,14 @@
 //! - `message_jobs`: publish, fetch, search, move, copy and delete messages
 //! - `statistics`: metrics, rates and histories
 //! - `events`, `logging`: events, and the log
+//! - `testing`: the clock, resets and alarms of a temporary broker
 
 pub(crate) mod control;
 pub(crate) mod events;
 pub(crate) mod logging;
 pub(crate) mod message_jobs;
 pub mod statistics;
+pub(crate) mod testing;
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,6 +20,7 @@ use events::emit::ListenerCache;
 use events::tracing::TracedVhosts;
 use logging::Logging;
 use message_jobs::jobs::MessageJobs;
+use testing::TestLocks;
 
 /// The tools that operators have switched on or started.
 #[derive(Debug, Default)]
@@ -32,4 +35,5 @@ pub(crate) struct Admin {
     pub(crate) message_jobs: MessageJobs,
     /// Queues, groups and tasks that need an operator.
     pub(crate) stopped: StoppedParts,
+    pub(crate) testing: TestLocks,
 }

@@ -105,6 +105,7 @@ impl Channels {
             batch: ColdBatch::new(),
             stored: Vec::new(),
             uncommitted: VecDeque::new(),
+            loads: 0,
         }
     }
 }
@@ -257,6 +258,8 @@ pub(crate) struct ColdLink {
     stored: Vec<StoredChunk>,
     /// Writes that must wait until this index is committed.
     uncommitted: VecDeque<(u64, Writes)>,
+    /// Number of reads for queues whose result has not arrived.
+    loads: usize,
 }
 
 impl ColdLink {
@@ -372,7 +375,8 @@ impl ColdLink {
         RestoreLink::new(self.channels.write.clone())
     }
 
-    pub(crate) fn load_chunk(&self, queue: QueueId, first: u64) {
+    pub(crate) fn load_chunk(&mut self, queue: QueueId, first: u64) {
+        self.loads += 1;
         let _ = self.channels.read.send(ReadRequest::Chunk(Arc::clone(&self.shard), queue, first));
     }
 
@@ -381,7 +385,17 @@ impl ColdLink {
         let _ = self.channels.read.send(ReadRequest::Browse(queue, first, reply_to));
     }
 
-    pub(crate) fn load_due_messages(&self, queue: QueueId, request: DueRequest) {
+    /// Notes the result of a load. In a group, it may belong to the link of an earlier term.
+    pub(crate) fn end_load(&mut self) {
+        self.loads = self.loads.saturating_sub(1);
+    }
+
+    pub(crate) fn is_loading(&self) -> bool {
+        self.loads > 0
+    }
+
+    pub(crate) fn load_due_messages(&mut self, queue: QueueId, request: DueRequest) {
+        self.loads += 1;
         let _ =
             self.channels.read_due.send(ReadRequest::DueMessages(Arc::clone(&self.shard), queue, request));
     }

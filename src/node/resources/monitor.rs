@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::ids::NODES_MAX;
-use crate::node::admin::events::emit::text;
 use crate::node::cluster::peer::{DiskSpace, PeerMessage};
 use crate::node::inputs::ClientInput;
 use crate::node::resources::disk_budget::Returns;
@@ -93,7 +92,7 @@ impl ResourceMonitor {
             (true, false) => tracing::warn!(used_bytes, limit_bytes, "memory alarm cleared"),
             _ => return,
         }
-        self.set_alarm(Resource::Memory, !was_on);
+        self.shared.set_alarm(Resource::Memory, !was_on);
     }
 
     /// Limits incomplete messages and open transactions to half of the memory that nothing else uses. A commit copies
@@ -102,7 +101,7 @@ impl ResourceMonitor {
     fn limit_incomplete_messages(&self, free_bytes: u64) {
         let bytes_max = (free_bytes / 2).max(self.memory_limit_bytes / 8);
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        let now_ms = self.shared.clock.now_ms();
+        let now_ms = self.shared.clock.steady_ms();
         for ExcessUsage { connection, user, bytes } in
             self.shared.resources.large_message_budget.enforce_limit(bytes_max, now_ms)
         {
@@ -164,7 +163,7 @@ impl ResourceMonitor {
             _ => {}
         }
         if has_alarm != was_on {
-            self.set_alarm(Resource::Disk, has_alarm);
+            self.shared.set_alarm(Resource::Disk, has_alarm);
         }
         budget.set_own_room(room_bytes, unclaimed_bytes > 0);
         let are_behind = !shared.shards.iter().all(|shard| shard.has_capacity());
@@ -197,17 +196,6 @@ impl ResourceMonitor {
             }
         };
         measured.map_err(warn).ok()
-    }
-
-    fn set_alarm(&self, resource: Resource, on: bool) {
-        let event = if on { "alarm.set" } else { "alarm.cleared" };
-        self.shared.emit_event(event, || {
-            let name = if resource == Resource::Memory { "memory" } else { "disk" };
-            vec![("resource", text(name)), ("node", text(&self.shared.config.node.name))]
-        });
-        if self.shared.resources.alarms.set(resource, on) {
-            self.shared.unblock_publishers();
-        }
     }
 
     /// Reports to the other nodes, because their publishers fill this disk, too: at once if much has changed, and each

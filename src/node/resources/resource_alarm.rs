@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::broker::ids::NodeId;
+use crate::node::admin::events::emit::text;
 use crate::node::cluster::peer::DiskSpace;
 use crate::node::inputs::ClientInput;
 use crate::node::lock;
@@ -27,6 +28,9 @@ pub(crate) enum Resource {
     DiskBudget,
     /// A majority of nodes for each group that this node's publishers use.
     Majority,
+    /// Alarms that a test has started. They have bits of their own, because the monitor would end them at once.
+    TestMemory,
+    TestDisk,
 }
 
 impl Resource {
@@ -55,8 +59,8 @@ impl ResourceAlarms {
     pub(crate) fn reason(&self) -> Option<&'static str> {
         let is_active = |resource| self.is_active(resource);
         let is_disk_low =
-            [Resource::Disk, Resource::OtherDisks, Resource::DiskBudget].into_iter().any(is_active);
-        match (is_active(Resource::Memory), is_disk_low) {
+            self.has_disk_alarm() || is_active(Resource::OtherDisks) || is_active(Resource::DiskBudget);
+        match (self.has_memory_alarm(), is_disk_low) {
             // A missing majority is the most important reason.
             _ if is_active(Resource::Majority) => {
                 Some("the cluster has no majority for queues of this node's publishers")
@@ -66,6 +70,15 @@ impl ResourceAlarms {
             (false, true) => Some("low on disk"),
             (true, true) => Some("low on memory & disk"),
         }
+    }
+
+    pub(crate) fn has_memory_alarm(&self) -> bool {
+        self.is_active(Resource::Memory) || self.is_active(Resource::TestMemory)
+    }
+
+    /// Returns whether this node's own disk has an alarm.
+    pub(crate) fn has_disk_alarm(&self) -> bool {
+        self.is_active(Resource::Disk) || self.is_active(Resource::TestDisk)
     }
 
     /// Starts or ends an alarm. Returns true if this ended the last one.
@@ -100,6 +113,19 @@ impl ResourceAlarms {
 }
 
 impl Shared {
+    /// Starts or ends the memory alarm or the disk alarm of this node, and publishes the event.
+    pub(crate) fn set_alarm(&self, resource: Resource, on: bool) {
+        let event = if on { "alarm.set" } else { "alarm.cleared" };
+        self.emit_event(event, || {
+            let name =
+                if matches!(resource, Resource::Memory | Resource::TestMemory) { "memory" } else { "disk" };
+            vec![("resource", text(name)), ("node", text(&self.config.node.name))]
+        });
+        if self.resources.alarms.set(resource, on) {
+            self.unblock_publishers();
+        }
+    }
+
     /// Notifies all clients that the last alarm has ended.
     pub(crate) fn unblock_publishers(&self) {
         for client in &self.clients.links {

@@ -22,7 +22,7 @@ use crate::protocol::reply_code::ReplyCode;
 use crate::protocol::server_frames::{FRAME_MAX, ServerFrames, ServerInput};
 use crate::protocol::uri::AmqpUri;
 
-pub(super) const CHANNEL: u16 = 1;
+pub(crate) const CHANNEL: u16 = 1;
 
 const DEFAULT_HEARTBEAT_S: u16 = 10;
 /// The timer ticks twice per heartbeat interval. The peer is dead after two intervals without input.
@@ -36,13 +36,13 @@ const REPLY_SUCCESS: u16 = 200;
 
 /// The limits that client and broker have agreed on.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Tuning {
-    pub(super) channel_max: u16,
-    pub(super) heartbeat_s: u16,
+pub(crate) struct Tuning {
+    pub(crate) channel_max: u16,
+    pub(crate) heartbeat_s: u16,
     frame_max: u32,
 }
 
-pub(super) struct AmqpClient {
+pub(crate) struct AmqpClient {
     tuning: Tuning,
     /// Whether the stream is a pipe to a connection that other shovels use too.
     is_shared: bool,
@@ -73,22 +73,22 @@ impl AmqpClient {
         }
     }
 
-    pub(super) fn on_shared_connection(pipe: Pin<Box<dyn ByteStream>>, tuning: Tuning) -> Self {
+    pub(crate) fn on_shared_connection(pipe: Pin<Box<dyn ByteStream>>, tuning: Tuning) -> Self {
         Self::new(pipe, tuning, true)
     }
 
     /// Gives up a connection that has just been opened, so that it can be shared.
-    pub(super) fn into_stream(self) -> (Pin<Box<dyn ByteStream>>, Tuning) {
+    pub(crate) fn into_stream(self) -> (Pin<Box<dyn ByteStream>>, Tuning) {
         (self.stream, self.tuning)
     }
 
     /// Returns whether a content header can be sent. A larger one would make the broker close the connection.
-    pub(super) fn fits_one_frame(&self, header: &[u8]) -> bool {
+    pub(crate) fn fits_one_frame(&self, header: &[u8]) -> bool {
         header.len() as u64 + FRAME_OVERHEAD_BYTES <= u64::from(self.tuning.frame_max)
     }
 
     /// Logs in. The broker shows `name` to its operators.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         stream: Pin<Box<dyn ByteStream>>,
         uri: &AmqpUri,
         name: &str,
@@ -118,13 +118,13 @@ impl AmqpClient {
         Ok(client)
     }
 
-    pub(super) async fn open_channel(&mut self) -> Result<(), String> {
+    pub(crate) async fn open_channel(&mut self) -> Result<(), String> {
         self.call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}))).await
     }
 
     /// Closes the connection. The channel comes first, because its reply proves that the broker has processed the
     /// acknowledgements.
-    pub(super) async fn close(mut self) -> Result<(), String> {
+    pub(crate) async fn close(mut self) -> Result<(), String> {
         let close = channel::Close { reply_code: REPLY_SUCCESS, ..channel::Close::default() };
         self.call(AMQPClass::Channel(channel::AMQPMethod::Close(close))).await?;
         if self.is_shared {
@@ -135,7 +135,7 @@ impl AmqpClient {
     }
 
     /// Declares the queue of an end unless it exists, in which case its arguments do not matter.
-    pub(super) async fn ensure_queue(
+    pub(crate) async fn ensure_queue(
         &mut self,
         end: &ShovelEnd,
         name: &ShortString,
@@ -156,7 +156,7 @@ impl AmqpClient {
         }
     }
 
-    pub(super) async fn declare_queue(
+    pub(crate) async fn declare_queue(
         &mut self,
         declare: queue::Declare,
     ) -> Result<queue::DeclareOk, String> {
@@ -168,13 +168,13 @@ impl AmqpClient {
     }
 
     /// Queues a passive `queue.declare`.
-    pub(super) fn probe_queue(&mut self, name: &ShortString) {
+    pub(crate) fn probe_queue(&mut self, name: &ShortString) {
         let declare = queue::Declare { queue: name.clone(), passive: true, ..queue::Declare::default() };
         self.send(&AMQPClass::Queue(queue::AMQPMethod::Declare(declare)));
     }
 
     /// Sends a method and waits for its reply, which must have the next method ID. Discards other input.
-    pub(super) async fn call(&mut self, request: AMQPClass) -> Result<(), String> {
+    pub(crate) async fn call(&mut self, request: AMQPClass) -> Result<(), String> {
         self.send(&request);
         let (class, method) = method_id(&request);
         loop {
@@ -187,21 +187,21 @@ impl AmqpClient {
     }
 
     /// Queues a method.
-    pub(super) fn send(&mut self, method: &AMQPClass) {
+    pub(crate) fn send(&mut self, method: &AMQPClass) {
         self.output.method(if matches!(method, AMQPClass::Connection(_)) { 0 } else { CHANNEL }, method);
     }
 
-    pub(super) fn output(&mut self) -> &mut Outbound {
+    pub(crate) fn output(&mut self) -> &mut Outbound {
         &mut self.output
     }
 
     /// Returns whether the broker has stopped reading because of a resource alarm.
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
     /// Returns the next input that has been received.
-    pub(super) fn next_input(&mut self) -> Result<Option<ServerInput>, String> {
+    pub(crate) fn next_input(&mut self) -> Result<Option<ServerInput>, String> {
         use connection::AMQPMethod::{Blocked, Unblocked};
 
         loop {
@@ -224,7 +224,7 @@ impl AmqpClient {
     }
 
     /// Writes output, sends heartbeats, and reads if `may_read` is set. Is ready if any of them made progress.
-    pub(super) fn poll_io(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_io(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<io::Result<()>> {
         let has_ticked = self.try_heartbeat(cx, may_read)?;
         let written = self.try_write(cx);
         // Input comes before a write error, because it may contain the reason why the broker has closed the socket.
@@ -311,7 +311,7 @@ fn heartbeat_timer(interval_s: u16) -> Interval {
 }
 
 /// Returns the error for a method that the caller did not expect, which is usually a close.
-pub(super) fn describe_unexpected(method: &AMQPClass) -> String {
+pub(crate) fn describe_unexpected(method: &AMQPClass) -> String {
     close_reason(method).unwrap_or_else(|| format!("unexpected method {:?}", method_id(method)))
 }
 

@@ -6,7 +6,7 @@
 //! - `client`: an AMQP client; `transport`, `tls`: its socket, TLS stream or pipe; `sharing`: one connection for many
 //! - `status`: state and counters for operators
 
-mod client;
+pub(super) mod client;
 mod end;
 mod forwarder;
 mod placement;

@@ -36,6 +36,7 @@ pub use users::NewPassword;
 use super::events::topology::INTERNAL_USER;
 use super::logging::Logging;
 use super::message_jobs::handle::Messages;
+use super::testing::TestControl;
 use crate::broker::topology::{Command, Topology};
 use crate::node::clients::auth::Identity;
 use crate::node::clients::client_endpoint::ClientEndpoint;
@@ -110,6 +111,12 @@ impl Control {
     #[must_use]
     pub fn statistics(&self) -> ClusterStatistics {
         ClusterStatistics::new(&self.shared)
+    }
+
+    /// Returns the handle for the requests of tests, if the broker is temporary.
+    #[must_use]
+    pub fn testing(&self) -> Option<TestControl> {
+        self.shared.config.node.is_temporary.then(|| TestControl::new(Arc::clone(&self.shared)))
     }
 
     /// Returns the handle for this user's operations on messages.

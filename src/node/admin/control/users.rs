@@ -76,7 +76,14 @@ impl Control {
             return Ok(());
         }
         let security = &self.shared.config.security;
-        let (name, password) = (&security.default_user, NewPassword::Clear(&security.default_password));
+        let name = &security.default_user;
+        // Argon2 would take a third of the start of a temporary broker, whose data no attacker finds later.
+        let quick_hash =
+            self.shared.config.node.is_temporary.then(|| auth::rabbitmq_hash(&security.default_password));
+        let password = match &quick_hash {
+            Some(Ok(hash)) => NewPassword::Hashed { hash, algorithm: None },
+            _ => NewPassword::Clear(&security.default_password),
+        };
         // Create the user first: if the start is interrupted here, the missing vhost shows that the node is
         // not initialized.
         if !has_users {
@@ -120,7 +127,7 @@ impl Control {
     }
 
     fn log_refused_login(&self, user: &str, from: LoginSource, error: &LoginError) {
-        let (peer, reason, now_ms) = (from.address, error.to_string(), self.shared.clock.now_ms());
+        let (peer, reason, now_ms) = (from.address, error.to_string(), self.shared.clock.steady_ms());
         let user = auth::shorten_user_name(user);
         if self.shared.logins.attempts.should_log(LoginProtocol::Http, peer, user, &reason, now_ms) {
             tracing::warn!(%peer, user, reason, "login over HTTP refused");

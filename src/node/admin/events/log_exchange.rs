@@ -15,7 +15,7 @@ pub(crate) async fn run(shared: Arc<Shared>, lines: LogLines) {
             () = shared.stopped() => return,
         }
         let dropped = lines.publish(&shared);
-        if dropped > 0 && warnings.is_due(shared.clock.now_ms()) {
+        if dropped > 0 && warnings.is_due(shared.clock.steady_ms()) {
             without_republishing(|| {
                 tracing::warn!(
                     dropped,

@@ -105,7 +105,7 @@ pub(crate) async fn respond(shared: &Shared, request: StatsRequest) -> StatsResp
 
 /// Returns the histories of an object, with the times of the system clock.
 fn history(shared: &Shared, of: HistoryOf, spans: Spans) -> Option<Series> {
-    let now_ms = shared.clock.now_ms();
+    let now_ms = shared.clock.steady_ms();
     let connection = |id| shared.statistics.connections.get(&id).map(|record| Arc::clone(&record));
     let histories = || shared.statistics.histories();
     let mut series = match of {
@@ -316,8 +316,8 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
         stopped: shared.admin.stopped.list(),
         processors: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
         resources: ResourceStats {
-            memory_alarm: alarms.is_active(Resource::Memory),
-            disk_alarm: alarms.is_active(Resource::Disk),
+            memory_alarm: alarms.has_memory_alarm(),
+            disk_alarm: alarms.has_disk_alarm(),
             majority_alarm: alarms.is_active(Resource::Majority),
             ..statistics.resources()
         },

@@ -224,6 +224,10 @@ impl<const N: usize> AtomicCounts<N> {
         }
     }
 
+    fn clear(&self) {
+        self.0.iter().for_each(|sum| sum.store(0, Ordering::Relaxed));
+    }
+
     fn get(&self) -> [u64; N] {
         self.0.each_ref().map(|sum| sum.load(Ordering::Relaxed))
     }
@@ -305,6 +309,19 @@ pub(crate) struct Statistics {
 }
 
 impl Statistics {
+    /// Sets all counts of messages and clients to zero, and forgets their histories.
+    pub(crate) fn clear(&self) {
+        self.exchanges.clear();
+        self.vhosts.clear();
+        self.messages.clear();
+        self.other_counts.clear();
+        self.sizes.clear();
+        self.deaths.clear();
+        *lock(&self.churn) = Churn::default();
+        *lock(&self.deleted_queues) = Default::default();
+        *lock(&self.histories) = Histories::default();
+    }
+
     pub(crate) fn add_client_counts(&self, counts: &ClientCounts) {
         self.messages.add(counts.messages.to_array());
         let Traffic { recv_oct, recv_cnt, send_oct, send_cnt } = counts.traffic;

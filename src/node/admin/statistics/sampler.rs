@@ -29,7 +29,7 @@ async fn sample(shared: &Shared, client_slots: &mut ClientSlots) {
     measure_files(shared).await;
     shared.statistics.histories().start_round();
     let (totals, lengths) = sample_queues(shared).await;
-    let now_ms = shared.clock.now_ms();
+    let now_ms = shared.clock.steady_ms();
     client_slots.start_round();
     for record in &shared.statistics.connections {
         record.sample(now_ms, client_slots);
@@ -64,7 +64,7 @@ async fn sample_queues(shared: &Shared) -> (TotalsByType, LengthsByVhost) {
         }
         drop(topology);
         active.extend(queues.iter().map(|queue| queue.id));
-        let now_ms = shared.clock.now_ms();
+        let now_ms = shared.clock.steady_ms();
         let mut histories = shared.statistics.histories();
         queues.iter().for_each(|queue| histories.record_queue(queue, now_ms));
     };

@@ -64,17 +64,17 @@ pub(crate) async fn authenticate(
         record(shared, protocol, name, source, true);
         return Ok(Identity::of(user));
     }
-    let turn = shared.logins.attempts.turn(protocol, source.address, name, shared.clock.now_ms());
+    let turn = shared.logins.attempts.turn(protocol, source.address, name, shared.clock.steady_ms());
     let Ok(_turn) = tokio::time::timeout(TURN_TIMEOUT, turn.acquire()).await else {
         record(shared, protocol, name, source, false);
         return Err(LoginError::new("too many failed attempts"));
     };
-    let started_ms = shared.clock.now_ms();
+    let started_ms = shared.clock.steady_ms();
     let found = check_password(shared, user, password).await;
     let refusal_delay_ms = record(shared, protocol, name, source, found.is_ok());
     if found.is_err() {
         // Measured from the start, so that the time does not show whether the user exists.
-        let delay_ms = (started_ms + refusal_delay_ms).saturating_sub(shared.clock.now_ms());
+        let delay_ms = (started_ms + refusal_delay_ms).saturating_sub(shared.clock.steady_ms());
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     }
     found
@@ -97,7 +97,7 @@ fn record(shared: &Shared, protocol: LoginProtocol, user: &str, source: LoginSou
     let event = if is_right { "user.authentication.success" } else { "user.authentication.failure" };
     let address = source.address;
     shared.emit_event(event, || vec![("name", text(user)), ("peer_host", text(&address.to_string()))]);
-    shared.logins.attempts.record(protocol, address, user, is_right, shared.clock.now_ms())
+    shared.logins.attempts.record(protocol, address, user, is_right, shared.clock.steady_ms())
 }
 
 /// Checks an access token and ignores the user name sent with it.
@@ -115,7 +115,7 @@ pub(crate) async fn authenticate_token(
         None => Err(LoginError::new("logins with tokens are disabled (security.oauth2)")),
     };
     let name = outcome.as_ref().map_or("", |identity| &identity.name);
-    shared.logins.attempts.record(protocol, source.address, name, outcome.is_ok(), shared.clock.now_ms());
+    shared.logins.attempts.record(protocol, source.address, name, outcome.is_ok(), shared.clock.steady_ms());
     outcome
 }
 
@@ -125,7 +125,7 @@ async fn check_token(
     token: &[u8],
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
-    let identity = oauth.identity(token, shared.clock.now_ms()).await?;
+    let identity = oauth.identity(token, shared.clock.steady_ms()).await?;
     check_source(shared, &identity.name, source)?;
     Ok(identity)
 }
@@ -140,7 +140,7 @@ pub(super) fn authenticate_without_password(
     source: LoginSource,
 ) -> Result<Identity, LoginError> {
     let found = find_user(shared, name, source).map(|user| Identity::of(&user));
-    let now_ms = shared.clock.now_ms();
+    let now_ms = shared.clock.steady_ms();
     shared.logins.attempts.record(LoginProtocol::Amqp, source.address, name, found.is_ok(), now_ms);
     found
 }

@@ -34,6 +34,7 @@ pub(crate) async fn authenticate_client(
     user: &str,
     password: &[u8],
 ) -> Result<Identity, LoginError> {
+    shared.admin.testing.wait_for_reset().await;
     let source = endpoint.login_source();
     match mechanism {
         EXTERNAL => match certificate_name(shared, endpoint) {

@@ -31,14 +31,14 @@ impl BudgetShare {
     /// Reports the connection's usage if it differs much from the last report, or if that is old.
     pub(super) fn report(&mut self, context: &Context, usage: Usage) {
         if usage.differs_much_from(self.usage)
-            || context.now_ms >= self.reported_ms + USAGE_REPORT_INTERVAL_MS
+            || context.steady_ms >= self.reported_ms + USAGE_REPORT_INTERVAL_MS
         {
             self.set_usage(context, usage);
         }
     }
 
     fn set_usage(&mut self, context: &Context, usage: Usage) {
-        self.reported_ms = context.now_ms;
+        self.reported_ms = context.steady_ms;
         if std::mem::replace(&mut self.usage, usage) != usage {
             context.shared.resources.large_message_budget.set_usage(
                 &context.link,
@@ -75,10 +75,10 @@ impl Client {
             budget.keep_turn(&context.link);
             None
         } else if !has_input {
-            budget.yield_turn(&context.link, context.now_ms);
+            budget.yield_turn(&context.link, context.steady_ms);
             None
         } else {
-            budget.try_continue(&context.link, context.now_ms).err()
+            budget.try_continue(&context.link, context.steady_ms).err()
         };
     }
 

@@ -32,6 +32,8 @@ pub(super) struct Context {
     pub(super) counters: SessionCounters,
     /// The time when the clock was last read.
     pub(super) now_ms: u64,
+    /// The same time without the advances of tests: for heartbeats, timeouts of the socket, and tokens.
+    pub(super) steady_ms: u64,
 }
 
 impl Context {
@@ -48,12 +50,14 @@ impl Context {
             output: Output::new(&shared.live_config.load(), outbox_bytes),
             counters: SessionCounters::default(),
             now_ms: shared.clock.now_ms(),
+            steady_ms: shared.clock.steady_ms(),
             shared,
         }
     }
 
     pub(super) fn read_clock(&mut self) {
-        self.now_ms = self.shared.clock.now_ms();
+        self.steady_ms = self.shared.clock.steady_ms();
+        self.now_ms = self.steady_ms + self.shared.clock.advanced_ms();
     }
 
     /// Returns an unroutable mandatory message to its publisher.

@@ -38,15 +38,15 @@ impl Session {
                 if self.should_log_refusal(user, &reason) {
                     tracing::warn!(peer = %self.context.endpoint.peer, user, mechanism, reason, "login refused");
                 }
-                let Context { output, now_ms, .. } = &mut self.context;
-                self.connection.login_refused(mechanism, &mut output.frames, *now_ms);
+                let Context { output, steady_ms, .. } = &mut self.context;
+                self.connection.login_refused(mechanism, &mut output.frames, *steady_ms);
             }
         }
     }
 
     fn should_log_refusal(&self, user: &str, reason: &str) -> bool {
-        let Context { shared, endpoint, now_ms, .. } = &self.context;
-        shared.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *now_ms)
+        let Context { shared, endpoint, steady_ms, .. } = &self.context;
+        shared.logins.attempts.should_log(LoginProtocol::Amqp, endpoint.peer.ip(), user, reason, *steady_ms)
     }
 
     pub(super) fn offer_mechanisms(&mut self) {
@@ -101,7 +101,7 @@ impl Session {
         }
     }
 
-    /// Returns the node's time when the user's token expires, in milliseconds.
+    /// Returns the steady time when the user's token expires, in milliseconds.
     pub(super) fn token_expires_at_ms(&self) -> Option<u64> {
         let expires_ms =
             self.context.access.identity().expires_ms().filter(|_| self.connection.is_running())?;
@@ -110,7 +110,7 @@ impl Session {
 
     /// Closes the connection when the user's token has expired.
     pub(super) async fn close_if_token_expired(&mut self) {
-        if self.token_expires_at_ms().is_some_and(|at_ms| at_ms <= self.context.now_ms) {
+        if self.token_expires_at_ms().is_some_and(|at_ms| at_ms <= self.context.steady_ms) {
             let text = format!("the token of user '{}' has expired", self.context.access.user());
             self.force_close(&AmqpError::connection(ReplyCode::ConnectionForced, text)).await;
         }

@@ -168,6 +168,9 @@ impl Client {
             if let Err(error) = self.session.flush(&mut self.socket) {
                 return error.to_string();
             }
+            if self.session.ack_timeouts.has_request() && !self.has_unread_input() {
+                self.session.ack_timeouts.answer_request(self.session.context.now_ms);
+            }
             if self.session.context.counters.is_report_due(self.session.context.now_ms) {
                 self.session.report_counters();
             }
@@ -193,6 +196,12 @@ impl Client {
             }
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Whether the client has sent something that this task will handle soon. An advance of the time waits for it:
+    /// a test that publishes without a confirm and then skips an hour expects its message to be an hour old.
+    fn has_unread_input(&self) -> bool {
+        self.session.may_read() && (self.has_unhandled_inputs || self.socket.has_unread_bytes())
     }
 
     /// Discards input until the client closes the socket. Clients may still write after `connection.close`;

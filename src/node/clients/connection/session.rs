@@ -76,7 +76,7 @@ impl Session {
             connection: Connection::new(
                 limits,
                 server_properties(&context.shared.cluster_name()),
-                context.now_ms,
+                context.steady_ms,
             ),
             publisher: Publisher::default(),
             consumers: Consumers::default(),
@@ -117,37 +117,42 @@ impl Session {
     }
 
     pub(super) fn note_received(&mut self) {
-        self.connection.on_bytes_received(self.context.now_ms);
+        self.connection.on_bytes_received(self.context.steady_ms);
     }
 
     /// Returns the next time at which the session, or its task (`other_ms`), must act.
     pub(super) fn next_timeout(&self, other_ms: Option<u64>) -> Option<tokio::time::Instant> {
         let times_ms = [
             other_ms,
-            self.connection.next_timeout(),
-            self.context.output.next_timeout_ms(),
             self.ack_timeouts.check_at_ms(),
             self.publisher.check_at_ms(self.context.now_ms),
             self.block.check_at_ms(),
+        ];
+        let steady_times_ms = [
+            self.connection.next_timeout(),
+            self.context.output.next_timeout_ms(),
             self.budget.retry_ms(),
             self.token_expires_at_ms(),
         ];
-        times_ms.into_iter().flatten().min().map(|at_ms| self.context.shared.clock.instant_of(at_ms))
+        let clock = &self.context.shared.clock;
+        let first = times_ms.into_iter().flatten().min().map(|at_ms| clock.instant_of(at_ms));
+        let first_steady = steady_times_ms.into_iter().flatten().min();
+        first.into_iter().chain(first_steady.map(|at_ms| clock.instant_of_steady(at_ms))).min()
     }
 
     pub(super) fn check_timeouts(&mut self) {
-        let is_due = self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.now_ms);
+        let is_due = self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.steady_ms);
         if self.waits_for_others()
             || self.block.is_blocked(&self.connection)
             || is_due && self.was_suspended()
         {
             // Reading was paused, so silence does not mean that the client is dead.
-            self.connection.on_bytes_received(self.context.now_ms);
+            self.connection.on_bytes_received(self.context.steady_ms);
         }
         let was_running = self.connection.is_running();
-        if self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.now_ms)
+        if self.connection.next_timeout().is_some_and(|at_ms| at_ms <= self.context.steady_ms)
             && let Some(Event::Closed(reason)) =
-                self.connection.handle_timeout(self.context.now_ms, &mut self.context.output.frames)
+                self.connection.handle_timeout(self.context.steady_ms, &mut self.context.output.frames)
         {
             self.end_unresponsive(reason, was_running);
         }
@@ -174,7 +179,7 @@ impl Session {
                 "client does not respond: closing its connection"
             );
         }
-        self.context.output.abandon(self.context.now_ms);
+        self.context.output.abandon(self.context.steady_ms);
         self.close_reason = Some(reason);
     }
 
@@ -185,7 +190,7 @@ impl Session {
         }
         let closed = self.connection.is_closed().then(|| "closed".to_owned());
         let reason = self.close_reason.clone().or(closed)?;
-        self.context.output.is_finished(self.context.now_ms).then_some(reason)
+        self.context.output.is_finished(self.context.steady_ms).then_some(reason)
     }
 
     /// Handles one input completely. Returns the maximum frame size if it was negotiated now.
@@ -197,7 +202,7 @@ impl Session {
         if let Err(error) = self.check_channel_limit(&input) {
             self.close_connection(&error, (0, 0)).await;
         } else if let Some(event) =
-            self.connection.handle(input, &mut self.context.output.frames, self.context.now_ms)
+            self.connection.handle(input, &mut self.context.output.frames, self.context.steady_ms)
         {
             frame_max = matches!(event, Event::Tuned).then(|| self.connection.tuning().frame_max);
             self.on_event(event).await;
@@ -339,7 +344,7 @@ impl Session {
         let _ = tokio::time::timeout(LAST_DELIVERIES_TIMEOUT, self.stop_deliveries()).await;
         self.publisher.clear_cache();
         self.refresh_time();
-        self.connection.fail(error, cause, &mut self.context.output.frames, self.context.now_ms);
+        self.connection.fail(error, cause, &mut self.context.output.frames, self.context.steady_ms);
     }
 
     pub(super) async fn close_for_inbound_error(&mut self, error: &InboundError) {
@@ -352,7 +357,7 @@ impl Session {
         self.stop_deliveries().await;
         self.publisher.clear_cache();
         if let Some(Event::Closed(reason)) =
-            self.connection.fail_inbound(error, &mut self.context.output.frames, self.context.now_ms)
+            self.connection.fail_inbound(error, &mut self.context.output.frames, self.context.steady_ms)
         {
             self.close_reason = Some(reason);
         }
@@ -410,6 +415,11 @@ impl Session {
                     self.block.block_for_missing_majority(&mut self.context, &self.connection);
                 }
                 ClientInput::Close(error) => self.forced_close = Some(error),
+                ClientInput::NextDue(reply) => {
+                    // The time may have advanced since this turn began.
+                    self.context.read_clock();
+                    self.ack_timeouts.add_request(reply, self.context.now_ms);
+                }
                 ClientInput::StreamPosition(..) => {}
                 // These only wake the task, whose loop checks the state itself.
                 ClientInput::QueueMigrated(_)
@@ -425,20 +435,20 @@ impl Session {
 
     /// Writes as much as the socket accepts, without waiting.
     pub(super) fn flush(&mut self, socket: &mut Socket) -> io::Result<()> {
-        let Context { shared, output, counters, now_ms, .. } = &mut self.context;
-        let flushed = output.flush(socket, shared.metadata_sync.index(), counters, *now_ms)?;
+        let Context { shared, output, counters, steady_ms, .. } = &mut self.context;
+        let flushed = output.flush(socket, shared.metadata_sync.index(), counters, *steady_ms)?;
         if flushed.was_full {
             // The peer may be too busy reading to send heartbeats, so accepted output counts as a sign of life.
             self.note_received();
         }
         if flushed.has_progress {
-            self.connection.on_bytes_sent(self.context.now_ms);
+            self.connection.on_bytes_sent(self.context.steady_ms);
         }
         if flushed.is_complete {
             self.consumers.credit(&mut self.context);
         }
         let is_excused = flushed.has_progress || self.waits_for_others();
-        if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.now_ms)
+        if let Some(reason) = self.context.output.check_send_timeout(is_excused, self.context.steady_ms)
             && self.close_reason.is_none()
         {
             self.end_unresponsive(reason, self.connection.is_running());

@@ -53,6 +53,15 @@ impl Socket {
         }))
     }
 
+    /// Asks the system, because the runtime may not have noticed the bytes yet. For streams, only those that were read
+    /// ahead are known.
+    pub(super) fn has_unread_bytes(&self) -> bool {
+        match self {
+            Self::Plain(socket) => rustix::io::ioctl_fionread(socket).is_ok_and(|count| count > 0),
+            Self::Buffered(stream) => stream.read_position < stream.read.len(),
+        }
+    }
+
     /// Reads available bytes once.
     // A polled read, unlike `try_read`, learns from a short read that the socket is empty.
     pub(super) fn poll_read(&mut self, into: &mut Vec<u8>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {

@@ -125,7 +125,7 @@ fn idle_connections_drop_cached_routes() {
 fn small_changes_of_incomplete_data_are_reported_once_a_second() {
     let mut session = Session::new(node().0, ClientEndpoint::new(([127, 0, 0, 1], 1).into(), None));
     let mut report = |kib: usize, after_ms: u64| {
-        session.context.now_ms += after_ms;
+        session.context.steady_ms += after_ms;
         session.budget.report(&session.context, Usage::new(kib << 10, 0));
         session.context.shared.resources.large_message_budget.bytes() >> 10
     };
@@ -207,11 +207,11 @@ async fn slow_reader_receives_all_output_of_a_closed_connection() {
     session.flush(&mut socket).unwrap();
     assert_eq!(session.end_reason(false), None);
     for _ in 0..3 {
-        session.context.now_ms += 4000;
+        session.context.steady_ms += 4000;
         read_some(&mut peer, &mut session, &mut socket).await;
         assert_eq!(session.end_reason(false), None);
     }
-    session.context.now_ms += 5000;
+    session.context.steady_ms += 5000;
     assert_eq!(session.end_reason(false).as_deref(), Some("over"), "the client no longer reads");
 }
 
@@ -230,12 +230,12 @@ async fn slow_reader_of_a_delivery_misses_no_heartbeats() {
     session.context.output.mark_deliveries(0);
     session.flush(&mut socket).unwrap();
     for _ in 0..3 {
-        session.context.now_ms += 2000;
+        session.context.steady_ms += 2000;
         read_some(&mut peer, &mut session, &mut socket).await;
         session.check_timeouts();
         assert_eq!(session.close_reason, None);
     }
-    session.context.now_ms += 2500;
+    session.context.steady_ms += 2500;
     session.check_timeouts();
     assert!(session.close_reason.is_some(), "the client no longer reads");
 }

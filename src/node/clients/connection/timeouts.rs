@@ -4,6 +4,7 @@
 use super::context::Context;
 use crate::broker::channel::unacked::{AckTimeout, DeliverySource};
 use crate::broker::topology::QueueEntry;
+use crate::node::inputs::DueReply;
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
@@ -13,6 +14,10 @@ const CHECK_INTERVAL_MAX_MS: u64 = 60_000;
 #[derive(Default)]
 pub(super) struct AckTimeouts {
     check_at_ms: Option<u64>,
+    /// The earliest time at which a delivery can time out, as of the last check.
+    due_at_ms: Option<u64>,
+    /// A test that advances the time and waits for `due_at_ms`.
+    request: Option<DueReply>,
 }
 
 impl AckTimeouts {
@@ -28,7 +33,31 @@ impl AckTimeouts {
 
     /// Returns whether a check is due. The caller must then call [`Self::overdue`] for all channels.
     pub(super) fn begin_check(&mut self, now_ms: u64) -> bool {
-        self.check_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some()
+        let is_due = self.check_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some();
+        if is_due {
+            self.due_at_ms = None;
+        }
+        is_due
+    }
+
+    /// Notes a request for the next due time, and schedules the check that finds it.
+    pub(super) fn add_request(&mut self, reply: DueReply, now_ms: u64) {
+        self.request = Some(reply);
+        self.schedule_check(0, now_ms);
+    }
+
+    pub(super) fn has_request(&self) -> bool {
+        self.request.is_some()
+    }
+
+    /// Answers the request for the next due time, unless a check is due first.
+    pub(super) fn answer_request(&mut self, now_ms: u64) {
+        if self.check_at_ms.is_none_or(|at_ms| at_ms > now_ms)
+            && let Some(reply) = self.request.take()
+        {
+            // The requester may have stopped waiting.
+            let _ = reply.send(self.due_at_ms);
+        }
     }
 
     /// Returns the source of an overdue delivery and its timeout. If there is none, schedules the next check.
@@ -39,6 +68,8 @@ impl AckTimeouts {
         match unacked.check_timeouts(context.now_ms, &timeouts_ms)? {
             AckTimeout::Exceeded(source) => Some((source, ack_timeout_ms(&context.shared, &source))),
             AckTimeout::NextCheckIn(left_ms) => {
+                let due_at_ms = context.now_ms.saturating_add(left_ms);
+                self.due_at_ms = Some(self.due_at_ms.map_or(due_at_ms, |old_ms| old_ms.min(due_at_ms)));
                 self.schedule_check(left_ms, context.now_ms);
                 None
             }

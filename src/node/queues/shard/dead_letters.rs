@@ -79,6 +79,14 @@ impl Transfers {
         self.blocked.contains_key(&id) || self.undeliverable.is_stalled(id)
     }
 
+    /// Whether messages wait for their turn, or for a target that will soon accept them.
+    pub(super) fn is_busy(&self) -> bool {
+        !self.pending.is_empty()
+            || !self.blocked.is_empty()
+            || !self.sent_while_full.is_empty()
+            || self.undeliverable.is_waiting()
+    }
+
     /// Adds a message that its targets treat as a dead letter.
     pub(super) fn add(
         &mut self,

@@ -133,7 +133,8 @@ impl Shard {
             ShardInput::ChunkLoaded(id, first, chunk) => self.chunk_loaded(id, first, chunk, now_ms),
             ShardInput::DueMessagesLoaded(id, messages) => self.due_messages_loaded(id, messages, now_ms),
             ShardInput::Checkpoint(reply) => self.begin_checkpoint(reply),
-            ShardInput::Stop(reply) => self.stop = Some(reply),
+            ShardInput::NextDue(reply) => self.requesters.next_due = Some(reply),
+            ShardInput::Stop(reply) => self.requesters.stop = Some(reply),
         }
     }
 

@@ -189,6 +189,7 @@ impl Shard {
     }
 
     pub(super) fn chunk_loaded(&mut self, id: QueueId, first: u64, chunk: Option<Bytes>, now_ms: u64) {
+        self.cold.end_load();
         match chunk {
             Some(chunk) => drop(self.apply(id, QueueCommand::ChunkLoaded(first, chunk), now_ms)),
             None => self.chunk_lost(id, first, now_ms),
@@ -196,6 +197,7 @@ impl Shard {
     }
 
     pub(super) fn due_messages_loaded(&mut self, id: QueueId, messages: Box<DueMessages>, now_ms: u64) {
+        self.cold.end_load();
         messages.lost_chunks.iter().for_each(|first| self.chunk_lost(id, *first, now_ms));
         self.apply(id, QueueCommand::DueMessagesLoaded(messages), now_ms);
     }

@@ -49,13 +49,14 @@ use tokio::sync::oneshot;
 pub(crate) use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
+use crate::broker::arguments::QueueType;
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
 use crate::broker::report_timer::ReportTimer;
 use crate::broker::topology::{QueueEntry, VhostQueue};
 use crate::node::containment::{QueueStop, contain, planted_panic};
-use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
+use crate::node::inputs::{ClientInput, ClientLink, DueReply, ShardInput};
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{QueueResponse, ReplyTo};
 use crate::node::shared::Shared;
@@ -120,11 +121,18 @@ pub(crate) struct Shard {
     reconfigurations: VecDeque<Reconfiguration>,
     /// Reused buffer for queues whose timer has fired.
     due_queues: Vec<QueueId>,
-    stop: Option<oneshot::Sender<()>>,
+    requesters: Requesters,
     /// The queue for which the shard works at the moment. A panic stops this one.
     current_queue: Option<QueueId>,
     /// Whether a panic has interrupted the shard's work since its start.
     has_panicked: bool,
+}
+
+/// Reply channels of the requests that are answered between rounds.
+#[derive(Default)]
+struct Requesters {
+    next_due: Option<DueReply>,
+    stop: Option<oneshot::Sender<()>>,
 }
 
 /// Initial state of a shard.
@@ -163,7 +171,7 @@ impl Shard {
             effects: Vec::new(),
             reconfigurations: VecDeque::new(),
             due_queues: Vec::new(),
-            stop: None,
+            requesters: Requesters::default(),
             current_queue: None,
             has_panicked: false,
         };
@@ -202,7 +210,7 @@ impl Shard {
         self.log.flush();
         let mut inputs = Vec::new();
         let mut now_ms = self.shared.clock.now_ms();
-        while self.stop.is_none() {
+        while self.requesters.stop.is_none() {
             self.wait(now_ms).await;
             self.mailbox.take(&mut inputs);
             let mut inputs = inputs.drain(..);
@@ -211,9 +219,35 @@ impl Shard {
                 tokio::task::yield_now().await;
                 now_ms = self.round(&mut inputs);
             }
+            if self.requesters.next_due.is_some() {
+                self.answer_next_due(now_ms);
+            }
             tokio::task::consume_budget().await;
         }
         self.log_clean_stop();
+    }
+
+    /// Answers [`ShardInput::NextDue`] if no work is left after the round of `now_ms`. Otherwise that work causes another
+    /// round.
+    ///
+    /// A temporary broker has one shard, so a message between two queues is in this shard's transfers or in its mailbox.
+    /// The log must be synced too: a queue sends only a limited number of dead letters before the first are stored.
+    fn answer_next_due(&mut self, now_ms: u64) {
+        self.log.flush();
+        let is_busy = !self.mailbox.is_empty()
+            || self.next_round_ms(now_ms).is_some_and(|round_ms| round_ms <= now_ms)
+            || self.transfers.is_busy()
+            || self.cold.is_loading()
+            || self.memory.queues.spilling_chunks() > 0
+            || self.log.synced_index() < self.log.last_index();
+        let Some(reply) = self.requesters.next_due.take_if(|_| !is_busy) else { return };
+        // Streams check their retention every few seconds, which would use up the steps of an advance within days. They
+        // pass nothing on to other queues, so one check at its end has the same result.
+        let is_stream =
+            |id| self.slots.get(id).is_some_and(|slot| slot.entry.settings.queue_type == QueueType::Stream);
+        let next = self.timers.iter().find(|(_, id)| !is_stream(id));
+        // The requester may have stopped waiting.
+        let _ = reply.send(next.map(|(at_ms, _)| *at_ms));
     }
 
     /// Handles as many inputs as one round may contain, and all due work. Returns the time of the round.
@@ -468,7 +502,7 @@ impl Shard {
         }
         self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
         self.log.flush();
-        if let Some(reply) = self.stop.take() {
+        if let Some(reply) = self.requesters.stop.take() {
             // The requester may have stopped waiting.
             let _ = reply.send(());
         }

@@ -379,6 +379,7 @@ impl RemoteSession {
                 | ClientInput::MetadataSynced
                 | ClientInput::ContinueLargeMessage
                 | ClientInput::AlarmsCleared
+                | ClientInput::NextDue(_)
                 | ClientInput::MajorityMissing
                 | ClientInput::Close(_)
                 | ClientInput::QueueMigrated(_)

@@ -1,0 +1,97 @@
+//! Starts `warren server --temporary` for a test, with lapin or any other client. See `docs/guides/testing.md`.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// A broker that ends and deletes its data when it is dropped, or when this process is killed.
+#[derive(Debug)]
+pub struct Broker {
+    child: Child,
+    amqp_url: String,
+    http_url: String,
+}
+
+impl Broker {
+    /// Starts the program that `WARREN_BIN` names, or else the `warren` in cargo's target directory or in `PATH`.
+    pub fn start() -> io::Result<Self> {
+        Self::start_with(&[])
+    }
+
+    /// Like [`Self::start`], with further options such as `--config`. The user `guest` must remain an administrator.
+    pub fn start_with(options: &[&str]) -> io::Result<Self> {
+        let mut command = Command::new(program());
+        command.args(["server", "--temporary"]).args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
+        if std::env::var_os("WARREN_LOGGING__FILTER").is_none() {
+            command.env("WARREN_LOGGING__FILTER", "warn");
+        }
+        // A signal for the whole group of the test must not kill the broker before it has deleted its directory.
+        std::os::unix::process::CommandExt::process_group(&mut command, 0);
+        let missing =
+            |error| io::Error::other(format!("cannot start warren: {error}; set WARREN_BIN to its path"));
+        let child = command.spawn().map_err(missing)?;
+        let mut broker = Self { child, amqp_url: String::new(), http_url: String::new() };
+        let mut line = String::new();
+        if let Some(output) = broker.child.stdout.take() {
+            BufReader::new(output).read_line(&mut line)?;
+        }
+        // The line is JSON, and its URLs contain nothing that must be escaped.
+        let url = |scheme| line.split('"').find(|text| text.starts_with(scheme)).map(str::to_owned);
+        let urls = url("amqp://").zip(url("http://"));
+        (broker.amqp_url, broker.http_url) = urls.ok_or_else(|| io::Error::other("warren did not start"))?;
+        Ok(broker)
+    }
+
+    /// Returns the URL for clients, with user, password and vhost.
+    pub fn amqp_url(&self) -> &str {
+        &self.amqp_url
+    }
+
+    /// Returns the URL of the HTTP API and the web UI.
+    pub fn http_url(&self) -> &str {
+        &self.http_url
+    }
+
+    /// Skips time. Blocks until everything that became due has reached its queue.
+    pub fn advance(&self, by: Duration) -> io::Result<()> {
+        self.request("POST", "clock", &format!(r#"{{"advance_ms": {}}}"#, by.as_millis()))
+    }
+
+    /// Closes all connections and returns to the state after the start.
+    pub fn reset(&self) -> io::Result<()> {
+        self.request("POST", "reset", "")
+    }
+
+    /// Starts or ends the alarm `memory` or `disk`, which blocks publishers.
+    pub fn alarm(&self, resource: &str, is_on: bool) -> io::Result<()> {
+        self.request(if is_on { "PUT" } else { "DELETE" }, &format!("alarms/{resource}"), "")
+    }
+
+    fn request(&self, method: &str, path: &str, body: &str) -> io::Result<()> {
+        let (host, length) = (self.http_url.trim_start_matches("http://"), body.len());
+        let request = format!(
+            "{method} /api/test/{path} HTTP/1.0\r\nhost: {host}\r\nauthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n\
+             content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+        );
+        let (mut socket, mut response) = (TcpStream::connect(host)?, String::new());
+        socket.write_all(request.as_bytes())?;
+        socket.read_to_string(&mut response)?;
+        let is_success = response.split(' ').nth(1).is_some_and(|status| status.starts_with('2'));
+        if is_success { Ok(()) } else { Err(io::Error::other(format!("warren refused {path}: {response}"))) }
+    }
+}
+
+impl Drop for Broker {
+    fn drop(&mut self) {
+        // This closes the standard input first.
+        let _ = self.child.wait();
+    }
+}
+
+fn program() -> PathBuf {
+    let built = || Some(std::env::current_exe().ok()?.parent()?.with_file_name("warren"));
+    let named = std::env::var_os("WARREN_BIN").map(PathBuf::from);
+    named.or_else(|| built().filter(|path| path.is_file())).unwrap_or_else(|| "warren".into())
+}

@@ -1,0 +1,31 @@
+//! Tests a delay of 30 minutes without waiting for it.
+
+use std::time::Duration;
+
+use lapin::options::{BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, Connection, ConnectionProperties};
+
+#[tokio::test]
+async fn an_unpaid_order_is_cancelled() -> Result<(), Box<dyn std::error::Error>> {
+    let broker = warren_test::Broker::start()?;
+    let connection = Connection::connect(broker.amqp_url(), ConnectionProperties::default()).await?;
+    let channel = connection.create_channel().await?;
+    channel.confirm_select(ConfirmSelectOptions::default()).await?;
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-message-ttl".into(), AMQPValue::LongInt(30 * 60 * 1000));
+    arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("".into()));
+    arguments.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString("cancelled".into()));
+    let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+    channel.queue_declare("unpaid".into(), durable, arguments).await?;
+    channel.queue_declare("cancelled".into(), durable, FieldTable::default()).await?;
+
+    // The second `await` is for the confirm: lapin writes in the background.
+    let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+    channel.basic_publish("".into(), "unpaid".into(), options, b"7", properties).await?.await?;
+    broker.advance(Duration::from_secs(30 * 60))?;
+
+    let message = channel.basic_get("cancelled".into(), BasicGetOptions { no_ack: true }).await?;
+    assert_eq!(message.map(|message| message.delivery.data), Some(b"7".to_vec()));
+    Ok(connection.close(200, "done".into()).await?)
+}
