@@ -83,14 +83,15 @@ fn a_timeout_is_noticed_in_time_and_never_early() {
 
 #[test]
 fn consumers_that_acknowledge_in_time_are_not_cancelled() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let ch = conn.channel(1);
-    let queue = queue_with_timeout(ch, 300);
+    let queue = queue_with_timeout(ch, 300_000);
     ch.consume(&queue, "t").ok();
     for n in 0..8 {
         ch.put(&queue, n.to_string());
         let delivery = ch.delivery();
-        std::thread::sleep(Duration::from_millis(100));
+        broker.advance(100_000);
         ch.ack(delivery.tag).send();
     }
     ch.expect_silence();
@@ -284,10 +285,11 @@ fn the_timeout_must_be_a_non_negative_integer() {
 
 #[test]
 fn basic_qos_renews_the_timeout_of_its_channel() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let [renewing, silent] = [1, 2].map(|number| {
         let ch = conn.channel(number);
-        let queue = queue_with_timeout(ch, 1500);
+        let queue = queue_with_timeout(ch, 150_000);
         ch.put(&queue, "long job");
         ch.qos(0, 1, false).ok();
         ch.consume(&queue, "worker").ok();
@@ -295,11 +297,12 @@ fn basic_qos_renews_the_timeout_of_its_channel() {
         (ch, queue)
     });
     for _ in 0..45 {
-        std::thread::sleep(Duration::from_millis(100));
+        broker.advance(10_000);
         renewing.0.qos(0, 1, false).ok();
     }
     assert_eq!(renewing.0.counts(&renewing.1), (0, 1), "the job has taken three times the timeout");
     // Without further renewals, the timeout applies to both.
+    broker.advance(150_000);
     for (ch, queue) in [silent, renewing] {
         assert_eq!(expect_cancel(ch), "worker");
         assert!(ch.pull_soon(&queue).redelivered);

@@ -160,18 +160,19 @@ fn pipelined_publishes_with_the_same_id_are_deduplicated() {
 
 #[test]
 fn ids_are_remembered_until_their_ttl_ends() {
-    let conn = Conn::open();
-    for target in declare_targets(conn.channel(1), &argument("x-cache-ttl", 300)) {
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
+    for target in declare_targets(conn.channel(1), &argument("x-cache-ttl", 30_000)) {
         let ch = conn.channel(2);
         ch.confirm_select().ok();
         target.put(ch, "short", "1");
         ch.publish(&target.exchange, &target.key, "2")
             .header(HEADER, "long")
-            .header("x-cache-ttl", 60_000)
+            .header("x-cache-ttl", 600_000)
             .send();
         target.put(ch, "short", "3");
         assert_eq!(ch.confirms(1, 3), [true; 3]);
-        std::thread::sleep(Duration::from_millis(400));
+        broker.advance(40_000);
         target.put(ch, "short", "4");
         target.put(ch, "long", "5");
         assert_eq!(ch.confirms(4, 5), [true; 2]);

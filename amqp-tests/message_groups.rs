@@ -286,14 +286,15 @@ fn parked_messages_expire_and_are_dropped_or_deleted() {
 
 #[test]
 fn parked_messages_on_disk_expire() {
-    let Some(broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(broker) = Broker::temporary_with(SMALL_NODE) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
     ch.offer_words("q", "a1");
     ch.consume("q", "").ok();
-    (0..4000).for_each(|_| ch.publish("", "q", [0; 1000]).header("key", "a").expiration("1000").send());
+    (0..4000).for_each(|_| ch.publish("", "q", [0; 1000]).header("key", "a").expiration("600000").send());
     ch.offer_words("q", "a2");
+    broker.advance(600_000);
     ch.await_ready("q", 1);
     ch.ack(ch.delivery().tag).send();
     assert_eq!(ch.texts(1), ["a2"]);

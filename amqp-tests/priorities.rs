@@ -1,7 +1,5 @@
 //! Message priorities in queues with `x-max-priority` (behaviours 102, 210-212).
 
-use std::time::Duration;
-
 use crate::support::wire::*;
 
 /// Declares an exclusive queue with this maximum priority and these arguments.
@@ -159,13 +157,14 @@ fn a_message_expires_on_time_behind_higher_priorities() {
 
 #[test]
 fn x_message_ttl_expires_messages_of_all_priorities() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let ch = conn.channel(1);
-    let queue = declare_priority_queue(ch, 5, table([("x-message-ttl", 600.into())]));
+    let queue = declare_priority_queue(ch, 5, table([("x-message-ttl", 60_000.into())]));
     put_all(ch, &queue, &[0, 2]);
-    std::thread::sleep(Duration::from_millis(400));
+    broker.advance(40_000);
     put(ch, &queue, "new", 5);
-    ch.await_ready(&queue, 1);
+    broker.advance(20_000);
     assert_eq!(ch.pull_all(&queue), ["new"]);
 }
 

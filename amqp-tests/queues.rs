@@ -296,20 +296,21 @@ fn an_auto_delete_queue_without_consumers_is_kept() {
 // behaviour 114
 #[test]
 fn unused_queues_expire() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let ch = conn.channel(1);
     let [unused, consumed, queried] = [(); 3].map(|()| {
         let name = unique("q");
-        ch.queue_declare(&name).arg("x-expires", 1500).ok();
+        ch.queue_declare(&name).arg("x-expires", 150_000).ok();
         name
     });
     let consumer = conn.channel(2);
     consumer.consume(&consumed, "t").ok();
     for round in 0..8 {
-        conn.heartbeats_within(Duration::from_millis(300)); // an interval well under the 1500 ms
+        broker.advance(30_000);
         match round % 3 {
             0 => drop(ch.get(&queried)),
-            1 => drop(ch.queue_declare(&queried).arg("x-expires", 1500).ok()),
+            1 => drop(ch.queue_declare(&queried).arg("x-expires", 150_000).ok()),
             _ => drop(ch.counts(&queried)),
         }
     }
@@ -317,21 +318,22 @@ fn unused_queues_expire() {
     ch.open().ok();
     assert_eq!(ch.counts(&consumed), (0, 1));
     consumer.cancel("t").ok();
-    ch.queue_declare(&queried).arg("x-expires", 1500).ok();
+    ch.queue_declare(&queried).arg("x-expires", 150_000).ok();
 }
 
 // behaviour 114
 #[test]
 fn a_passive_declare_renews_the_expiry_of_a_queue() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let ch = conn.channel(1);
     let queue = unique("q");
-    ch.queue_declare(&queue).arg("x-expires", 1200).ok();
+    ch.queue_declare(&queue).arg("x-expires", 120_000).ok();
     for _ in 0..8 {
-        conn.heartbeats_within(Duration::from_millis(250));
+        broker.advance(25_000);
         ch.counts(&queue);
     }
-    conn.heartbeats_within(Duration::from_millis(1700));
+    broker.advance(120_000);
     ch.queue_declare(&queue).passive().expect_close(404, (50, 10), &missing(&queue));
 }
 

@@ -145,16 +145,17 @@ fn publishes_with_alternating_keys_are_routed_correctly() {
 // Covers queues that are deleted by auto-delete, by their exclusive connection and by expiry.
 #[test]
 fn mandatory_publishes_are_returned_after_their_queue_is_deleted() {
-    let (conn, others) = (Conn::open(), Conn::open());
+    let Some(broker) = Broker::temporary() else { return };
+    let (conn, others) = (broker.connect(), broker.connect());
     let (ch, other) = (conn.channel(1), others.channel(1));
-    let owner = Conn::open();
+    let owner = broker.connect();
     let exclusive = owner.channel(1).temp_queue();
     let [auto_delete, expiring] = ["auto-delete", "expiring"].map(unique);
     other.queue_declare(&auto_delete).auto_delete().ok();
     other.consume(&auto_delete, "t").no_ack().ok();
-    other.queue_declare(&expiring).arg("x-expires", 1000).ok();
+    other.queue_declare(&expiring).arg("x-expires", 100_000).ok();
     let deletions: [(&str, &dyn Fn()); 3] = [
-        (&expiring, &|| std::thread::sleep(Duration::from_millis(1500))),
+        (&expiring, &|| broker.advance(100_000)),
         (&exclusive, &|| owner.close()),
         (&auto_delete, &|| drop(other.cancel("t").ok())),
     ];
@@ -390,16 +391,16 @@ fn publishes_with_bodies_of_different_sizes_are_complete() {
 // by other tests would end the fast handling of equal publishes.
 #[test]
 fn repeated_publishes_expire_by_their_own_arrival_time() {
-    let Some(broker) = Broker::own() else { return };
+    let Some(broker) = Broker::temporary() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     let queue = unique("ttl");
-    ch.queue_declare(&queue).exclusive().arg("x-message-ttl", 2000).ok();
+    ch.queue_declare(&queue).exclusive().arg("x-message-ttl", 200_000).ok();
     conn.raw(&publish_three(ch, "", &queue, 'a'));
-    std::thread::sleep(Duration::from_millis(1000));
+    broker.advance(100_000);
     conn.raw(&publish_three(ch, "", &queue, 'b'));
-    std::thread::sleep(Duration::from_millis(1200));
+    broker.advance(120_000);
     conn.raw(&publish_three(ch, "", &queue, 'c'));
-    std::thread::sleep(Duration::from_millis(300)); // messages with a wrong arrival time would expire now
-    assert!(ch.pull_all(&queue).ends_with(&expected_bodies("c")));
+    broker.advance(30_000); // messages with a wrong arrival time would expire now
+    assert_eq!(ch.pull_all(&queue), expected_bodies("bc"));
 }

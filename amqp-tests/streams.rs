@@ -457,13 +457,13 @@ fn a_trace_has_an_entry_for_each_event_of_a_message() {
 
 #[test]
 fn a_quiet_stream_deletes_old_messages_except_the_newest() {
-    let Some(broker) = Broker::own() else { return };
+    let Some(broker) = Broker::temporary() else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
     fill(ch, 0..5, 1);
-    std::thread::sleep(Duration::from_millis(1100));
-    HttpApi::of(&broker).apply_policy(json!({"max-age": "1s"}));
+    broker.advance(3_601_000);
+    HttpApi::of(&broker).apply_policy(json!({"max-age": "1h"}));
     ch.await_ready("q", 1);
     assert_eq!(offsets(consume(ch, 1, from("first")), 1), [4]);
 }

@@ -414,16 +414,18 @@ fn methods_sent_before_commit_ok_are_processed_after_it() {
 
 #[test]
 fn the_ttl_of_a_message_starts_at_the_commit() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let (ch, other) = open_channels(&conn);
     let queue = unique("q");
-    other.queue_declare(&queue).exclusive().arg("x-message-ttl", 400).ok();
+    other.queue_declare(&queue).exclusive().arg("x-message-ttl", 40_000).ok();
     ch.put(&queue, "a");
-    ch.publish("", &queue, "b").expiration("400").send();
-    std::thread::sleep(std::time::Duration::from_millis(500));
+    ch.publish("", &queue, "b").expiration("40000").send();
+    broker.advance(50_000);
     ch.tx_commit().ok();
     assert_eq!(other.counts(&queue).0, 2);
-    other.await_ready(&queue, 0);
+    broker.advance(40_000);
+    assert_eq!(other.counts(&queue).0, 0);
 }
 
 // behaviour 129
@@ -467,23 +469,25 @@ fn concurrent_transactions_are_atomic_and_ordered() {
 
 #[test]
 fn priorities_and_delays_apply_in_transactions() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let (ch, other) = open_channels(&conn);
     let (queue, exchange) = (unique("q"), unique("x"));
     other.queue_declare(&queue).exclusive().arg("x-max-priority", 9).ok();
     other.exchange_declare(&exchange, "x-delayed-message").arg("x-delayed-type", "fanout").ok();
     other.queue_bind(&queue, &exchange, "").ok();
-    ch.publish(&exchange, "", "late").header("x-delay", 300).send();
+    ch.publish(&exchange, "", "late").header("x-delay", 300_000).send();
     for priority in [1, 9, 5, 9] {
         let props = Props { priority: Some(priority), ..Props::default() };
         ch.publish("", &queue, format!("{priority}")).props(props).send();
     }
-    std::thread::sleep(std::time::Duration::from_millis(400));
+    broker.advance(400_000);
     assert_eq!(other.counts(&queue).0, 0);
-    let start = std::time::Instant::now();
     ch.tx_commit().ok();
     assert_eq!(other.pull_all(&queue), ["9", "9", "5", "1"]);
-    assert_eq!(other.pull_soon(&queue).text(), "late");
-    assert!(start.elapsed().as_millis() >= 295, "the delay starts at the commit");
+    broker.advance(200_000);
+    assert_eq!(other.counts(&queue).0, 0, "the delay starts at the commit");
+    broker.advance(100_000);
+    assert_eq!(other.pull_all(&queue), ["late"]);
     other.exchange_delete(&exchange).ok();
 }

@@ -46,7 +46,21 @@ impl TestBroker {
 
     /// Starts a node with this data directory.
     pub(crate) async fn start(dir: TempDir) -> Self {
+        Self::start_with(dir, Config::load(None).unwrap()).await
+    }
+
+    /// Starts a node whose time can be advanced.
+    pub(crate) async fn temporary() -> Self {
         let mut config = Config::load(None).unwrap();
+        (config.node.is_temporary, config.node.shards) = (true, 1);
+        Self::start_with(tempfile::tempdir().unwrap(), config).await
+    }
+
+    pub(crate) async fn advance(&self, by_ms: u64) {
+        self.control.testing().unwrap().advance(by_ms).await.unwrap();
+    }
+
+    async fn start_with(dir: TempDir, mut config: Config) -> Self {
         config.node.data_dir = dir.path().to_owned();
         config.listener.bind = "127.0.0.1:0".parse().unwrap();
         let mut node = Node::start(config, false, None, FileLimits::acquire(), false).await.unwrap();

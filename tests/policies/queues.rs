@@ -1,13 +1,13 @@
 //! The effect of each policy key on existing queues, and what happens when the policy is deleted.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lapin::options::{BasicConsumeOptions, BasicGetOptions, BasicNackOptions};
 use lapin::types::FieldTable;
 use warren::broker::policy::PolicyScope;
 use warren::node::ControlError;
 
-use super::broker::{TIMEOUT, TestBroker, clear_policy, int, set_policy, spec, text};
+use super::broker::{TestBroker, clear_policy, int, set_policy, spec, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn message_ttl_applies_to_existing_and_new_messages() {
@@ -28,22 +28,15 @@ async fn message_ttl_applies_to_existing_and_new_messages() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expires_counts_from_the_time_of_the_policy() {
-    let broker = TestBroker::new().await;
+    let broker = TestBroker::temporary().await;
     let client = broker.client().await;
     client.declare("q", &[]).await;
     client.declare("stays", &[]).await;
-    tokio::time::sleep(Duration::from_millis(1600)).await;
-    broker.set_policy("p", "^q$", &[("expires", int(1500))]).await;
+    broker.advance(160_000).await;
+    broker.set_policy("p", "^q$", &[("expires", int(150_000))]).await;
     assert!(client.queue_exists(&broker, "q").await, "time before the policy does not count");
-    let start = Instant::now();
-    loop {
-        // A passive declaration counts as use of the queue, so it restarts the timer.
-        tokio::time::sleep(Duration::from_millis(1800)).await;
-        if !client.queue_exists(&broker, "q").await {
-            break;
-        }
-        assert!(start.elapsed() < TIMEOUT);
-    }
+    broker.advance(150_000).await;
+    assert!(!client.queue_exists(&broker, "q").await);
     assert!(client.queue_exists(&broker, "stays").await);
 }
 
