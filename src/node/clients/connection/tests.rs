@@ -443,6 +443,7 @@ async fn transactions_of_a_closed_connection_leave_the_memory_budget() {
         client.session.force_close(&shutdown_error()).await;
         // Small decreases are reported late.
         client.session.context.now_ms += IDLE_AFTER_MS;
+        client.session.context.steady_ms += IDLE_AFTER_MS;
         client.update_budget().await;
         assert_eq!(shared.resources.large_message_budget.bytes(), 0);
     })
