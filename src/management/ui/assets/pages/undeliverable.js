@@ -54,22 +54,26 @@ export function open(page) {
         }
     }
 
-    const actions = (group) => [
+    // The buttons are below the remedy, because a column of their own would not fit on a phone.
+    const actions = (group) => h('div', { class: 'row wraps' },
         button('Show', () => show(group), { kind: 'small' }),
-        ' ',
         button('Retry', () => run(group, 'retry'), { kind: 'small' }),
-        ' ',
         button('Move', () => run(group, 'move'), { kind: 'small' }),
+        button('Delete', () => run(group, 'delete'), { kind: 'small danger' }));
+    const reason = (group) => [
+        reasonText(group.reason),
         ' ',
-        button('Delete', () => run(group, 'delete'), { kind: 'small danger' }),
+        group.at_least_once && tag('at least once', '', 'The broker retries these messages by itself'),
+        hint(group.remedy),
+        hint(`The newest was to go ${wayOf(group)}`),
+        actions(group),
     ];
     const columns = [
         { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (group) => group.vhost },
         { label: 'Source', sort: 'source', isHead: true, class: 'clip narrow', cell: (group) => [group.source, hint(group.source_kind)] },
-        { label: 'Reason and remedy', sort: 'reason', cell: (group) => [reasonText(group.reason), ' ', group.at_least_once && tag('at least once', '', 'The broker retries these messages by itself'), hint(group.remedy), hint(`The newest was to go ${wayOf(group)}`)] },
+        { label: 'Reason and remedy', sort: 'reason', class: 'clip', cell: reason },
         countColumn('Messages', 'count'),
         { label: 'Newest', sort: 'newest_ms', rank: 'less', class: 'nowrap', cell: (group) => [date(group.newest_ms), hint(`oldest ${date(group.oldest_ms)}`)] },
-        { label: 'Actions', cell: actions },
     ];
     const keyOf = (group) => JSON.stringify([endpointOf(group), filterOf(group)]);
     const list = wholeList({ page, caption: 'Undeliverable messages', unit: ['group', 'groups'], columns, keyOf, sort: 'source', nameOf: (group) => group.source });

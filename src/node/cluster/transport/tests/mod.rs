@@ -416,7 +416,8 @@ async fn the_rejection_of_another_protocol_version_keeps_its_format() {
     socket.write_all(&hello).await.unwrap();
     let mut answer = Vec::new();
     timeout(TIMEOUT, socket.read_to_end(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(&answer[4..15], b"WARREN\x01\x00\x01\x00\x00");
+    let revision = crate::broker::versions::REVISION.to_le_bytes();
+    assert_eq!(answer[4..15], [&b"WARREN"[..], &revision, b"\x01\x00\x00"].concat());
     let text = String::from_utf8_lossy(&answer[15..]);
     assert!(text.starts_with("incompatible protocol versions: 1 to 1 here, 77 on the other node"), "{text}");
 }
