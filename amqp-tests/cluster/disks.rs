@@ -2,17 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueBindOptions, QueuePurgeOptions};
+use lapin::options::{
+    BasicGetOptions, BasicPublishOptions, QueueBindOptions, QueueDeclareOptions, QueuePurgeOptions,
+};
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel};
+use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::alone;
 use super::declarations::{self, TIMEOUT};
+use super::http_api::{HttpApi, eventually};
 use super::load::Load;
 use super::nodes::Nodes;
 use super::small_disk::SmallDisk;
+use super::{alone, program};
 
 /// Restarts a node with an empty disk; it receives its data from the other nodes.
 fn wipe_disk_of(wiped: usize) {
@@ -252,4 +256,94 @@ fn a_node_starts_on_a_disk_that_another_program_has_filled() {
         assert_eq!(publish_to_all(&channel, b"after the alarm").await, Ok(true));
     });
     assert!(nodes.log_of(0).contains("starting with the space of the file RESERVE"));
+}
+
+/// Declares a durable queue, and fills it with messages that cannot be compressed.
+fn fill_queue(nodes: &Nodes, arguments: &serde_json::Value, count: usize, bytes: usize) {
+    let api = HttpApi::at(&nodes.management()[0]);
+    assert_eq!(
+        api.request("PUT", "/queues/%2f/long", &json!({"durable": true, "arguments": arguments})).0,
+        201
+    );
+    assert_eq!(api.request("POST", "/bindings/%2f/e/amq.fanout/q/long", &json!({})).0, 201);
+    Runtime::new().expect("a runtime").block_on(async {
+        let (_connection, channel) = declarations::open(&nodes.addresses()[0]).await;
+        // Compression looks back less far than this.
+        let bodies = noise(bytes.max(1 << 20));
+        for body in bodies.chunks_exact(bytes).cycle().take(count) {
+            assert_eq!(publish_to_all(&channel, body).await, Ok(true));
+        }
+    });
+}
+
+fn await_messages(nodes: &Nodes, queue: &str, count: u32) {
+    let runtime = Runtime::new().expect("a runtime");
+    let (_connection, channel) = runtime.block_on(declarations::open(&nodes.addresses()[0]));
+    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+    eventually("all messages", || {
+        let declared = runtime.block_on(channel.queue_declare(queue.into(), options, FieldTable::default()));
+        (declared.expect("a queue").message_count() == count).then_some(())
+    });
+}
+
+/// Applies a policy to the long queue, which then sends more to the second node than its disk can take.
+fn overfill_second_disk(nodes: &mut Nodes, disk: &SmallDisk, definition: &serde_json::Value) {
+    disk.fill_half();
+    let policy = json!({"pattern": "^long$", "definition": definition});
+    // Each node reports its disk once per second.
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(HttpApi::at(&nodes.management()[0]).request("PUT", "/policies/%2f/p", &policy).0, 201);
+    eventually("the alarm", || nodes.log_of(1).contains("disk alarm: publishers").then_some(()));
+    // The rest of the space would be gone long before this.
+    std::thread::sleep(Duration::from_secs(3));
+    nodes.check_running();
+    disk.make_room();
+}
+
+#[test]
+fn small_dead_letters_for_many_queues_wait_for_room() {
+    let _alone = alone();
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(3, 1, disk.path(), 60 << 20);
+    nodes.await_healthy();
+    let (api, quorum) = (HttpApi::at(&nodes.management()[0]), json!({"x-queue-type": "quorum"}));
+    for number in 0..48 {
+        let queue = json!({"durable": true, "arguments": quorum});
+        assert_eq!(api.request("PUT", &format!("/queues/%2f/q{number}"), &queue).0, 201);
+        let binding = format!("/bindings/%2f/e/amq.topic/q/q{number}");
+        assert_eq!(api.request("POST", &binding, &json!({"routing_key": "#"})).0, 201);
+    }
+    fill_queue(&nodes, &quorum, 550, 8000);
+    overfill_second_disk(&mut nodes, &disk, &json!({"message-ttl": 0, "dead-letter-exchange": "amq.topic"}));
+    await_messages(&nodes, "q47", 550);
+}
+
+#[test]
+fn a_migration_waits_for_room() {
+    let _alone = alone();
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(3, 1, disk.path(), 60 << 20);
+    nodes.await_healthy();
+    fill_queue(&nodes, &json!({}), 420, 500_000);
+    overfill_second_disk(&mut nodes, &disk, &json!({"ha-mode": "all"}));
+    eventually("the migration", || nodes.log_of(0).contains("queue migrated").then_some(()));
+    await_messages(&nodes, "long", 420);
+}
+
+#[test]
+fn a_new_replica_that_does_not_fit_causes_no_alarm_and_is_sent_later() {
+    let _alone = alone();
+    let Some(disk) = SmallDisk::new() else { return };
+    let mut nodes = Nodes::on_disk(3, 2, disk.path(), 20 << 20);
+    nodes.await_healthy();
+    nodes.kill(2);
+    nodes.forget(2);
+    disk.clear();
+    fill_queue(&nodes, &json!({"x-queue-type": "quorum"}), 500, 500_000);
+    nodes.start_program(2, &program(), &[("WARREN_DISK__FREE_BYTES_MIN", "160000000")]);
+    eventually("the refusal", || nodes.log_of(2).contains("no room for a replica").then_some(()));
+    assert!(!nodes.log_of(2).contains("disk alarm"));
+    nodes.stop(2);
+    nodes.start_node(2);
+    nodes.await_healthy();
 }

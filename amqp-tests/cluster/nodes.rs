@@ -309,7 +309,7 @@ impl Nodes {
     }
 
     /// Fails if a node has ended unexpectedly.
-    fn check_running(&mut self) {
+    pub(super) fn check_running(&mut self) {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             if let Some((child, _)) = &mut node.process {
                 let ended = child.try_wait().expect("a child process");

@@ -45,6 +45,14 @@ impl SmallDisk {
         fs::write(self.dir.path().join("ballast"), vec![1; SIZE_BYTES / 2]).expect("there is space");
     }
 
+    /// Deletes all files.
+    pub(super) fn clear(&self) {
+        for entry in fs::read_dir(self.path()).expect("a mounted disk") {
+            let path = entry.expect("a file").path();
+            fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).expect("it can be deleted");
+        }
+    }
+
     pub(super) fn make_room(&self) {
         fs::remove_file(self.dir.path().join("ballast")).expect("the ballast is there");
     }

@@ -124,7 +124,8 @@ impl SnapshotPiece {
             | Self::End { group, .. }
             | Self::Received { group, .. }
             | Self::Done { group, .. }
-            | Self::Failed { group, .. } => *group,
+            | Self::Failed { group, .. }
+            | Self::NoRoom { group, .. } => *group,
         }
     }
 }

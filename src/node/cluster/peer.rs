@@ -93,4 +93,6 @@ pub(crate) enum SnapshotPiece {
     Done { group: GroupId, id: u64 },
     /// The sender or the receiver aborts the transfer.
     Failed { group: GroupId, id: u64 },
+    /// The receiver aborts the transfer because its disk is too full. The sender waits before it tries again.
+    NoRoom { group: GroupId, id: u64 },
 }

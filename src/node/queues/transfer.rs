@@ -29,6 +29,7 @@ use crate::broker::undeliverable::Reason;
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
+use crate::node::resources::disk_budget;
 use crate::node::shared::Shared;
 use crate::storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
@@ -253,6 +254,11 @@ impl TransferBatch {
         self.target.durable && self.persistent > 0
     }
 
+    fn disk_bytes(&self, shared: &Shared) -> u64 {
+        let of_shared = |record| disk_budget::batch_bytes(shared, self.target, record);
+        self.shared_record.as_ref().map_or(self.records.len() as u64, of_shared)
+    }
+
     fn takes_more(&self, source: PublishSource) -> bool {
         self.source == source && self.shared_record.is_none() && self.records.len() < BATCH_BYTES
     }
@@ -338,12 +344,14 @@ impl TaskTransfers {
         self.outcomes.iter().map(|outcome| *outcome == Some(TransferOutcome::Stored)).collect()
     }
 
-    /// Waits until the targets have capacity. Sends all messages then, so that a cancelled call has sent none.
+    /// Waits until the targets and the disks have room. Sends all messages then, so that a cancelled call has sent none.
     async fn send(&mut self, shared: &Shared) {
         let batches = self.batches.take();
         for batch in &batches {
             shared.shard(batch.target).capacity_available().await;
         }
+        let copied_bytes = batches.iter().map(|batch| batch.disk_bytes(shared)).sum();
+        shared.resources.disk_budget.room_available(copied_bytes).await;
         batches.into_iter().for_each(|batch| batch.send(shared));
     }
 

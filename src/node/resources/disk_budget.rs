@@ -6,14 +6,19 @@
 //! reached the disks and is part of their measurements.
 //!
 //! - When half of the budget is spent, publishers are blocked for a moment.
-//! - The other half is for work that has begun. A publish or a commit that needs more than is left is refused, and a
-//!   dead letter or delayed message for several queues waits in its source.
+//! - The other half is for work that has begun. A publish or a commit that needs more than is left is refused. Dead
+//!   letters, delayed messages, migrations and jobs wait in their sources; no alarm stops them, because they may be the
+//!   only way of a backlog to its consumers.
 //!
-//! `cluster::disks::a_message_whose_copies_do_not_fit_is_refused` shows the failure that this prevents.
+//! Replication writes messages that were accepted long ago, when a member catches up or gets a new replica. No sender
+//! has counted those, so the receiver compares them with its own disk: see [`DiskBudget::admit`].
+//!
+//! The tests in `cluster::disks` show the failures that this prevents.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -26,7 +31,11 @@ use crate::storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sha
 
 /// A message is written to the log, and to the cold store before the log is released.
 const WRITES_PER_COPY: u64 = 2;
-/// Work that needs less than this is never refused. The alarms limit it, and their margin is far larger.
+/// See [`margin_bytes`].
+const MARGIN_BYTES_MAX: u64 = 128 << 20;
+/// Interval at which a task that waits for room looks again.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A client's work that needs less than this is never refused. The alarms limit it, and their margin is far larger.
 const CHECKED_BYTES_MIN: u64 = 1 << 20;
 /// Number of the monitor's checks after which an idle disk of any node has been measured with a batch.
 const CHECKS_UNTIL_MEASURED: usize = 3;
@@ -43,7 +52,8 @@ pub(crate) struct DiskBudget {
     returned_bytes: AtomicU64,
     /// The room on the disks of the other nodes, as they have last reported it.
     rooms: Mutex<BTreeMap<NodeId, u64>>,
-    fits_checkpoint: AtomicBool,
+    /// The free space on the own disk that no checkpoint needs, minus what was admitted since its measurement.
+    unclaimed_bytes: AtomicU64,
 }
 
 impl Default for DiskBudget {
@@ -54,7 +64,7 @@ impl Default for DiskBudget {
             spent_bytes: 0.into(),
             returned_bytes: 0.into(),
             rooms: Mutex::default(),
-            fits_checkpoint: true.into(),
+            unclaimed_bytes: u64::MAX.into(),
         }
     }
 }
@@ -70,16 +80,23 @@ impl DiskBudget {
     }
 
     /// Takes a measurement of the own disk. All nodes spend at the same time, so they share the smallest room.
-    pub(super) fn set_own_room(&self, room_bytes: u64, fits_checkpoint: bool) {
+    pub(super) fn set_own_room(&self, room_bytes: u64, unclaimed_bytes: u64) {
         let rooms = lock(&self.rooms);
         let smallest = rooms.values().copied().fold(room_bytes, u64::min);
         self.budget_bytes.store(smallest / (rooms.len() as u64 + 1), Ordering::Relaxed);
-        self.fits_checkpoint.store(fits_checkpoint, Ordering::Relaxed);
+        self.unclaimed_bytes.store(unclaimed_bytes, Ordering::Relaxed);
     }
 
     /// Whether the own disk has room for what a checkpoint writes before it releases the log.
     pub(crate) fn fits_checkpoint(&self) -> bool {
-        self.fits_checkpoint.load(Ordering::Relaxed)
+        self.unclaimed_bytes.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether the own disk can take these bytes from another node and still have more than `kept_bytes`. If so, they
+    /// count until the next measurement.
+    pub(crate) fn admit(&self, bytes: u64, kept_bytes: u64) -> bool {
+        let take = |unclaimed: u64| unclaimed.checked_sub(bytes).filter(|left| *left > kept_bytes);
+        self.unclaimed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     fn unwritten_bytes(&self) -> u64 {
@@ -95,13 +112,24 @@ impl DiskBudget {
         self.unwritten_bytes() > CHECKED_BYTES_MIN.max(self.budget_bytes.load(Ordering::Relaxed) / 2)
     }
 
-    /// Whether this many bytes of copies may be accepted now.
-    pub(crate) fn allows(&self, copied_bytes: u64) -> bool {
-        let bytes = copied_bytes.saturating_mul(WRITES_PER_COPY);
-        bytes < CHECKED_BYTES_MIN || bytes <= self.left_bytes()
+    /// Whether the disks have room for this many bytes of copies now.
+    pub(crate) fn has_room_for(&self, copied_bytes: u64) -> bool {
+        copied_bytes.saturating_mul(WRITES_PER_COPY) <= self.left_bytes()
     }
 
-    /// Like [`Self::allows`], for a client. `what` names its message or transaction.
+    /// Waits until [`Self::has_room_for`] holds.
+    pub(crate) async fn room_available(&self, copied_bytes: u64) {
+        while !self.has_room_for(copied_bytes) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Like [`Self::has_room_for`], for work that the alarms stop too.
+    fn allows(&self, copied_bytes: u64) -> bool {
+        copied_bytes.saturating_mul(WRITES_PER_COPY) < CHECKED_BYTES_MIN || self.has_room_for(copied_bytes)
+    }
+
+    /// Checks the copies of a client's message or transaction, which `what` names.
     ///
     /// # Errors
     /// 406 for the channel, as for a message that is too large.
@@ -117,6 +145,12 @@ impl DiskBudget {
             self.left_bytes()
         )))
     }
+}
+
+/// Returns the free space that only acknowledgements, the next log segment and compactions may use. Work that has begun
+/// may use the rest of `disk.free_bytes_min`.
+pub(crate) fn margin_bytes(free_bytes_min: u64) -> u64 {
+    (free_bytes_min / 2).min(MARGIN_BYTES_MAX)
 }
 
 /// Returns the size of all copies of a message on one disk. Queues of this node share large messages. Those of groups
@@ -193,19 +227,29 @@ mod tests {
         let budget = DiskBudget::default();
         budget.set_room_of(2, Some(900 * MIB));
         budget.set_room_of(3, Some(60 * MIB));
-        budget.set_own_room(600 * MIB, true);
+        budget.set_own_room(600 * MIB, 600 * MIB);
         assert!(budget.allows(10 * MIB) && !budget.allows(11 * MIB));
         budget.set_room_of(3, None);
-        budget.set_own_room(600 * MIB, true);
+        budget.set_own_room(600 * MIB, 600 * MIB);
         assert_eq!(budget.left_bytes(), 300 * MIB);
-        budget.set_own_room(0, false);
+        budget.set_own_room(0, 0);
         assert!(budget.allows(1000), "small messages are left to the alarm");
+        assert!(!budget.has_room_for(1000), "no alarm stops dead letters");
+    }
+
+    #[test]
+    fn admitted_bytes_count_until_the_next_measurement() {
+        let budget = DiskBudget::default();
+        budget.set_own_room(0, 100);
+        assert_eq!([50, 30, 20, 29].map(|bytes| budget.admit(bytes, 20)), [true, false, true, false]);
+        budget.set_own_room(0, 100);
+        assert!(budget.admit(79, 20));
     }
 
     #[test]
     fn spending_returns_when_it_has_been_measured() {
         let (budget, mut returns) = (DiskBudget::default(), Returns::default());
-        budget.set_own_room(100 * MIB, true);
+        budget.set_own_room(100 * MIB, 600 * MIB);
         budget.spent_bytes.store(64 * MIB, Ordering::Relaxed);
         for _ in 0..CHECKS_UNTIL_MEASURED {
             returns.check(&budget, 0, false);
@@ -213,7 +257,7 @@ mod tests {
         }
         returns.check(&budget, 0, true);
         assert_eq!(budget.unwritten_bytes(), 63 * MIB);
-        returns.check(&budget, 10 * MIB, true);
+        returns.check(&budget, 10 * MIB, 600 * MIB);
         assert_eq!((budget.unwritten_bytes(), budget.is_low()), (43 * MIB, false));
         returns.check(&budget, 10 * MIB, false);
         assert_eq!(budget.unwritten_bytes(), 0);

@@ -8,7 +8,7 @@ use crate::broker::ids::NODES_MAX;
 use crate::node::admin::events::emit::text;
 use crate::node::cluster::peer::{DiskSpace, PeerMessage};
 use crate::node::inputs::ClientInput;
-use crate::node::resources::disk_budget::Returns;
+use crate::node::resources::disk_budget::{Returns, margin_bytes};
 use crate::node::resources::large_message_budget::ExcessUsage;
 use crate::node::resources::resource_alarm::{Resource, is_over, is_under};
 use crate::node::resources::{disk_reserve, machine};
@@ -18,9 +18,6 @@ use crate::protocol::reply_code::ReplyCode;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECKS_PER_SECOND: u32 = 5;
-/// Work that has begun may use half of `disk.free_bytes_min`. The rest, up to this size, stays free for the next log
-/// segment, for acknowledgements and for compactions.
-const UNUSED_DISK_BYTES_MAX: u64 = 128 << 20;
 
 /// Checks memory and disk until the node ends.
 pub(crate) async fn run(shared: Arc<Shared>) {
@@ -147,7 +144,7 @@ impl ResourceMonitor {
         let unclaimed_bytes = free_bytes.saturating_sub(checkpoint_bytes);
         let room_bytes = match free_bytes_min {
             0 => u64::MAX,
-            _ => unclaimed_bytes.saturating_sub((free_bytes_min / 2).min(UNUSED_DISK_BYTES_MAX)),
+            _ => unclaimed_bytes.saturating_sub(margin_bytes(free_bytes_min)),
         };
         let (budget, was_on) =
             (&shared.resources.disk_budget, shared.resources.alarms.is_active(Resource::Disk));
@@ -166,7 +163,7 @@ impl ResourceMonitor {
         if has_alarm != was_on {
             self.set_alarm(Resource::Disk, has_alarm);
         }
-        budget.set_own_room(room_bytes, unclaimed_bytes > 0);
+        budget.set_own_room(room_bytes, unclaimed_bytes);
         let are_behind = !shared.shards.iter().all(|shard| shard.has_capacity());
         self.returns.check(budget, storage.log_written_bytes, are_behind);
         if shared.resources.alarms.set(Resource::DiskBudget, budget.is_low()) {
@@ -214,7 +211,9 @@ impl ResourceMonitor {
     /// second for nodes that have just started.
     fn report_disk(&mut self, space: DiskSpace) {
         self.checks_until_report = self.checks_until_report.saturating_sub(1);
-        let is_similar = space.has_alarm == self.reported.has_alarm
+        // During an alarm, a node that has just started must learn at once that its dead letters have to wait.
+        let is_similar = !space.has_alarm
+            && !self.reported.has_alarm
             && space.room_bytes.abs_diff(self.reported.room_bytes) <= space.room_bytes / 16;
         if is_similar && self.checks_until_report > 0 {
             return;

@@ -8,8 +8,21 @@ use crate::node::cluster::queue_server::remote_sessions::not_leader;
 
 /// Maximum time to transfer leadership and commit all records before the node stops.
 const STOP_TIMEOUT_MS: u64 = 3000;
+/// A Raft message below this size is taken also on a full disk, because it may acknowledge or purge messages.
+const COUNTED_MESSAGE_BYTES_MIN: usize = 64 << 10;
 
 impl GroupTask {
+    /// Whether the disk can take a Raft message. If not, the message counts as lost, and the leader repeats it.
+    ///
+    /// A node that returns with a full disk gets all entries that it has missed. If it took them, it would use up the
+    /// reserve with which it has started, stop again, and never start again.
+    fn has_room_for_entries(&self, bytes: usize) -> bool {
+        bytes < COUNTED_MESSAGE_BYTES_MIN
+            || self.shared.live_config.load().disk.free_bytes_min == 0
+            // The log and the next checkpoint each write the entries.
+            || self.shared.resources.disk_budget.admit(2 * bytes as u64, 0)
+    }
+
     pub(super) fn handle_input(&mut self, input: GroupInput) {
         match input {
             GroupInput::Requests(requests) => match &mut self.stage {
@@ -22,7 +35,10 @@ impl GroupTask {
                     self.responses.push(not_leader(&requests));
                 }
             },
-            GroupInput::Raft(from, messages) => self.raft.receive(from, &messages, self.now_ms),
+            GroupInput::Raft(from, mut messages) => {
+                messages.retain(|message| self.has_room_for_entries(message.len()));
+                self.raft.receive(from, &messages, self.now_ms);
+            }
             GroupInput::LogSynced(index) => self.raft.log_synced(index),
             GroupInput::Snapshot(from, piece) => self.handle_snapshot_piece(from, piece),
             GroupInput::Link(node, state) => self.link_changed(node, state),

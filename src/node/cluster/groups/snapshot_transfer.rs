@@ -8,6 +8,8 @@
 //! that waits for the snapshot, the leader steps down and campaigns again, because a replica can make a
 //! checkpoint at any time.
 
+use std::collections::BTreeMap;
+
 use super::chunk_check::{CheckProgress, ChunkCheck};
 use super::replica_removal::RemovalStep;
 use super::row::{GroupRow, RESTORING_ROW, STATE_ROW};
@@ -20,6 +22,7 @@ use crate::node::cluster::snapshots::transfer::{
     IncomingSnapshot, Received, SnapshotSource, SnapshotTransfers,
 };
 use crate::node::cluster::snapshots::{Piece, RestoreLink};
+use crate::node::resources::disk_budget::margin_bytes;
 use crate::replication::{Damage, Work};
 use crate::storage::{ColdBatch, SnapshotScope};
 
@@ -27,6 +30,10 @@ use crate::storage::{ColdBatch, SnapshotScope};
 const COMMIT_STALL_MS: u64 = 1000;
 /// Interval at which a damaged leader checks whether its unreadable messages have been deleted.
 const RECHECK_INTERVAL_MS: u64 = 10_000;
+/// After a node had no room for a snapshot, the next attempt waits this many times as long as the last one took, and at
+/// least [`NO_ROOM_PAUSE_MS`]. Each attempt reads the whole replica.
+const NO_ROOM_PAUSE_FACTOR: u64 = 10;
+const NO_ROOM_PAUSE_MS: u64 = 10_000;
 
 /// Outgoing snapshots, and the incoming one.
 #[derive(Default)]
@@ -35,6 +42,10 @@ pub(super) struct Snapshots {
     unchecked: Vec<NodeId>,
     /// When the running check began.
     check_started_ms: Option<u64>,
+    /// When the last check that has passed began.
+    attempt_started_ms: u64,
+    /// Nodes that had no room for a snapshot, and until when they get none.
+    postponed: BTreeMap<NodeId, u64>,
     /// When unreadable messages were last found.
     unreadable_at_ms: u64,
     /// Whether the messages of a diverged replica are saved, so that a snapshot may replace it.
@@ -87,7 +98,13 @@ impl GroupTask {
     /// Handles snapshot requests and results in the group's work. A candidate may already need snapshots for
     /// its majority; those are made from the replica.
     pub(super) fn process_snapshot_work(&mut self, work: &mut Work) {
-        self.snapshots.unchecked.append(&mut work.needs_snapshot);
+        for to in work.needs_snapshot.drain(..) {
+            if self.snapshots.postponed.get(&to).is_some_and(|until_ms| self.now_ms < *until_ms) {
+                self.raft.group.snapshot_failed(to);
+            } else {
+                self.snapshots.unchecked.push(to);
+            }
+        }
         if !self.is_elected() || self.raft.group.damage() != Damage::None {
             let Snapshots { unchecked, requested, .. } = &mut self.snapshots;
             unchecked.drain(..).chain(requested.drain(..)).for_each(|to| self.raft.group.snapshot_failed(to));
@@ -175,6 +192,7 @@ impl GroupTask {
             CheckProgress::AllReadable if started_ms <= self.snapshots.unreadable_at_ms => {}
             CheckProgress::AllReadable => {
                 self.raft.group.clear_unreadable_messages();
+                self.snapshots.attempt_started_ms = started_ms;
                 self.snapshots.requested.append(&mut self.snapshots.unchecked);
             }
             CheckProgress::Unreadable(queue) => self.messages_unreadable(queue),
@@ -233,6 +251,17 @@ impl GroupTask {
     }
 
     pub(super) fn handle_snapshot_piece(&mut self, from: NodeId, piece: SnapshotPiece) {
+        match &piece {
+            SnapshotPiece::Rows { id, rows, .. } if !self.has_room_for_rows(rows.len()) => {
+                return self.refuse_snapshot(from, *id);
+            }
+            SnapshotPiece::NoRoom { .. } => {
+                let attempt_ms = self.now_ms.saturating_sub(self.snapshots.attempt_started_ms);
+                let pause_ms = NO_ROOM_PAUSE_MS.max(attempt_ms.saturating_mul(NO_ROOM_PAUSE_FACTOR));
+                self.snapshots.postponed.insert(from, self.now_ms.saturating_add(pause_ms));
+            }
+            _ => {}
+        }
         let report = self.reporter();
         match self.snapshots.transfers.receive(&mut self.raft, from, piece) {
             Some(Received::Begin(new)) => {
@@ -265,7 +294,39 @@ impl GroupTask {
         }
     }
 
+    /// Whether the disk can take the next piece of a snapshot.
+    ///
+    /// A voter only replaces what it had, so it may use the space below the alarm. A new replica must stay well above
+    /// it. Otherwise the loss of one node would fill the disks of all others, on which its replicas are rebuilt, and
+    /// their alarms would block the publishers of the whole cluster.
+    fn has_room_for_rows(&self, bytes: usize) -> bool {
+        let free_bytes_min = self.shared.live_config.load().disk.free_bytes_min;
+        let is_voter = self.raft.group.members().voters.contains(&self.cluster.own_node());
+        let kept_bytes =
+            if is_voter { margin_bytes(free_bytes_min) } else { free_bytes_min.saturating_mul(2) };
+        free_bytes_min == 0 || self.shared.resources.disk_budget.admit(bytes as u64, kept_bytes)
+    }
+
+    /// Ends an incoming snapshot that does not fit, and frees the space of its first pieces.
+    fn refuse_snapshot(&mut self, from: NodeId, id: u64) {
+        if self.snapshots.transfers.incoming(id).is_none_or(|incoming| incoming.from != from) {
+            return;
+        }
+        tracing::warn!(
+            group = self.raft.number(),
+            "the disk has no room for a replica, so its group has one copy less: add disk space or a node, or consume \
+             messages; the leader will try again"
+        );
+        if let Some(incoming) = self.snapshots.transfers.take_incoming(id) {
+            incoming.refuse(&self.raft);
+        }
+        self.delete_stored_queues();
+        self.cold.flush(|| ());
+    }
+
     pub(super) fn abort_snapshots_with(&mut self, node: NodeId) {
+        // The node may return with a larger disk.
+        self.snapshots.postponed.remove(&node);
         self.snapshots.unchecked.retain(|to| *to != node);
         self.snapshots.requested.retain(|to| *to != node);
         self.snapshots.transfers.abort_with(&mut self.raft, node);

@@ -65,6 +65,11 @@ impl<T> IncomingSnapshot<T> {
         );
     }
 
+    /// Ends the snapshot because the disk has no room for it.
+    pub(crate) fn refuse(self, raft: &RaftDriver) {
+        send(raft, self.from, SnapshotPiece::NoRoom { group: raft.number(), id: self.id });
+    }
+
     /// Reports whether this member has the state of the snapshot. If not, the leader will send another one.
     pub(crate) fn finish(self, raft: &RaftDriver, is_done: bool) {
         let (group, id) = (raft.number(), self.id);
@@ -176,7 +181,7 @@ impl<T: Default> SnapshotTransfers<T> {
                 self.outgoing.remove(&from);
                 raft.group.snapshot_done(from);
             }
-            SnapshotPiece::Failed { id, .. } if sent == Some(id) => {
+            SnapshotPiece::Failed { id, .. } | SnapshotPiece::NoRoom { id, .. } if sent == Some(id) => {
                 self.outgoing.remove(&from);
                 raft.group.snapshot_failed(from);
             }

@@ -20,7 +20,7 @@ use crate::broker::topology::QueueEntry;
 use crate::broker::undeliverable::Reason;
 use crate::node::queues::requests::{Leadership, PublishSource, ReplyTo};
 use crate::node::queues::transfer::{BATCH_BYTES, Origin, Ticket, TransferBatch, TransferBatches};
-use crate::node::resources::disk_budget::copied_bytes;
+use crate::node::resources::disk_budget::{self, copied_bytes};
 use crate::node::shared::Shared;
 
 /// Retry interval for dead letters whose target is full.
@@ -314,19 +314,15 @@ impl Shard {
         };
         let count = targets.len() + transfer.delay_queues().len();
         self.transfers.round_work += TRANSFER_WORK + count * (1 + record.len() / BYTES_PER_UNIT);
+        let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
+        let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
             if !self.shared.is_up_to_date(now_ms) {
                 // A binding may be missing. The message stays in its queue until this node knows all declarations.
                 return Some(source.target());
             }
-            // With one target, the source frees as much as the target needs, so a full disk is no reason to wait.
-            if count > 1
-                && !self.shared.resources.disk_budget.allows(copied_bytes(
-                    &self.shared,
-                    &targets,
-                    record.len(),
-                ))
-            {
+            // Also with one target: it may be on other disks, and the source frees its space only later.
+            if !self.shared.resources.disk_budget.has_room_for(disk_bytes) {
                 return Some(source.target());
             }
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();
@@ -348,6 +344,10 @@ impl Shard {
         });
         match transfer.failure().map_or(copies, Err) {
             Ok(copies) => {
+                if self.log.is_group() {
+                    // Sending spends too, but a group sends only after its commit, which may be many rounds later.
+                    disk_budget::spend(&self.shared, disk_bytes);
+                }
                 ticket.split_target(count);
                 transfer.add_to(&mut self.transfers, &targets, copies, Some(&ticket), now_ms);
             }

@@ -139,7 +139,8 @@ impl Backups {
     ) -> Result<RestoreOutcome, ControlError> {
         let shared = &self.0.shared;
         self.authorize(Right::Write, name)?;
-        if shared.resources.alarms.any_active() || !shared.resources.disk_budget.allows(messages.len() as u64)
+        if shared.resources.alarms.any_active()
+            || !shared.resources.disk_budget.has_room_for(messages.len() as u64)
         {
             return Ok(RestoreOutcome::Blocked);
         }

@@ -229,13 +229,14 @@ fn homes() -> impl Strategy<Value = QueueHome> {
 
 fn pieces() -> impl Strategy<Value = PeerMessage> {
     let piece =
-        (any::<(u16, u64, u64, u64)>(), some_bytes(), 0..6).prop_map(|((group, id, a, b), bytes, kind)| {
+        (any::<(u16, u64, u64, u64)>(), some_bytes(), 0..7).prop_map(|((group, id, a, b), bytes, kind)| {
             match kind {
                 0 => SnapshotPiece::Begin { group, id, index: a, term: b, members: bytes },
                 1 => SnapshotPiece::Rows { group, id, rows: bytes },
                 2 => SnapshotPiece::End { group, id },
                 3 => SnapshotPiece::Received { group, id, pieces: a },
                 4 => SnapshotPiece::Done { group, id },
+                5 => SnapshotPiece::NoRoom { group, id },
                 _ => SnapshotPiece::Failed { group, id },
             }
         });
