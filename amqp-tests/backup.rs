@@ -448,3 +448,71 @@ fn a_restore_waits_for_alarms_and_counts_what_a_limit_refuses() {
     assert_eq!(new.connect().channel(1).pull_all("q"), ["a", "b"]);
     assert_eq!(api.post("/restore/messages?vhost=%2F&queue=q", &json!("no messages")).0, 400);
 }
+
+#[test]
+fn streams_get_their_offsets_back_before_the_events_of_the_restore() {
+    let Some((old, new)) = two_brokers() else { return };
+    let conn = old.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("audit").durable().arg("x-queue-type", "stream").ok();
+    ch.offer_words("audit", "first second");
+    ch.queue_bind("audit", "amq.rabbitmq.event", "#").ok();
+    ch.queue_declare("q").durable().ok();
+    ch.queue_bind("q", "amq.topic", "key").ok();
+    let file = BackupFile::of(old.management());
+    file.run("restore", new.management(), &[]).expect_success();
+    let (conn, saved) = (new.connect(), file.words("/ Queue audit").len());
+    conn.channel(1).queue_declare("after").ok();
+    assert_eq!(
+        read_stream(&conn, "audit", saved + 1)[..2],
+        [(0, "first".to_owned()), (1, "second".to_owned())]
+    );
+}
+
+#[test]
+fn a_stopped_stream_is_saved_with_its_offsets() {
+    let Some((mut old, new)) = two_brokers() else { return };
+    let conn = old.connect();
+    conn.channel(1).queue_declare("s").durable().arg("x-queue-type", "stream").ok();
+    fill(&conn, "s", 0..2);
+    assert_eq!(HttpApi::of(&old).put("/queues/%2F/s/offsets/billing", &json!({"offset": 1})).0, 204);
+    old.kill();
+    old.rewrite_config(&format!("{SMALL_NODE}[recovery]\nwithout_queues = [\"s@/\", \"typo@/\"]\n"));
+    old.restart();
+    assert!(!old.log_with(&["\"typo@/\"", "no such queue"]).contains("\"s@/\""));
+    let (_, refusal) = HttpApi::of(&old).put("/queues/%2F/s/offsets/billing", &json!({"offset": 0}));
+    assert!(refusal.to_string().contains("the queue has stopped"), "{refusal}");
+    BackupFile::of(old.management()).run("restore", new.management(), &[]).expect_success();
+    assert_eq!(read_stream(&new.connect(), "s", 2).len(), 2);
+    HttpApi::of(&new).await_queue("s/offsets", json!([{"name": "billing", "offset": 1}]));
+}
+
+#[test]
+fn a_restore_names_the_way_out_if_late_messages_or_a_removed_policy_are_in_its_way() {
+    let Some((old, new)) = two_brokers() else { return };
+    let (conn, api) = (old.connect(), HttpApi::of(&old));
+    let ch = confirming(&conn, 1);
+    ch.queue_declare("dead").durable().arg("x-max-length", 1).ok();
+    ch.queue_bind("dead", "amq.fanout", "").ok();
+    ch.offer_words("dead", "own");
+    ch.queue_declare("q").durable().arg("x-dead-letter-exchange", "amq.fanout").ok();
+    // An unacknowledged message does not expire.
+    conn.channel(2).consume("q", "").ok();
+    acked(ch, ch.publish("", "q", "late").expiration("0"));
+    let policy = json!({"pattern": "^shop$", "definition": {"transaction-check-queue": "checks"}});
+    ch.exchange_declare("shop", "fanout").durable().ok();
+    assert_eq!(api.put("/policies/%2F/p", &policy).0, 201);
+    acked(ch, prepare(ch, "order-7", "half"));
+    api.delete("/policies/%2F/p");
+    let (file, api) = (BackupFile::of(old.management()), HttpApi::of(&new));
+    // Whether the dead letter arrives before the restore of its target is a matter of time, so the queue is filled here.
+    file.run("restore", new.management(), &["--queues", "^dead$"]).expect_success();
+    let errors = file.run("restore", new.management(), &["--append"]).err;
+    assert!(
+        errors.contains("raise its limit") && errors.contains("set one with transaction-check-queue"),
+        "{errors}"
+    );
+    assert_eq!(api.put("/policies/%2F/p", &policy).0, 201);
+    file.run("restore", new.management(), &["--queues", "^shop$"]).expect_success();
+    assert_eq!(BackupFile::of(new.management()).words("/ Transactions shop"), ["half"]);
+}

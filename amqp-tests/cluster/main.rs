@@ -8,6 +8,7 @@
 //! - `slow_disks`: disks that need long for a sync
 //! - `placement`: the number of replicas, zones, and nodes that stay away
 //! - `damage`: damaged files, which the other nodes repair
+//! - `lost_entries`: committed entries that a reset volume or an operator has given up
 //! - `members`: nodes that create, join and return to a cluster
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
 //! - `panics`: planted bugs in declarations, queues and groups
@@ -42,6 +43,7 @@ mod http_api;
 mod kills;
 mod large_messages;
 mod load;
+mod lost_entries;
 mod members;
 mod message_jobs;
 mod metrics;

@@ -38,9 +38,17 @@ impl Recovery {
 
     #[must_use]
     pub fn is_without_queue(&self, vhost: &str, name: &str) -> bool {
-        let is_named =
-            |text: &String| text.strip_prefix(name).and_then(|rest| rest.strip_prefix('@')) == Some(vhost);
-        self.without_queues.iter().any(is_named)
+        self.without_queues.iter().any(|text| names_queue(text, vhost, name))
+    }
+
+    /// Returns the items of `without_queues` that name none of these queues, which are given by vhost and name.
+    #[must_use]
+    pub fn unknown_queues<'q>(
+        &self,
+        queues: &(impl Iterator<Item = (&'q str, &'q str)> + Clone),
+    ) -> Vec<&str> {
+        let is_unknown = |text: &&str| !queues.clone().any(|(vhost, name)| names_queue(text, vhost, name));
+        self.without_queues.iter().map(String::as_str).filter(is_unknown).collect()
     }
 
     #[must_use]
@@ -53,4 +61,8 @@ impl Recovery {
     pub fn skipped_entries(&self, group: GroupId) -> Vec<u64> {
         self.skip_entries.iter().filter(|(other, _)| *other == group).map(|(_, index)| *index).collect()
     }
+}
+
+fn names_queue(text: &str, vhost: &str, name: &str) -> bool {
+    text.strip_prefix(name).and_then(|rest| rest.strip_prefix('@')) == Some(vhost)
 }

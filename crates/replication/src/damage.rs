@@ -55,6 +55,10 @@ pub(super) struct Repair {
     pub(super) leadership: (u64, u64),
     /// The highest commit index that the entries in the log named at the start.
     pub(super) stored_commit: u64,
+    /// As leader: when an empty entry must record the commit of the last proposal, unless another one follows.
+    pub(super) commit_record_due_ms: Option<u64>,
+    /// See [`Group::has_unhandled_loss`](super::Group::has_unhandled_loss).
+    pub(super) has_unhandled_loss: bool,
     /// As leader: the last question of each member, and the term and index of the entry that answers it.
     answers: BTreeMap<NodeId, (u64, u64, u64)>,
     /// As leader: members that have reported that they cannot take over.
@@ -69,6 +73,8 @@ impl Repair {
             has_accepted_loss: false,
             leadership: state.leadership,
             stored_commit: 0,
+            commit_record_due_ms: None,
+            has_unhandled_loss: state.has_unhandled_loss,
             answers: BTreeMap::new(),
             impaired: BTreeSet::new(),
         }

@@ -266,7 +266,11 @@ impl Group {
         self.refill_budget();
         self.raw.propose(Vec::new(), Vec::new()).map_err(|_| GroupError::NotLeader)?;
         let index = self.raw.raft.raft_log.last_index();
-        self.incoming_data.push((index, self.raw.raft.term, data.into()));
+        let data: Bytes = data.into();
+        if !data.is_empty() {
+            self.repair.commit_record_due_ms = Some(self.now_ms + self.options.election_ms());
+        }
+        self.incoming_data.push((index, self.raw.raft.term, data));
         self.limit_inflight();
         Ok(index)
     }

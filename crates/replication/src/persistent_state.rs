@@ -51,7 +51,7 @@ impl PersistentState {
     /// Creates the state of a group that begins again with one voter. Its store is not complete yet.
     pub(super) fn recreated(voter: NodeId, term: u64) -> Self {
         let new = Self::bootstrap(&[voter]);
-        let state = StateRecord { term: term.max(1), ..new.state };
+        let state = StateRecord { term: term.max(1), has_unhandled_loss: true, ..new.state };
         Self { state, restoring: true, ..new }
     }
 
@@ -91,6 +91,7 @@ impl PersistentState {
         }
         (self.state.damage, self.state.may_lack_records) = (Damage::None, false);
         (self.state.vote_floor, self.has_accepted_loss) = ((0, 0), true);
+        self.state.has_unhandled_loss = true;
     }
 
     /// Returns the latest term that this node knows, and the index of its last entry. A member that knows of a loss

@@ -182,6 +182,8 @@ pub(super) struct StateRecord {
     /// A term, and a number that identifies the run of the node from which this member has the entries of that term.
     /// Members that have lost data unnoticed can elect a second leader in a term, whose entries look like the same.
     pub(super) leadership: (u64, u64),
+    /// See [`Group::has_unhandled_loss`](super::Group::has_unhandled_loss).
+    pub(super) has_unhandled_loss: bool,
 }
 
 impl StateRecord {
@@ -221,6 +223,7 @@ mod tests {
             damage: Damage::State,
             may_lack_records: true,
             leadership: (13, 14),
+            has_unhandled_loss: true,
         };
         crate::golden::check(
             "raft-state",

@@ -282,6 +282,21 @@ impl Group {
         }
         self.repair.question = None;
         self.removals.set_vote_floor((0, 0));
+        self.set_unhandled_loss(true);
+    }
+
+    /// Returns whether an operator has given up entries that may have been committed, and the host has not reacted to
+    /// that yet. Clients may have seen their effects. This is persisted, so that a crash cannot prevent the reaction.
+    #[must_use]
+    pub fn has_unhandled_loss(&self) -> bool {
+        self.repair.has_unhandled_loss
+    }
+
+    /// Sets [`Self::has_unhandled_loss`]. The host clears it when the entry with its reaction is committed.
+    pub fn set_unhandled_loss(&mut self, is_unhandled: bool) {
+        if std::mem::replace(&mut self.repair.has_unhandled_loss, is_unhandled) != is_unhandled {
+            self.log_writer.request_state();
+        }
     }
 
     /// Returns whether an operator has ordered this member to continue although entries may be missing.

@@ -74,7 +74,22 @@ impl Group {
         self.campaign_after_leader_death();
         self.hand_over_if_damaged();
         self.advance_members_change();
+        self.record_commit_when_idle();
         self.limit_inflight();
+    }
+
+    /// Appends an empty entry when the proposals have paused and all are committed.
+    ///
+    /// Only a later entry records that an entry is committed (`EntryHeader::commit`). Without one, a member would take
+    /// its last entry for uncommitted after a crash, however long ago it was confirmed. If the others had lost that
+    /// entry meanwhile, [`Self::check_history`] would let their leader replace the only copy without an alarm. See the
+    /// test `a_member_notices_that_the_others_continued_without_its_committed_entries`.
+    fn record_commit_when_idle(&mut self) {
+        let is_due = self.repair.commit_record_due_ms.is_some_and(|due_ms| due_ms <= self.now_ms);
+        let is_needed = is_due && self.commit() == self.last_index() && !self.is_sole_voter();
+        if is_needed && self.propose(Bytes::new()).is_ok() {
+            self.repair.commit_record_due_ms = None;
+        }
     }
 
     fn tick_once(&mut self) {

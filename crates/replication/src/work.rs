@@ -222,6 +222,7 @@ impl Group {
             damage: self.repair.damage,
             may_lack_records: self.repair.question.is_some(),
             leadership: self.repair.leadership,
+            has_unhandled_loss: self.repair.has_unhandled_loss,
         };
         let log_index = self.log_writer.write_state(&state, &storage.entries, out);
         if let Some(installation) = self.snapshots.installation.as_mut().filter(|_| state.resets_log) {

@@ -100,11 +100,11 @@ fn copy_store(from: &Path, to: &Path) -> Result<(), StorageError> {
         let path = entry.map_err(StorageError::io("list", from))?.path();
         let (name, extension) = (name_of(&path), path.extension().and_then(|extension| extension.to_str()));
         if matches!(extension, Some("sst" | "blob" | "chunk"))
-            || name == "CURRENT"
+            || matches!(name, "CURRENT" | "PENDING")
             || name.starts_with("MANIFEST-")
         {
             link(&path, &to.join(name))?;
-        } else if name == "STATE" {
+        } else if matches!(name, "STATE" | "OUTDATED") {
             copy_file(&path, &to.join(name))?;
         } else if name == "large" || name == "cold" {
             copy_store(&path, &to.join(name))?;

@@ -1,9 +1,10 @@
 //! Selects and changes the objects of an export for a backup or a restore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use warren::broker::shovel;
+use warren::node::BackupSource;
 
 use super::Selection;
 use crate::cli::output::items;
@@ -86,6 +87,27 @@ pub(super) fn take(definitions: &mut Value, is_taken: impl Fn(&str, &Value) -> b
     let mut taken = definitions.clone();
     retain(&mut taken, &is_taken);
     retain(definitions, |section, object| !is_taken(section, object));
+    taken
+}
+
+/// Removes the bindings to the streams among these sources, and returns them by vhost.
+pub(super) fn take_stream_bindings<'s>(
+    definitions: &mut Value,
+    sources: impl Iterator<Item = &'s BackupSource>,
+) -> BTreeMap<String, Vec<Value>> {
+    let streams = sources.filter(|source| source.is_stream);
+    let streams: BTreeSet<_> = streams.map(|source| (&*source.name.vhost, &*source.name.queue)).collect();
+    let mut taken = BTreeMap::<_, Vec<_>>::new();
+    retain(definitions, |section, object| {
+        let (vhost, destination) = (text(object, "vhost"), text(object, "destination"));
+        let is_taken = section == "bindings"
+            && object["destination_type"] == "queue"
+            && streams.contains(&(vhost, destination));
+        if is_taken {
+            taken.entry(vhost.to_owned()).or_default().push(object.clone());
+        }
+        !is_taken
+    });
     taken
 }
 

@@ -3,6 +3,10 @@
 //! Some definitions wait until the messages are stored. A shovel would publish to streams before they have their
 //! offsets back, or end because its queue is still empty. And the password and permissions that the restoring user had
 //! at the time of the backup could lock that user out halfway.
+//!
+//! The bindings of streams wait too, or clients and the events of the import itself would take the saved offsets. But
+//! overdue and expired messages need these bindings as soon as they are restored. The file has the streams of a vhost
+//! before its other sources, so the bindings are imported between the two.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek};
@@ -102,6 +106,8 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         definitions::is_shovel(section, object)
             || user.is_some_and(|it| definitions::is_of_user(section, object, it))
     });
+    let mut bindings =
+        definitions::take_stream_bindings(&mut definitions, targets.iter().flatten().map(|it| &it.source));
     let existing = definitions::vhosts(&existing);
     for vhost in definitions::vhosts(&definitions).iter().filter(|vhost| !existing.contains(vhost)) {
         // Unlike an import, this gives the user permissions in the vhost.
@@ -112,14 +118,24 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
         let paused = node.call("PUT", &format!("{}/pause", queue_path(&source.name)), None);
         failures.extend(paused.err().map(|error| format!("{} is not paused: {}", source.name, error.text)));
     }
-    let sent = restore.send_messages(&node, &mut reader, &mut targets, length);
+    let mut bind_streams = |vhost: &str| {
+        if let Some(bindings) = bindings.remove(vhost) {
+            failures.extend(import(&node, &json!({"bindings": bindings}), false)?);
+        }
+        Ok(())
+    };
+    let sent = restore.send_messages(&node, &mut reader, &mut targets, length, &mut bind_streams);
     if checked.is_none() {
         restore.report_late(&targets);
     }
     restore.print_counts(&targets, &["messages", "restored", "refused", "late"]);
     sent.map_err(|error| CliError::new(error.code, format!("the restore is incomplete: {}", error.text)))?;
+    for bindings in bindings.into_values() {
+        failures.extend(import(&node, &json!({"bindings": bindings}), false)?);
+    }
+    let has_late = targets.iter().flatten().any(|target| target.late > 0 && !target.source.is_stream);
     for target in targets.iter().flatten() {
-        failures.extend(target.describe_refused());
+        failures.extend(target.describe_refused(has_late));
         failures.extend(restore.set_offsets(&node, &target.source).err());
     }
     failures.extend(import(&node, &deferred, false)?);
@@ -227,12 +243,16 @@ impl Restore {
         reader: &mut FileReader<impl Read>,
         targets: &mut Targets,
         length: Option<u64>,
+        bind_streams: &mut dyn FnMut(&str) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let mut progress = ProgressBar::new("restoring", || length);
         let unreadable = |reason| CliError::usage(format!("{}: {reason}", self.file.display()));
         while let Some(block) = reader.next_block().map_err(unreadable)? {
             let Some(target) = &mut targets[block.source] else { continue };
             target.count(&block);
+            if !target.source.is_stream {
+                bind_streams(&target.source.name.vhost)?;
+            }
             if target.failure.is_none() {
                 self.send_block(node, &block, target, &mut progress)?;
             }
@@ -348,7 +368,8 @@ impl Target {
         self.late += SavedMessage::decode_all(&block.messages).flatten().filter(is_late).count() as u64;
     }
 
-    fn describe_refused(&self) -> Option<String> {
+    /// `has_late` says whether restored messages have moved on at once, because they were expired or overdue.
+    fn describe_refused(&self, has_late: bool) -> Option<String> {
         let reason = self.failure.as_deref().unwrap_or(if self.source.is_stream {
             "other messages have taken their offsets, they exceed limits.message_bytes_max, or the stream was not \
              available"
@@ -356,6 +377,18 @@ impl Target {
             "they exceed a length limit or limits.message_bytes_max, or the queue was not available"
         });
         let refused = self.messages - self.restored;
-        (refused > 0).then(|| format!("{}: {refused} messages were refused: {reason}", self.source.name))
+        let remedy = match (self.source.name.source, &self.failure) {
+            (MessageSource::Transactions, Some(_)) => {
+                ". If a removed policy had made the exchange transactional, set one with transaction-check-queue, and \
+                 restore the exchange again with --queues"
+            }
+            (MessageSource::Queue, None) if has_late && !self.source.is_stream => {
+                ". Expired or overdue messages of this restore may have filled the queue: raise its limit, and restore \
+                 it again with --queues and --append"
+            }
+            _ => "",
+        };
+        (refused > 0)
+            .then(|| format!("{}: {refused} messages were refused: {reason}{remedy}", self.source.name))
     }
 }

@@ -64,6 +64,8 @@ pub(crate) struct Cluster {
     pub(crate) damaged_replicas: AtomicU64,
     /// Number of files with rescued messages (`rescue`).
     pub(crate) rescued_files: AtomicU64,
+    /// Set when a replica has diverged, until `rescue` has noted that in its folder.
+    pub(crate) has_diverged: AtomicBool,
     /// Queues whose messages were recovered while their declarations were in a damaged part of the log.
     undeclared_queues: Mutex<BTreeMap<QueueId, Queue>>,
 }
@@ -101,6 +103,7 @@ impl Cluster {
             terms: (0..=layout.groups).map(|_| AtomicU64::new(0)).collect(),
             damaged_replicas: AtomicU64::new(0),
             rescued_files: AtomicU64::new(0),
+            has_diverged: AtomicBool::new(false),
             undeclared_queues: Mutex::default(),
         }
     }

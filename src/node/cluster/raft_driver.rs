@@ -118,6 +118,7 @@ impl RaftDriver {
                 "skipping an entry (recovery.skip_entries)"
             );
             entry.data = Bytes::new();
+            self.group.set_unhandled_loss(true);
         }
         Some(work)
     }
@@ -151,11 +152,14 @@ impl RaftDriver {
                 group,
                 "the replica is damaged: it waits for a copy from an intact leader, and keeps its data until then"
             ),
-            Damage::Diverged => tracing::error!(
-                group,
-                "this node has committed entries that the group's leader lacks, so other nodes have lost data: was a \
-                 volume reset to a snapshot? The messages of this replica are rescued before it is replaced"
-            ),
+            Damage::Diverged => {
+                self.cluster.has_diverged.store(true, Ordering::Relaxed);
+                tracing::error!(
+                    group,
+                    "this node has committed entries that the group's leader lacks, so other nodes have lost data: was \
+                     a volume reset to a snapshot? The messages of this replica are rescued before it is replaced"
+                );
+            }
         }
     }
 

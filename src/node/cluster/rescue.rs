@@ -9,7 +9,12 @@
 //! 3. A task publishes the files to their queues, and renames them. Messages that both sides had arrive twice, because
 //!    their numbers mean different things in the two logs.
 //!
-//! The alarm lasts until an operator deletes the files, because only an operator can find the cause.
+//! Messages with an ID may have been taken back on the other side. An exchange remembers the outcomes of transactions, and
+//! drops such half messages. But a cancelled or replaced delayed message leaves no trace, so it looks like one that the
+//! others never had. Delayed messages with an ID are therefore held in a file of their own, for an operator to decide.
+//!
+//! The alarm lasts until an operator deletes the files, because only an operator can find the cause. A note among them
+//! keeps the alarm on if only declarations or settlements were lost.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -20,7 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::broker::batch;
+use crate::broker::batch::{self, Role};
 use crate::broker::codec;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{BrowseRequest, Queue, RecordLocation, records_in_chunk};
@@ -32,8 +37,13 @@ use crate::node::shared::Shared;
 use crate::storage::{ColdStore, StorageError};
 
 const FOLDER: &str = "rescued";
-/// Extensions of a file: while it is written, while it waits, and after its messages were published or refused.
+const NOTE: &str = "diverged.txt";
+const NOTE_TEXT: &str = "Other nodes had lost entries that this node knew to be committed. See \"Older copies of a disk\" in \
+                         the guide to clusters. The alarm ends when this folder is empty.\n";
+/// Extensions of a file: while it is written, while it waits for an operator or for the task, and after its messages were
+/// published or refused.
 const DRAFT: &str = "draft";
+const HELD: &str = "held";
 const WAITING: &str = "waiting";
 const PUBLISHED: &str = "published";
 const REFUSED: &str = "refused";
@@ -60,42 +70,72 @@ pub(crate) fn save(
     let folder = data_dir.join(FOLDER);
     let failed = |source| StorageError::Io { action: "rescue messages to", path: folder.clone(), source };
     fs::create_dir_all(&folder).map_err(failed)?;
-    for (entry, queue) in queues {
-        let draft = folder.join(format!("{prefix}-queue-{}.{DRAFT}", entry.id.0));
-        if [WAITING, PUBLISHED, REFUSED].iter().any(|state| draft.with_extension(state).exists()) {
+    let delay_queues = queues.iter().filter(|(entry, _)| entry.delay_queue_of.is_some());
+    let files = queues.iter().map(|queue| (queue, false)).chain(delay_queues.map(|queue| (queue, true)));
+    for ((entry, queue), is_held) in files {
+        let (kind, state) = if is_held { ("delayed", HELD) } else { ("queue", WAITING) };
+        let draft = folder.join(format!("{prefix}-{kind}-{}.{DRAFT}", entry.id.0));
+        if [HELD, WAITING, PUBLISHED, REFUSED].iter().any(|state| draft.with_extension(state).exists()) {
             continue;
         }
         let mut file = BufWriter::new(File::create(&draft).map_err(failed)?);
         let header: Header = (entry.id, entry.vhost.to_string(), entry.name.to_string());
         write_part(&mut file, &codec::encode(VERSION, &header)).map_err(failed)?;
-        let (messages, unreadable) =
-            read_messages(store, entry.id, queue, |record| write_part(&mut file, record).map_err(failed))?;
-        if messages + unreadable == 0 {
+        let mut messages = 0_u64;
+        let unreadable = read_messages(store, entry.id, queue, |record| {
+            if may_be_cancelled(record) != is_held {
+                return Ok(());
+            }
+            messages += 1;
+            write_part(&mut file, record).map_err(failed)
+        })?;
+        if messages == 0 && (is_held || unreadable == 0) {
             fs::remove_file(&draft).map_err(failed)?;
             continue;
         }
-        file.flush().and_then(|()| file.get_ref().sync_all()).map_err(failed)?;
-        fs::rename(&draft, draft.with_extension(WAITING)).map_err(failed)?;
-        let (vhost, queue) = (&*entry.vhost, &*entry.name);
-        tracing::error!(
-            vhost,
-            queue,
-            messages,
-            unreadable,
-            "rescued messages that the other replicas may lack"
-        );
+        finish_file(file, &draft, state).map_err(failed)?;
+        let (vhost, name) = (&*entry.vhost, &*entry.name);
+        if is_held {
+            tracing::error!(
+                vhost,
+                exchange = name,
+                messages,
+                path = %draft.with_extension(HELD).display(),
+                "rescued delayed messages with an ID, which clients may have cancelled or replaced since: to publish \
+                 them, change the file's extension to .waiting"
+            );
+        } else {
+            tracing::error!(
+                vhost,
+                queue = name,
+                messages,
+                unreadable,
+                "rescued messages that the other replicas may lack"
+            );
+        }
     }
     [&folder, data_dir].into_iter().try_for_each(|dir| File::open(dir)?.sync_all()).map_err(failed)
 }
 
-/// Passes the record of each message to `take`. Returns their number, and that of the unreadable ones.
+fn may_be_cancelled(record: &[u8]) -> bool {
+    batch::read(record).is_some_and(|(message, _)| matches!(message.role, Role::Named | Role::Replacement))
+}
+
+/// Syncs a draft, and gives it another extension.
+fn finish_file(mut file: BufWriter<File>, draft: &Path, state: &str) -> io::Result<()> {
+    file.flush()?;
+    file.get_ref().sync_all()?;
+    fs::rename(draft, draft.with_extension(state))
+}
+
+/// Passes the record of each message to `take`. Returns the number of the unreadable ones.
 fn read_messages(
     store: &ColdStore,
     id: QueueId,
     queue: &Queue,
     mut take: impl FnMut(&[u8]) -> Result<(), StorageError>,
-) -> Result<(u64, u64), StorageError> {
-    let (mut messages, mut unreadable, mut next) = (0, 0, Some(0));
+) -> Result<u64, StorageError> {
+    let (mut unreadable, mut next) = (0, Some(0));
     let (mut loaded, mut records) = (None, Vec::new());
     while let Some(from) = next {
         let page = queue.browse(BrowseRequest {
@@ -118,12 +158,12 @@ fn read_messages(
                 }
             };
             match record {
-                Some(record) => take(&record).map(|()| messages += 1)?,
+                Some(record) => take(&record)?,
                 None => unreadable += 1,
             }
         }
     }
-    Ok((messages, unreadable))
+    Ok(unreadable)
 }
 
 fn write_part(file: &mut impl Write, part: &[u8]) -> io::Result<()> {
@@ -152,6 +192,12 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let Some(cluster) = shared.cluster.clone() else { return };
     let folder = shared.config.node.data_dir.join(FOLDER);
     for check in 0_u64.. {
+        if cluster.has_diverged.swap(false, Ordering::Relaxed) {
+            let folder = folder.clone();
+            let write =
+                move || fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(NOTE), NOTE_TEXT));
+            cluster.has_diverged.fetch_or(in_background(write).await.is_err(), Ordering::Relaxed);
+        }
         let listed = folder.clone();
         let files = in_background(move || fs::read_dir(listed)?.map(|file| Ok(file?.path())).collect()).await;
         let mut files: Vec<PathBuf> = files.unwrap_or_default();
@@ -161,8 +207,8 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             tracing::error!(
                 folder = %folder.display(),
                 files = files.len(),
-                "other nodes had lost confirmed messages, and this node has rescued them: find out which disk was \
-                 reset, then delete the files that end in .published"
+                "other nodes had lost committed entries, and this node has rescued its messages: find out which disk \
+                 was reset, and decide about files that end in .held or .refused; then empty the folder"
             );
         }
         for path in files.iter().filter(|path| path.extension().is_some_and(|state| state == WAITING)) {
@@ -178,48 +224,64 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 }
 
 /// Publishes the messages of a file, and renames it. After an error or a crash, all of them are published again.
+///
+/// If some are refused, a file with only these replaces it. Otherwise each attempt would fill a limited queue with the
+/// first messages again, and the last ones, which the other replicas really lack, would never get in.
 async fn publish(shared: &Shared, path: &Path) -> io::Result<()> {
-    let opened = path.to_path_buf();
-    let mut file = in_background(move || File::open(opened).map(BufReader::new)).await?;
+    let (waiting, draft) = (path.to_path_buf(), path.with_extension(DRAFT));
+    let open = move || Ok((BufReader::new(File::open(waiting)?), BufWriter::new(File::create(draft)?)));
+    let (mut file, mut remainder) = in_background(open).await?;
     let (mut target, mut published, mut refused) = (None, 0_u64, 0_u64);
     loop {
         let parts;
         (file, parts) = in_background(move || read_parts(&mut file).map(|parts| (file, parts))).await?;
-        let mut parts = parts.into_iter().peekable();
-        if parts.peek().is_none() {
+        if parts.is_empty() {
             break;
         }
-        let target = target.get_or_insert_with(|| find_queue(shared, &parts.next().unwrap_or_default()));
+        let (mut parts, mut sent) = (parts.into_iter(), Vec::new());
+        let mut kept: Vec<_> = parts.by_ref().take(usize::from(target.is_none())).collect();
+        let target = target.get_or_insert_with(|| kept.first().and_then(|header| find_queue(shared, header)));
         let mut transfers = TaskTransfers::new(PublishSource::Transfer);
         for record in parts.map(|record| batch::mark_as_duplicates(&record)) {
-            match (batch::read(&record), &target) {
-                (Some((message, _)), Some(queue)) => {
-                    transfers.add(&[queue.target()], &message, batch::copies(&record));
-                }
-                _ => refused += 1,
+            if let Some(((message, _), queue)) = batch::read(&record).zip(target.as_ref()) {
+                transfers.add(&[queue.target()], &message, batch::copies(&record));
+                sent.push(record);
+            } else {
+                refused += 1;
+                kept.push(record);
             }
         }
-        for is_stored in transfers.store(shared, shared.stopped(), Duration::ZERO).await {
+        let outcomes = transfers.store(shared, shared.stopped(), Duration::ZERO).await;
+        for (record, is_stored) in sent.into_iter().zip(outcomes) {
             *(if is_stored { &mut published } else { &mut refused }) += 1;
+            kept.extend((!is_stored).then_some(record));
         }
         if shared.is_stopping() {
             return Err(io::ErrorKind::Interrupted.into());
         }
+        let write =
+            move || kept.iter().try_for_each(|part| write_part(&mut remainder, part)).map(|()| remainder);
+        remainder = in_background(write).await?;
     }
-    let (from, to) =
-        (path.to_path_buf(), path.with_extension(if refused == 0 { PUBLISHED } else { REFUSED }));
+    let (waiting, draft) = (path.to_path_buf(), path.with_extension(DRAFT));
     if refused == 0 {
-        tracing::warn!(path = %to.display(), published, "published rescued messages to their queue");
-    } else {
-        tracing::error!(
-            path = %to.display(),
-            published,
-            refused,
-            "the queue of rescued messages is full or does not exist: declare it or make room, then change the file's \
-             extension to .waiting"
-        );
+        let done = path.with_extension(PUBLISHED);
+        tracing::warn!(path = %done.display(), published, "published rescued messages to their queue");
+        return in_background(move || fs::remove_file(draft).and_then(|()| fs::rename(waiting, done))).await;
     }
-    in_background(move || fs::rename(from, to)).await
+    tracing::error!(
+        path = %path.with_extension(REFUSED).display(),
+        published,
+        refused,
+        "the queue of rescued messages is full or does not exist: declare it or make room, then change the file's \
+         extension to .waiting"
+    );
+    // The first rename replaces the file at once, so that no crash can leave neither.
+    let replace = move || {
+        finish_file(remainder, &draft, WAITING)?;
+        fs::rename(&waiting, waiting.with_extension(REFUSED))
+    };
+    in_background(replace).await
 }
 
 /// Returns the queue that a file's header names, or one that was declared with its name since.

@@ -7,6 +7,7 @@ use super::failure::{Failure, StartError};
 #[cfg(feature = "rocksdb")]
 use super::repair::load_member;
 use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
+use crate::broker::topology::Topology;
 use crate::config::Config;
 use crate::node::cluster::inputs::GroupInput;
 use crate::node::cluster::repair::restart_for_repair;
@@ -140,6 +141,16 @@ fn record_log_exists(cold: &ColdStore) -> Result<(), StorageError> {
     batch.put_applied(METADATA_SHARD, 0);
     cold.write(batch)?;
     cold.flush()
+}
+
+/// After a typing error in `recovery.without_queues`, the queue that was meant runs.
+pub(super) fn warn_of_unknown_queues(config: &Config, topology: &Topology) {
+    let queues = topology.all_queues();
+    for name in config.recovery.unknown_queues(&queues.iter().map(|queue| (&*queue.vhost, &*queue.name))) {
+        tracing::warn!(
+            "recovery.without_queues names \"{name}\", but this node knows no such queue: correct or remove it"
+        );
+    }
 }
 
 pub(super) fn start_log(writer: LogWriter, shared: &Arc<Shared>, failure: &Failure) -> LogHandle {

@@ -52,7 +52,7 @@ pub use check::{CheckResult, check_directory};
 use cluster::{ClusterMember, RecoveredGroups};
 use failure::Failure;
 pub use failure::StartError;
-use load::{load, lock_directory, shard_count, start_cold, start_log};
+use load::{load, lock_directory, shard_count, start_cold, start_log, warn_of_unknown_queues};
 use peer_setup::PeerSetup;
 
 /// Time for clients to close their connections, and for message jobs to end, when the node stops.
@@ -157,6 +157,7 @@ impl Node {
             peers.check_log(&config, groups.log_ends()).await?;
         }
         let RecoveredState { topology, queues, broken_queues, log, indexes, undeclared, .. } = recovered;
+        warn_of_unknown_queues(&config, &topology);
         let cluster_member = peers.map(|peers| ClusterMember::start(peers, layout, &config)).transpose()?;
         let cluster = cluster_member.as_ref().map(|member| Arc::clone(&member.cluster));
         if let Some(cluster) = &cluster {

@@ -7,6 +7,7 @@
 //! Data without a second copy is treated as on a single node: the start is refused, and `--salvage` accepts the loss.
 
 use std::collections::BTreeSet;
+use std::fs::{self, File};
 
 use super::failure::StartError;
 use super::load::{Source, load_from};
@@ -19,6 +20,10 @@ use crate::node::queues::recover::{Loss, RecoveredState, Salvage};
 use crate::replication::Damage;
 use crate::storage::cold::ColdLosses;
 use crate::storage::{ColdStore, StorageError};
+
+/// A file in a rebuilt store that has older rows, until a start has succeeded. The rebuild leaves an intact store, and the
+/// start is refused only afterwards. Without the file, the next attempt would accept the loss without `--salvage`.
+const OUTDATED_FILE: &str = "OUTDATED";
 
 /// Recovers a node of a cluster. `accepts_loss` is the option `--salvage`.
 pub(super) fn load_member(
@@ -50,6 +55,8 @@ pub(super) fn load_member(
         RepairState::Begun.write(dir)?;
     }
     repair.assess_groups(&cold, &mut recovered)?;
+    // Usually there is no such file.
+    let _ = fs::remove_file(source.directory.cold_dir().join(OUTDATED_FILE));
     Ok((cold, recovered))
 }
 
@@ -78,7 +85,16 @@ impl Repair<'_> {
 
     fn rebuild_store(&mut self, salvage: &mut Salvage) -> Result<ColdStore, StorageError> {
         let Source { directory, options, layout, .. } = *self.source;
-        let (store, losses) = ColdStore::salvage_rows(&directory.cold_dir(), options, part_count)?;
+        let (dir, path) = (directory.cold_dir(), directory.cold_dir().join(OUTDATED_FILE));
+        let was_outdated = path.exists();
+        let (store, mut losses) = ColdStore::salvage_rows(&dir, options, part_count)?;
+        losses.is_outdated |= was_outdated;
+        if losses.is_outdated {
+            let reason = "an earlier start has rebuilt it with older rows".to_owned();
+            losses.damage.get_or_insert(StorageError::DamagedStore { reason });
+            let written = File::create(&path).and_then(|_| File::open(&dir)?.sync_all());
+            written.map_err(|source| StorageError::Io { action: "write", path, source })?;
+        }
         self.is_store_doubtful |= losses.is_outdated || losses.are_group_rows_outdated;
         let rows = store
             .metadata()

@@ -87,7 +87,9 @@ impl Reason {
             Self::TargetFull => {
                 "the target queue is full or cannot be reached: consume its messages, raise its limit, or start its node"
             }
-            Self::TargetDeleted => "the target queue was deleted: declare and bind it again",
+            Self::TargetDeleted => {
+                "the target queue was deleted or has stopped: declare and bind it again, or see `warren health`"
+            }
             Self::DeliveryLimit => {
                 "consumers have returned the message too often: repair them, or give the queue a dead-letter \
                  exchange"

@@ -129,19 +129,32 @@ fn a_sole_survivor_continues_with_the_readable_entries() {
     run(&mut cluster);
     let content = cluster.members[survivor].live.content.values();
     assert_eq!(content.filter_map(|(_, data)| data.get(1).copied()).collect::<Vec<_>>(), [0, 1, 3, 4]);
+    for is_unhandled in [true, false] {
+        cluster.crash(survivor);
+        cluster.start(survivor);
+        assert_eq!(group(&mut cluster, survivor).has_unhandled_loss(), is_unhandled);
+        group(&mut cluster, survivor).set_unhandled_loss(false);
+        run(&mut cluster);
+    }
 }
 
 #[test]
 fn a_member_notices_that_the_others_continued_without_its_committed_entries() {
     // The others elect their leader in a later term than that of the entries, or in the same one.
     let mut are_terms_equal = BTreeSet::new();
-    for seed in 0..10 {
+    for seed in 0..20 {
         let (mut cluster, [first, second, third]) = three_members(seed);
         let behind = if seed % 2 == 0 { first } else { third };
         let copies = [first, second, third].map(|at| (at, cluster.members[at].disk.copy()));
         cluster.crash(behind);
         run(&mut cluster);
-        commit(&mut cluster, 5);
+        if seed < 10 {
+            commit(&mut cluster, 5);
+        } else {
+            // No proposal follows this one.
+            commit(&mut cluster, 1);
+            run(&mut cluster);
+        }
         let complete = leader(&cluster).unwrap();
         let (term, last) = (group(&mut cluster, complete).term(), group(&mut cluster, complete).last_index());
         (0..3).for_each(|at| cluster.crash(at));

@@ -10,6 +10,7 @@ use super::consumer_recovery::ConsumerRecovery;
 use super::disconnected_nodes::DisconnectedNodes;
 use super::entry;
 use super::pending_responses::PendingResponses;
+use super::replica::QueueEntries;
 use super::row::GroupRow;
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
@@ -17,9 +18,10 @@ use crate::broker::topology::QueueEntry;
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_requests::RequestBatch;
 use crate::node::cluster::queue_server::remote_sessions::{NodeResponses, RemoteSessions};
-use crate::node::containment::planted_panic;
+use crate::node::containment::{StoppedParts, planted_panic};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::recover::SKIPPED_OFFSETS;
 use crate::node::queues::requests::{
     DeleteCondition, Leadership, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
 };
@@ -53,6 +55,8 @@ pub(super) struct Leader {
     inputs: Vec<ShardInput>,
     /// Gets a reply when the running checkpoint is complete.
     checkpoint: Option<oneshot::Receiver<u64>>,
+    /// Index of the shard record with which all streams have skipped offsets.
+    offsets_skipped_at: Option<u64>,
 }
 
 struct OperatorReply {
@@ -98,7 +102,37 @@ impl Leader {
             pending_operator_replies: VecDeque::new(),
             inputs: Vec::new(),
             checkpoint: None,
+            offsets_skipped_at: None,
         }
+    }
+
+    /// Makes the streams skip offsets, before they get any message.
+    ///
+    /// The group has given up entries, whose messages consumers may have received. If new messages got the same offsets,
+    /// a consumer that resumes after the old ones would miss them without notice. A stopped stream takes no commands, so
+    /// the skip does not count as done then, and the next leadership repeats it.
+    pub(super) fn skip_offsets(&mut self, queues: &QueueEntries, stopped: &StoppedParts, now_ms: u64) {
+        let mut is_complete = true;
+        for stream in queues.values().filter(|queue| queue.settings.is_stream()) {
+            self.shard
+                .handle(ShardInput::Command(stream.id, QueueCommand::SkipOffsets(SKIPPED_OFFSETS)), now_ms);
+            if stopped.queue(stream.id).is_some() {
+                is_complete = false;
+            } else {
+                tracing::warn!(
+                    vhost = &*stream.vhost,
+                    queue = &*stream.name,
+                    "the stream skips 10^12 offsets, because its newest messages may be lost"
+                );
+            }
+        }
+        self.shard.log().flush();
+        self.offsets_skipped_at = is_complete.then(|| self.shard.log().last_index());
+    }
+
+    /// Returns true once, when the records of [`Self::skip_offsets`] are committed.
+    pub(super) fn take_committed_skip(&mut self) -> bool {
+        self.offsets_skipped_at.take_if(|index| *index <= self.committed_index).is_some()
     }
 
     #[cfg(test)]

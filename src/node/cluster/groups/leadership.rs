@@ -20,7 +20,7 @@ impl GroupTask {
         let group = &self.raft.group;
         // A diverged replica is loaded for the rescue of its messages.
         let is_loadable = !group.is_installing_snapshot() && group.damage() != Damage::State;
-        match &self.stage {
+        match &mut self.stage {
             Stage::AwaitsMetadata(needed) if *needed <= metadata_index && is_loadable => {
                 self.load_replica();
             }
@@ -38,6 +38,8 @@ impl GroupTask {
             Stage::Leader(leader) => {
                 if self.raft.group.role() != (Role::Leader { term: leader.term }) {
                     self.step_down();
+                } else if leader.take_committed_skip() {
+                    self.raft.group.set_unhandled_loss(false);
                 }
             }
         }
@@ -55,7 +57,10 @@ impl GroupTask {
             others.iter().copied().chain([self.cluster.own_node()]).collect(),
             self.now_ms,
         );
-        let leader = Leader::new(group, term, row, start, recovery);
+        let mut leader = Leader::new(group, term, row, start, recovery);
+        if self.raft.group.has_unhandled_loss() {
+            leader.skip_offsets(&self.queues, &self.shared.admin.stopped, self.now_ms);
+        }
         #[cfg(test)]
         let leader = leader.with_faults(self.faults);
         self.stage = Stage::Leader(Box::new(leader));

@@ -150,9 +150,13 @@ impl<E: Environment> Manager<E> {
         if status.leader == to {
             return AdminResponse::Done(format!("{name} already leads group {group}"));
         }
+        // A damaged member is not in sync. If all are damaged, another one may have the messages that the leader lacks.
+        let are_all_damaged = status.members.iter().all(|member| !member.is_in_sync);
         match status.members.iter().find(|member| member.node == to) {
             None => return AdminResponse::reject(format!("{name} is not a member of group {group}")),
-            Some(member) if !member.is_voter || !member.is_in_sync => {
+            Some(member)
+                if !member.is_voter || !(member.is_in_sync || are_all_damaged && member.lag_entries == 0) =>
+            {
                 return AdminResponse::retry_later(format!("{name} is not in sync with group {group}"));
             }
             Some(_) => {}

@@ -29,8 +29,8 @@ pub(crate) use groups::RecoveredGroup;
 #[cfg(test)]
 pub(crate) use groups::recover_queue_group;
 use progress::Progress;
-pub(crate) use salvage::Salvage;
 pub use salvage::{Loss, SalvageReport};
+pub(crate) use salvage::{SKIPPED_OFFSETS, Salvage};
 
 /// Kinds of records whose loss only repeats deliveries.
 const DISPENSABLE_KINDS: [u8; 4] = [record::STARTED, record::CLEAN_STOP, record::DELIVERED, record::SETTLE];

@@ -30,7 +30,7 @@ use crate::storage::{Entry, StorageError};
 /// Offsets that a stream skips. The size of the damage is no limit for the lost messages, because a short record can
 /// refer to a large batch, and a missing file has no size. A million messages per second need 11 days for this number,
 /// and offsets still fit into a number of JavaScript after 9,000 salvages.
-const SKIPPED_OFFSETS: u64 = 1_000_000_000_000;
+pub(crate) const SKIPPED_OFFSETS: u64 = 1_000_000_000_000;
 /// A larger gap in the numbers of a queue is the jump of a restart, not a number of lost messages.
 const GAP_MAX: u64 = 1 << 30;
 /// Message numbers that differ only in these lower bits are in the same lane.

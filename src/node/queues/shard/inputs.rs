@@ -139,7 +139,7 @@ impl Shard {
 
     fn execute(&mut self, id: QueueId, request: QueueRequest, reply_to: ReplyTo, now_ms: u64) {
         let accepted = match self.slots.get(&id).filter(|slot| slot.is_stopped) {
-            Some(slot) => slot.refuse(request, reply_to, &mut self.log),
+            Some(slot) => slot.refuse(request, reply_to, &mut self.log, now_ms),
             None => Some((request, reply_to)),
         };
         let Some((request, reply_to)) = accepted else { return };

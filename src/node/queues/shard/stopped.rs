@@ -8,6 +8,7 @@
 //! it proposes nothing of that round, and loads the committed state again, in which the queue is stopped but intact.
 
 use super::{ShardLog, Slot};
+use crate::broker::queue::{Operation, OperationResult};
 use crate::node::containment::QueueStop;
 use crate::node::queues::requests::{
     ConsumeError, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
@@ -36,6 +37,7 @@ impl Slot {
         request: QueueRequest,
         reply_to: ReplyTo,
         log: &mut ShardLog,
+        now_ms: u64,
     ) -> Option<(QueueRequest, ReplyTo)> {
         let response = match &request {
             QueueRequest::Consume(_) => QueueResponse::Consume(Err(ConsumeError::Stopped)),
@@ -49,9 +51,13 @@ impl Slot {
             }
             QueueRequest::Counts => QueueResponse::Counts(Some(self.queue.counts())),
             QueueRequest::ReplayHistory { .. } => QueueResponse::Done,
-            QueueRequest::Operator(operator) if matches!(**operator, OperatorRequest::Claim(_)) => {
-                QueueResponse::Claim(Some(Vec::new()))
-            }
+            QueueRequest::Operator(operator) => match &**operator {
+                OperatorRequest::Claim(_) => QueueResponse::Claim(Some(Vec::new())),
+                OperatorRequest::Operate { operation, .. } => {
+                    QueueResponse::Operate(Some(self.operate_while_stopped(operation, now_ms)))
+                }
+                _ => return Some((request, reply_to)),
+            },
             QueueRequest::Deduplicate { .. } => {
                 log.reject(reply_to);
                 return None;
@@ -60,5 +66,16 @@ impl Slot {
         };
         reply_to.respond(response);
         None
+    }
+
+    /// A backup needs the offsets of a stream. All other operations need the queue to run.
+    fn operate_while_stopped(&self, operation: &Operation, now_ms: u64) -> OperationResult {
+        if *operation == Operation::Offsets {
+            return self
+                .queue
+                .stream_offsets(now_ms)
+                .map_or(OperationResult::NotFound, OperationResult::Offsets);
+        }
+        OperationResult::Conflict("the queue has stopped: `warren health` says why".to_owned())
     }
 }

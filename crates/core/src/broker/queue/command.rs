@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::delivery::Dispatcher;
 use super::pending_deletion::PendingDeletion;
 use super::segment::StoreState;
+use super::tables::Change;
 use super::ways::Way;
 use super::{
     ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Options, Queue, SeqRange, Settlement,
@@ -32,6 +33,8 @@ pub enum QueueCommand {
     EnqueueMoved(Batch),
     /// Enqueue messages from a backup. In a stream they begin at this offset, or are rejected if it was used.
     EnqueueRestored(Batch, Option<u64>),
+    /// Leave this many offsets of a stream unused, and log that. Other queues ignore it.
+    SkipOffsets(u64),
     /// Add an ID to the cache: the ID, its expiry, and whether it survives a restart.
     RecordId(Id, u64, bool),
     /// Forget the oldest IDs until the others need at most this much memory in bytes.
@@ -164,7 +167,12 @@ impl Queue {
             QueueCommand::Synced | QueueCommand::Tick => {}
             QueueCommand::Enqueue(batch) => self.enqueue_published(batch, now_ms, effects),
             QueueCommand::EnqueueDeadLetters(batch) => self.enqueue_transferred(batch, now_ms, effects),
-            QueueCommand::EnqueueMoved(batch) => self.admit(Way::Job, &batch, 0, now_ms, effects),
+            QueueCommand::EnqueueMoved(batch) => self.admit_from_operator(Way::Job, batch, now_ms, effects),
+            QueueCommand::SkipOffsets(count) => {
+                if let Some(next) = self.skip_offsets(count) {
+                    self.tables.change(&mut self.states, &self.options, Change::SkipOffsets(next));
+                }
+            }
             QueueCommand::EnqueueRestored(batch, offset) => {
                 self.enqueue_restored(batch, offset, now_ms, effects);
             }

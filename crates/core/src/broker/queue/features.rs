@@ -9,7 +9,8 @@ use super::named::{FailedResolutions, NamedMessages, WaitingStats};
 use super::producers::{ProducerStats, Producers, SequenceChecker, Sequences};
 use super::stream::{Stream, StreamQueue, StreamStats, accepts_name, offset_of};
 use super::tables::Change;
-use super::{Effect, Operation, OperationResult, Queue, QueueCommand, Settlement};
+use super::ways::Way;
+use super::{Effect, OffsetInfo, Operation, OperationResult, Queue, QueueCommand, Settlement};
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::exit::Exit;
@@ -175,6 +176,42 @@ impl Queue {
         }
     }
 
+    /// Enqueues messages that come from a job, a rescue or a backup. These ways skip deduplication, but the first
+    /// resolution of a transaction is final. A second half message with a resolved ID could never be resolved again, so
+    /// one whose ID is pending or resolved is dropped, as if it were published.
+    pub(super) fn admit_from_operator(
+        &mut self,
+        way: Way,
+        mut rest: Batch,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.options.settings().transactions.is_none() {
+            return self.admit(way, &rest, 0, now_ms, effects);
+        }
+        let count = rest.count;
+        while rest.count > 0 {
+            let position = count - rest.count;
+            let run = self.named().split_new_half_messages(&mut rest);
+            if run.count > 0 {
+                self.admit(way, &run, position, now_ms, effects);
+            } else {
+                let mut is_first = true;
+                let repeated = rest.split_while(|_| std::mem::take(&mut is_first));
+                self.states.messages.pass_through(Exit::Duplicate, repeated.count.into());
+                effects.push(Effect::DuplicatesDropped);
+            }
+        }
+    }
+
+    /// Returns the stored offsets of a stream, also of one that has not executed a command yet.
+    #[must_use]
+    pub fn stream_offsets(&self, now_ms: u64) -> Option<Vec<OffsetInfo>> {
+        let idle = Stream::default();
+        let stream = self.features.stream.as_deref().unwrap_or(&idle);
+        self.options.is_stream().then(|| stream.offsets(&self.states, &self.tables, now_ms))
+    }
+
     fn may_deliver(&self) -> bool {
         !self.options.paused && !self.are_deliveries_recovering
     }
@@ -240,9 +277,7 @@ impl Queue {
                 let of_tenant = tenant.and_then(|name| self.features.tenants()?.seqs_of(&self.states, &name));
                 Some(Result::Range(of_tenant.unwrap_or(all)))
             }
-            Operation::Offsets => {
-                self.with_stream(|stream, queue| Result::Offsets(stream.offsets(queue, now_ms)))
-            }
+            Operation::Offsets => self.stream_offsets(now_ms).map(Result::Offsets),
             Operation::SetOffset(name, start) => {
                 self.with_stream(|stream, queue| stream.set_offset(queue, name, start, now_ms))
             }

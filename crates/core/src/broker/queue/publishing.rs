@@ -72,7 +72,7 @@ impl Queue {
         }
         // New messages are offered to consumers before they can expire, but these may have expired long ago.
         self.has_overdue_messages = true;
-        self.admit(Way::Restore, &batch, 0, now_ms, effects);
+        self.admit_from_operator(Way::Restore, batch, now_ms, effects);
         self.expire(now_ms, effects);
         self.serve_consumers(effects);
     }

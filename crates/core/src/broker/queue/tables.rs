@@ -64,6 +64,8 @@ pub(super) enum Change<'a> {
     Checked,
     /// Forgets the outcomes that are too old at this time.
     ForgetOutcomes(u64),
+    /// The next message of a stream gets this offset.
+    SkipOffsets(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,6 +227,12 @@ impl QueueTables {
                 tables.released.insert(seq);
             }
             Change::ForgetOutcomes(at_ms) => tables.outcomes.forget_old(at_ms, usize::MAX),
+            Change::SkipOffsets(next) => {
+                states.messages.lanes.raise_floor(next);
+                // The row of a follower has this number instead of the next offset.
+                let lane = states.messages.lanes.get_mut(0);
+                lane.replayed_below = lane.replayed_below.max(next);
+            }
             Change::Outcome([hash @ .., role], at_ms) => {
                 tables.outcomes.insert(hash, role, at_ms, OUTCOMES_MAX);
             }

@@ -2,13 +2,14 @@
 //!
 //! - `options`: RocksDB options
 //! - `manifest`: detects a lost or truncated list of files
-//! - `salvage`, `blob_file`: copies the readable part of a damaged store to a new one
+//! - `salvage`, `blob_file`, `pending_parts`: copies the readable part of a damaged store to a new one
 //! - `compaction`: frees the space of deleted chunks
 
 mod blob_file;
 mod compaction;
 mod manifest;
 mod options;
+mod pending_parts;
 mod salvage;
 
 use std::path::{Path, PathBuf};
@@ -51,6 +52,10 @@ impl ColdStore {
     /// # Errors
     /// When the store is damaged, has another format, or cannot be read or written.
     pub fn open(dir: &Path, options: &ColdOptions) -> Result<Self, StorageError> {
+        if pending_parts::PendingParts::exist(dir) {
+            let reason = format!("a salvage of '{}' was interrupted", dir.display());
+            return Err(StorageError::DamagedStore { reason });
+        }
         Self::with_engine(Rocks::open(dir, options)?, dir)
     }
 }

@@ -4,8 +4,9 @@ use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionTyp
 
 use crate::cold::{ColdOptions, batch::Family, compression::COMPRESSED_BYTES_MIN};
 
-/// Values of at least this size are stored in blob files. They are compressed already, if that is possible.
-const BLOB_BYTES_MIN: u64 = COMPRESSED_BYTES_MIN as u64;
+/// Values of at least this size are stored in blob files. They are compressed already, if that is possible. A salvage
+/// looks for such values only there, so a lower number would lose those of older stores.
+pub(super) const BLOB_BYTES_MIN: u64 = COMPRESSED_BYTES_MIN as u64;
 /// A blob file is deleted when it contains no live value, so small files are deleted sooner.
 const BLOB_FILE_BYTES: u64 = 32 << 20;
 

@@ -5,7 +5,7 @@
 //!
 //! Otherwise RocksDB's repair finds the rows of all undamaged tables, but it forgets blob files. Therefore it
 //! runs on hard links, and chunks are read from the blob files directly. The damaged store is replaced when the
-//! new one is complete, and kept under another name.
+//! new one has all rows, and kept under another name. The contents of its blob files follow then, see [`PendingParts`].
 
 use std::{
     collections::BTreeSet,
@@ -15,6 +15,8 @@ use std::{
 
 use rocksdb::DB;
 
+use super::options::BLOB_BYTES_MIN;
+use super::pending_parts::PendingParts;
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
 use crate::cold::damage::{ChunkState, ColdLosses, PartCount, UnreadableChunk};
 use crate::cold::engine::{ColdRows, Engine, View};
@@ -72,22 +74,27 @@ impl ColdStore {
             Err(error) => return Err(error),
         };
         tracing::warn!("salvage: {damage}");
-        // An old one would make an interrupted salvage look complete.
-        remove_dir(&damaged_dir)?;
+        if !PendingParts::exist(dir) {
+            // An old one would make an interrupted salvage look complete.
+            remove_dir(&damaged_dir)?;
+            remove_dir(&work_dir)?;
+            if let Err(error) = rebuild(dir, &work_dir.join("tables"), &new_dir, options, part_count) {
+                // The incomplete store may have filled the disk.
+                remove_dir(&work_dir)?;
+                return Err(with_remedy(error));
+            }
+            fs::rename(dir, &damaged_dir).map_err(StorageError::io("rename", dir))?;
+            replace_store(dir, &new_dir)?;
+        }
         remove_dir(&work_dir)?;
-        let is_outdated = rebuild(dir, &work_dir.join("tables"), &new_dir, options, part_count)?;
-        let is_readable = |old: Rocks| old.rows_at(&(Family::Default, b"")).all(|row| row.is_ok());
-        let are_group_rows_outdated = work_dir.join("tables").join("lost").exists()
-            && !manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options)).is_ok_and(is_readable);
-        fs::rename(dir, &damaged_dir).map_err(StorageError::io("rename", dir))?;
-        replace_store(dir, &new_dir)?;
-        remove_dir(&work_dir)?;
+        let pending = PendingParts::read(dir)?;
+        pending.move_parts(&damaged_dir, dir, options).map_err(with_remedy)?;
+        PendingParts::remove(dir)?;
         tracing::warn!(
-            "salvage: the damaged store is kept as '{}'; delete it when no messages are missing",
+            "salvage: the rest of the damaged store is kept as '{}'; delete it when no messages are missing",
             damaged_dir.display()
         );
-        let losses =
-            ColdLosses { damage: Some(damage), is_outdated, are_group_rows_outdated, chunks: Vec::new() };
+        let losses = ColdLosses { damage: Some(damage), ..pending.into_losses() };
         Ok((Self::open(dir, options)?, losses))
     }
 
@@ -151,23 +158,39 @@ fn end_of(prefix: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Creates a store in `new_dir` with everything readable. `tables_dir` is for temporary files. Returns whether
-/// recent rows may be lost.
+/// Adds the way out to the error of a full disk.
+fn with_remedy(error: StorageError) -> StorageError {
+    if !error.to_string().contains("No space left") {
+        return error;
+    }
+    let reason = format!(
+        "{error}; free about 64 MB and the size of its .sst files on this disk, and start again: nothing is lost, and \
+         the rebuild continues"
+    );
+    StorageError::Cold { action: "be rebuilt", reason }
+}
+
+/// Creates a store in `new_dir` with everything readable, except the parts in blob files, which it lists as pending.
+/// `tables_dir` is for temporary files.
 fn rebuild(
     dir: &Path,
     tables_dir: &Path,
     new_dir: &Path,
     options: &ColdOptions,
     part_count: PartCount,
-) -> Result<bool, StorageError> {
+) -> Result<(), StorageError> {
     create_dir(tables_dir)?;
     link_files(dir, tables_dir, "sst")?;
-    let is_outdated = copy_readable(dir, tables_dir, new_dir, options, part_count)?;
+    let mut pending = PendingParts::default();
+    let is_outdated = copy_readable(dir, tables_dir, new_dir, options, part_count, &mut pending)?;
     let large_chunks = dir.join("large");
     if large_chunks.is_dir() {
         link_files(&large_chunks, &new_dir.join("large"), "chunk")?;
     }
-    Ok(is_outdated)
+    let is_readable = |old: Rocks| old.rows_at(&(Family::Default, b"")).all(|row| row.is_ok());
+    let are_group_rows_outdated = tables_dir.join("lost").exists()
+        && !manifest::check(dir).and_then(|()| Rocks::open_damaged(dir, options)).is_ok_and(is_readable);
+    pending.write(new_dir, is_outdated, are_group_rows_outdated)
 }
 
 fn replace_store(dir: &Path, new_dir: &Path) -> Result<(), StorageError> {
@@ -175,14 +198,15 @@ fn replace_store(dir: &Path, new_dir: &Path) -> Result<(), StorageError> {
     dir.parent().map_or(Ok(()), sync_dir)
 }
 
-/// Copies rows from the tables in `tables_dir` and chunks from the blob files in `dir` to a new store. Returns
-/// whether recent rows may be lost.
+/// Copies the rows and the small parts of chunks to a new store, and adds the other parts to `pending`. Returns whether
+/// recent rows may be lost.
 fn copy_readable(
     dir: &Path,
     tables_dir: &Path,
     new_dir: &Path,
     options: &ColdOptions,
     part_count: PartCount,
+    pending: &mut PendingParts,
 ) -> Result<bool, StorageError> {
     let new = ColdStore::open(new_dir, options)?;
     if list(tables_dir)?.is_empty() {
@@ -198,13 +222,13 @@ fn copy_readable(
 
     let first_parts = new.rows(Family::Chunks, None).map(|row| row.map(|(key, _)| key));
     let mut other_parts = BTreeSet::new();
-    copy_parts(dir, &old, &new, options, first_parts, &mut |key, part| {
+    copy_parts(dir, &old, &new, options, pending, first_parts, &mut |key, part| {
         let Some((queue, first)) = keys::split_chunk_key(key) else { return };
         let count = decompress(part.to_vec()).map_or(1, |part| part_count(&part));
         let others = (1..count).map(|number| keys::chunk(queue, first.saturating_add(number)));
         other_parts.extend(others.map(Box::<[u8]>::from));
     })?;
-    copy_parts(dir, &old, &new, options, other_parts.into_iter().map(Ok), &mut |_, _| {})?;
+    copy_parts(dir, &old, &new, options, pending, other_parts.into_iter().map(Ok), &mut |_, _| {})?;
     new.flush().map(|()| is_outdated)
 }
 
@@ -233,24 +257,24 @@ fn copy_rows(
     new.write(batch).map(|()| is_outdated)
 }
 
-/// Copies parts of chunks. Small ones are in the tables, others in the blob files in `dir`.
+/// Copies parts of chunks. Small ones are in the tables. The others are in the blob files in `dir`, and become pending.
 fn copy_parts(
     dir: &Path,
     old: &[Rocks],
     new: &ColdStore,
     options: &ColdOptions,
+    pending: &mut PendingParts,
     keys: impl Iterator<Item = Result<Box<[u8]>, StorageError>>,
     on_copy: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<(), StorageError> {
     let (mut batch, mut in_blobs) = (ColdBatch::new(), BTreeSet::new());
     let mut copy = |key: &[u8], part: &[u8]| {
         on_copy(key, part);
-        if options.is_trial
-            && let Some(whole) = decompress(part.to_vec())
-        {
-            return put(new, &mut batch, Family::Data, key, &whole[..whole.len().min(TRIAL_PART_BYTES)]);
+        if part.len() as u64 >= BLOB_BYTES_MIN {
+            pending.insert(key, part);
+            return Ok(());
         }
-        put(new, &mut batch, Family::Data, key, part)
+        put_part(new, &mut batch, options, key, part)
     };
     for key in keys {
         let key = key?;
@@ -270,6 +294,21 @@ fn copy_parts(
     new.write(batch)
 }
 
+pub(super) fn put_part(
+    store: &ColdStore,
+    batch: &mut ColdBatch,
+    options: &ColdOptions,
+    key: &[u8],
+    part: &[u8],
+) -> Result<(), StorageError> {
+    if options.is_trial
+        && let Some(whole) = decompress(part.to_vec())
+    {
+        return put(store, batch, Family::Data, key, &whole[..whole.len().min(TRIAL_PART_BYTES)]);
+    }
+    put(store, batch, Family::Data, key, part)
+}
+
 fn put(
     store: &ColdStore,
     batch: &mut ColdBatch,
@@ -282,7 +321,7 @@ fn put(
 }
 
 /// Returns the files of a directory with this extension, ordered by name.
-fn files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, StorageError> {
+pub(super) fn files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>, StorageError> {
     let mut files = list(dir)?;
     files.retain(|path| path.extension().is_some_and(|found| found == extension));
     files.sort();

@@ -49,6 +49,14 @@ impl NamedMessages<'_> {
         self.outcome(hash).is_some() || self.states.messages.named(hash).next().is_some() || !new.insert(hash)
     }
 
+    /// Removes the messages from the start of `rest`, up to the first one whose ID is pending or resolved.
+    pub(in crate::broker::queue) fn split_new_half_messages(&self, rest: &mut Batch) -> Batch {
+        let mut new = Set::default();
+        rest.split_while(|message| {
+            NameHash::of(message).is_none_or(|hash| !self.is_repeated_half_message(hash, &mut new))
+        })
+    }
+
     /// Returns the numbers of the repeated half messages in an AMQP transaction.
     pub(in crate::broker::queue) fn repeated_half_messages(&self, first: u64, batch: &Batch) -> Vec<u64> {
         let mut new = Set::default();

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Stream, StreamQueue, offset_of, retained_offsets};
 use crate::broker::arguments::StreamStart;
+use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::tables::{Change, QueueTables, StoredOffset};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, OperationResult};
 
@@ -162,11 +163,16 @@ impl Stream {
         self.names.store_at_ms = self.names.cleanup_at_ms;
     }
 
-    pub(in crate::broker::queue) fn offsets(&self, queue: &StreamQueue<'_>, now_ms: u64) -> Vec<OffsetInfo> {
-        let all = retained_offsets(queue.states);
+    pub(in crate::broker::queue) fn offsets(
+        &self,
+        states: &MessageStates,
+        tables: &QueueTables,
+        now_ms: u64,
+    ) -> Vec<OffsetInfo> {
+        let all = retained_offsets(states);
         let describe = |(name, stored): (&String, &StoredOffset)| {
             let next = stored.offset.clamp(all.start, all.end);
-            let arrived_ms = queue.states.messages.arrival_ms(next);
+            let arrived_ms = states.messages.arrival_ms(next);
             OffsetInfo {
                 name: name.clone(),
                 offset: stored.offset,
@@ -175,7 +181,7 @@ impl Stream {
                 consumer: self.names.in_use.get(name).and_then(|state| state.active),
             }
         };
-        queue.offsets().map(describe).collect()
+        tables.offsets().into_iter().flatten().map(describe).collect()
     }
 
     /// Stores an offset for an operator, or deletes it.

@@ -263,3 +263,24 @@ fn a_released_retry_stays_released_after_a_crash() {
         assert_eq!((counts.ready, counts.delayed), (1, 1), "{checkpoints} checkpoints");
     }
 }
+
+#[test]
+fn an_operator_cannot_bring_back_a_half_message_that_is_pending_or_resolved() {
+    for command in [QueueCommand::EnqueueMoved, |batch| QueueCommand::EnqueueRestored(batch, None)] {
+        let mut stored = transactional_exchange();
+        stored.publish((0..3).map(|id| message(Role::Half, id, id, 100)));
+        assert_eq!(
+            [request(&mut stored, Role::Rollback, 0), request(&mut stored, Role::Commit, 1)],
+            [Ok(()); 2]
+        );
+        stored.wait(0);
+        let roles = [Role::Half, Role::InDoubt, Role::Half, Role::Half, Role::Half, Role::Half];
+        let halves =
+            roles.into_iter().zip([0, 1, 3, 3, 2, 4]).map(|(role, id)| message(role, id, 10 + id, 100));
+        stored.apply(command(stored.batch(halves)));
+        assert_eq!(stored.queue.states.messages.alive, 3);
+        (2..5).for_each(|id| assert_eq!(request(&mut stored, Role::Commit, id), Ok(())));
+        stored.wait(0);
+        assert_eq!(stored.sent, [1, 2, 13, 14]);
+    }
+}

@@ -177,3 +177,18 @@ fn chunks_are_read_ahead_only_for_fast_consumers() {
         assert_eq!((stored.received.len(), hot_segments(&stored)), (prefetch.into(), loaded));
     }
 }
+
+#[test]
+fn skipped_offsets_stay_unused_after_a_crash_and_in_the_row_of_a_follower() {
+    let mut stored = stream(None, None);
+    stored.publish((0..3).map(Numbered::new));
+    stored.apply(QueueCommand::SkipOffsets(100));
+    stored.undergo(Incident::Crash);
+    let mut follower = crate::broker::queue::Queue::default();
+    follower.restore_row(&stored.queue.follower_row()).unwrap();
+    assert_eq!(follower.states.lanes().get(0).next_seq, 103);
+    stored.publish([Numbered::new(3)]);
+    stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
+    stored.wait(0);
+    assert_eq!(stored.received.iter().map(|received| received.seq).collect::<Vec<_>>(), [0, 1, 2, 103]);
+}
