@@ -299,6 +299,39 @@ fn a_damaged_message_without_a_replica_needs_an_operator() {
 }
 
 #[test]
+fn a_start_that_is_refused_after_a_rebuild_of_the_store_is_refused_again() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    nodes.await_healthy();
+    publish(&nodes, 0, LOCAL, &backlog());
+    nodes.stop(0);
+    let cold = nodes.data_dir(0).join("cold");
+    flip(&cold.join("CURRENT"), 9);
+    files(&cold, ".sst").iter().for_each(|table| flip(table, 20));
+    for attempts in 1..=2 {
+        nodes.start_node(0);
+        assert!(!nodes.await_end(0).success());
+        assert_eq!(nodes.log_of(0).matches("the other nodes have no copy").count(), attempts);
+    }
+}
+
+#[test]
+fn each_replica_can_lead_if_all_are_damaged() {
+    let _alone = alone();
+    let mut nodes = Nodes::on_loopback(3);
+    nodes.await_healthy();
+    publish(&nodes, 0, BACKLOG, &backlog());
+    nodes.await_healthy();
+    (0..3).for_each(|index| nodes.stop(index));
+    let scrubs =
+        [("WARREN_STORAGE__SCRUB_INTERVAL_S", "1"), ("WARREN_STORAGE__SCRUB_BYTES_PER_S", "100000000")];
+    (0..3).for_each(|index| damage_stored_message(&nodes, index, 10 + 10 * index));
+    (0..3).for_each(|index| nodes.start_program(index, &program(), &scrubs));
+    (0..3).for_each(|index| nodes.await_log(index, "the replica is damaged"));
+    (0..3).for_each(|index| lead(&nodes, index));
+}
+
+#[test]
 fn a_node_with_messages_that_the_others_have_lost_rescues_them() {
     let _alone = alone();
     let mut nodes = Nodes::on_loopback(3);

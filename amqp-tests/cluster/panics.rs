@@ -147,5 +147,8 @@ fn a_group_that_panics_stops_alone_and_a_node_can_start_without_it() {
     let api = HttpApi::at(&nodes.management()[1]);
     eventually("a leader", || (api.get("/queues/%2F/q").1["state"] == "running").then_some(()));
     assert_eq!(publish(&nodes, 0, "q", &["2"]), [true]);
+    let (code, page) = HttpApi::at(&nodes.management()[0]).get("/queues/%2F/q/messages");
+    assert_eq!((code, page["messages"].as_array().map(Vec::len)), (200, Some(2)), "{page}");
+    eventually("the check", || (api.get("/health/checks/node-is-quorum-critical").0 == 503).then_some(()));
     assert_eq!(connect(&nodes, 0).channel(1).pull_all("q"), ["1", "2"]);
 }

@@ -257,7 +257,7 @@ mod tests {
         }
         returns.check(&budget, 0, true);
         assert_eq!(budget.unwritten_bytes(), 63 * MIB);
-        returns.check(&budget, 10 * MIB, 600 * MIB);
+        returns.check(&budget, 10 * MIB, true);
         assert_eq!((budget.unwritten_bytes(), budget.is_low()), (43 * MIB, false));
         returns.check(&budget, 10 * MIB, false);
         assert_eq!(budget.unwritten_bytes(), 0);

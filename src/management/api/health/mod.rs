@@ -197,10 +197,11 @@ async fn node_is_quorum_critical(caller: Caller) -> ApiResult {
     let is_up = |number| status.nodes.iter().any(|node| node.node == number && node.is_up);
     let is_critical = |group: &GroupOverview| {
         let is_member = group.members.iter().any(|member| member.node == status.reporting_node);
+        // A replica that is damaged, has stopped or is far behind cannot take this node's place in the majority.
         let others = group
             .members
             .iter()
-            .filter(|member| member.node != status.reporting_node && is_up(member.node))
+            .filter(|member| member.node != status.reporting_node && is_up(member.node) && member.is_in_sync)
             .count();
         // The members of a group without a leader are unknown.
         !group.has_leader() || is_member && group.members.len() > 1 && others < group.members.len() / 2 + 1

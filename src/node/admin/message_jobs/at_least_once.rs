@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::filter::MessageFilter;
 use super::job;
 use super::job_request::{JobAction, JobSpec, MessageSource, QueueName};
-use super::queue_access::{QueueAccess, find_leader};
+use super::queue_access::{QueueAccess, is_led_here};
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::topology::{QueueEntry, VhostQueue};
@@ -42,7 +42,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 }
 
 async fn retry_and_pause(shared: Arc<Shared>, entry: Arc<QueueEntry>) {
-    if find_leader(&shared, &entry).await != Ok(shared.own_node()) {
+    if !is_led_here(&shared, &entry).await {
         return;
     }
     let queue = QueueAccess::new(&shared, entry);

@@ -10,7 +10,9 @@ use crate::broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, Operation, OperationResult, QueueCounts,
 };
 use crate::broker::topology::QueueEntry;
+use crate::node::admin::control::ask_manager;
 use crate::node::cluster::inputs::{GroupControl, GroupInput};
+use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse};
 use crate::node::inputs::ShardInput;
 use crate::node::mailbox::Mailbox;
 use crate::node::queues::requests::{OperatorRequest, QueueRequest, QueueResponse, ReplyTo};
@@ -128,19 +130,33 @@ impl QueueAccess {
 /// Finds the node that leads a queue.
 ///
 /// # Errors
-/// When there is no leader, as far as this node knows.
+/// When there is no leader, as far as this node can find out.
 pub(crate) async fn find_leader(shared: &Shared, entry: &QueueEntry) -> Result<NodeId, String> {
-    let Some(cluster) = &shared.cluster else { return Ok(shared.own_node()) };
+    let mut leader = known_leader(shared, entry).await;
+    // A node that takes no part in the group must ask the others.
+    if leader.is_none()
+        && let Home::Group(group) = entry.home
+        && let Ok(AdminResponse::Status(status)) =
+            ask_manager(shared, &AdminRequest::Status { queues: false }).await
+    {
+        let found = status.groups.iter().find(|found| found.group == group && found.has_leader());
+        leader = found.map(|found| found.leader);
+    }
+    leader.ok_or_else(|| format!("queue '{}' has no leader at the moment", entry.name))
+}
+
+pub(crate) async fn is_led_here(shared: &Shared, entry: &QueueEntry) -> bool {
+    known_leader(shared, entry).await == Some(shared.own_node())
+}
+
+async fn known_leader(shared: &Shared, entry: &QueueEntry) -> Option<NodeId> {
+    let Some(cluster) = &shared.cluster else { return Some(shared.own_node()) };
     match entry.home {
-        Home::Node(node) => Ok(node),
+        Home::Node(node) => Some(node),
         Home::Group(group) => {
-            let no_leader = || format!("queue '{}' has no leader at the moment", entry.name);
             let (reply, status) = oneshot::channel();
-            cluster
-                .group(group)
-                .ok_or_else(no_leader)?
-                .push(GroupInput::Control(GroupControl::Status(reply)));
-            status.await.ok().and_then(|status| status.leader).ok_or_else(no_leader)
+            cluster.group(group)?.push(GroupInput::Control(GroupControl::Status(reply)));
+            status.await.ok()?.leader
         }
     }
 }

@@ -321,7 +321,13 @@ impl GroupTask {
             incoming.refuse(&self.raft);
         }
         self.delete_stored_queues();
-        self.cold.flush(|| ());
+        self.free_deleted_space();
+    }
+
+    /// Removes the files of deleted queues at once, not at the next checkpoint. A disk may have room for only one
+    /// version of a replica.
+    fn free_deleted_space(&self) {
+        self.cold.run_after_writes(|store| store.flush().and_then(|()| store.compact_deleted()));
     }
 
     pub(super) fn abort_snapshots_with(&mut self, node: NodeId) {
@@ -397,8 +403,7 @@ impl GroupTask {
         }
         self.cold.batch().delete_group(self.raft.number(), STATE_ROW);
         self.delete_stored_queues();
-        // The flush deletes the files of large messages, whose space the snapshot needs.
-        self.cold.flush(|| ());
+        self.free_deleted_space();
         let link = self.cold.restore();
         let Some(incoming) = self.snapshots.transfers.incoming(id) else { return };
         incoming.data = Some(link);

@@ -167,7 +167,7 @@ impl Salvage {
             return Ok(());
         };
         let reason = format!(
-            "{damage}. This has hit data of which the other nodes have no copy: restore a backup, or start with \
+            "{damage}. This may have hit data of which the other nodes have no copy: restore a backup, or start with \
              --salvage to keep everything readable; `warren check` says what that would lose"
         );
         Err(StorageError::Unreplicated { reason })

@@ -189,7 +189,8 @@ impl Engine for Rocks {
     fn verify_rows(&self) -> Result<(), StorageError> {
         let verify = || {
             manifest::check(&self.dir)?;
-            let options = ColdOptions { open_files_max: 20, ..ColdOptions::default() };
+            // With a lower limit of open files, RocksDB would open fewer tables than at a start, and miss their damage.
+            let options = ColdOptions::default();
             let cache = Cache::new_lru_cache(1 << 20);
             let db = DB::open_cf_descriptors_read_only(
                 &options.database(),

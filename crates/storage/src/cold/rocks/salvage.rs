@@ -552,6 +552,33 @@ mod tests {
     }
 
     #[test]
+    fn a_salvage_frees_each_blob_file_at_once_and_continues_after_a_failure() {
+        let data = tempfile::tempdir().unwrap();
+        let (dir, options) = (data.path().join("cold"), ColdOptions::default());
+        filled(&dir);
+        let (store, mut batch) = (ColdStore::open(&dir, &options).unwrap(), ColdBatch::new());
+        // The search for a large chunk would read all blob files before any is moved.
+        batch.delete_chunk(2, 4);
+        store.write(batch).and_then(|()| store.flush()).unwrap();
+        let all = content(&store);
+        drop(store);
+        damage_file(&newest_table(&dir, Family::Queues), |bytes| bytes[20] ^= 1);
+        // This folder comes after the first blob file, and cannot be read like one.
+        let blob_files = files(&dir, "blob").unwrap();
+        let obstacle = blob_files[0].with_extension("x.blob");
+        fs::create_dir_all(obstacle.join("content")).unwrap();
+        assert!(ColdStore::salvage(&dir, &options, part_count).is_err());
+        let damaged_dir = dir.with_extension("damaged");
+        fs::remove_dir_all(damaged_dir.join(obstacle.file_name().unwrap())).unwrap();
+        assert_eq!((blob_files.len(), files(&damaged_dir, "blob").unwrap().len()), (3, 2));
+        assert!(ColdStore::open(&dir, &options).unwrap_err().is_damage());
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        assert_eq!(content(&store), all);
+        assert!(losses.damage.is_some() && !losses.is_outdated, "{losses:?}");
+        assert!(files(&damaged_dir, "blob").unwrap().is_empty());
+    }
+
+    #[test]
     fn interrupted_salvage_is_completed() {
         let data = tempfile::tempdir().unwrap();
         let dir = data.path().join("cold");

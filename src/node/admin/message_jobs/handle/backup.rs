@@ -17,7 +17,7 @@ use crate::node::admin::message_jobs::backup::{BackupSource, convert};
 use crate::node::admin::message_jobs::job_request::{
     JobRequest, JobResponse, MessageSearch, MessageSource, QueueName,
 };
-use crate::node::admin::message_jobs::queue_access::find_leader;
+use crate::node::admin::message_jobs::queue_access::is_led_here;
 use crate::node::clients::auth::ObjectKind;
 
 /// A leader without a majority holds its responses back. The command line program asks again after this time.
@@ -207,7 +207,7 @@ impl Backups {
         entry: &QueueEntry,
         position: ReadPosition,
     ) -> Result<RecordPage, ControlError> {
-        let is_local = find_leader(&self.0.shared, entry).await == Ok(self.0.shared.own_node());
+        let is_local = is_led_here(&self.0.shared, entry).await;
         let bytes_max = if is_local { usize::MAX } else { PART_BYTES };
         let page = self.read_records(name, entry, ReadRequest::Page { position, bytes_max }).await?;
         let Some(seq) = page.seqs.first().copied().filter(|_| page.missing_bytes > 0) else {
