@@ -6,9 +6,9 @@
 //! reached the disks and is part of their measurements.
 //!
 //! - When half of the budget is spent, publishers are blocked for a moment.
-//! - The other half is for work that has begun. A publish or a commit that needs more than is left is refused. Dead
-//!   letters, delayed messages, migrations and jobs wait in their sources; no alarm stops them, because they may be the
-//!   only way of a backlog to its consumers.
+//! - The other half is for work that has begun. A publish or a commit that needs more than is left is refused.
+//!   Dead letters, delayed messages, migrations and jobs wait in their sources; no alarm stops them, because they may
+//!   be the only way of a backlog to its consumers.
 //!
 //! Replication writes messages that were accepted long ago, when a member catches up or gets a new replica. No sender
 //! has counted those, so the receiver compares them with its own disk: see [`DiskBudget::admit`].

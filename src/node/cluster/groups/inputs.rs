@@ -8,8 +8,9 @@ use crate::node::cluster::queue_server::remote_sessions::not_leader;
 
 /// Maximum time to transfer leadership and commit all records before the node stops.
 const STOP_TIMEOUT_MS: u64 = 3000;
-/// A Raft message below this size is taken also on a full disk, because it may acknowledge or purge messages.
-const COUNTED_MESSAGE_BYTES_MIN: usize = 64 << 10;
+/// Less than this is taken from another node also on a full disk. It may acknowledge or purge messages, or be the
+/// snapshot of an empty group.
+const COUNTED_BYTES_MIN: usize = 128 << 10;
 
 impl GroupTask {
     /// Whether the disk can take a Raft message. If not, the message counts as lost, and the leader repeats it.
@@ -17,10 +18,15 @@ impl GroupTask {
     /// A node that returns with a full disk gets all entries that it has missed. If it took them, it would use up the
     /// reserve with which it has started, stop again, and never start again.
     fn has_room_for_entries(&self, bytes: usize) -> bool {
-        bytes < COUNTED_MESSAGE_BYTES_MIN
+        // The log and the next checkpoint each write the entries.
+        self.has_room_for(2 * bytes, 0)
+    }
+
+    /// Whether the disk can take these bytes from another node, and still have more than `kept_bytes`.
+    pub(super) fn has_room_for(&self, bytes: usize, kept_bytes: u64) -> bool {
+        bytes < COUNTED_BYTES_MIN
             || self.shared.live_config.load().disk.free_bytes_min == 0
-            // The log and the next checkpoint each write the entries.
-            || self.shared.resources.disk_budget.admit(2 * bytes as u64, 0)
+            || self.shared.resources.disk_budget.admit(bytes as u64, kept_bytes)
     }
 
     pub(super) fn handle_input(&mut self, input: GroupInput) {

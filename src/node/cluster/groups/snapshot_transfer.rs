@@ -296,15 +296,15 @@ impl GroupTask {
 
     /// Whether the disk can take the next piece of a snapshot.
     ///
-    /// A voter only replaces what it had, so it may use the space below the alarm. A new replica must stay well above
-    /// it. Otherwise the loss of one node would fill the disks of all others, on which its replicas are rebuilt, and
-    /// their alarms would block the publishers of the whole cluster.
+    /// A voter only replaces what it had, so it may use the space below the alarm. A new replica must stay above it.
+    /// Otherwise the loss of one node would fill the disks of all others, on which its replicas are rebuilt, and their
+    /// alarms would block the publishers of the whole cluster.
     fn has_room_for_rows(&self, bytes: usize) -> bool {
         let free_bytes_min = self.shared.live_config.load().disk.free_bytes_min;
         let is_voter = self.raft.group.members().voters.contains(&self.cluster.own_node());
         let kept_bytes =
-            if is_voter { margin_bytes(free_bytes_min) } else { free_bytes_min.saturating_mul(2) };
-        free_bytes_min == 0 || self.shared.resources.disk_budget.admit(bytes as u64, kept_bytes)
+            margin_bytes(free_bytes_min).saturating_add(if is_voter { 0 } else { free_bytes_min });
+        self.has_room_for(bytes, kept_bytes)
     }
 
     /// Ends an incoming snapshot that does not fit, and frees the space of its first pieces.
