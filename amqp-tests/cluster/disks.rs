@@ -282,7 +282,8 @@ fn await_messages(nodes: &Nodes, queue: &str, count: u32) {
     let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
     eventually("all messages", || {
         let declared = runtime.block_on(channel.queue_declare(queue.into(), options, FieldTable::default()));
-        (declared.expect("a queue").message_count() == count).then_some(())
+        // A change of the leader may repeat messages.
+        (declared.expect("a queue").message_count() >= count).then_some(())
     });
 }
 

@@ -107,7 +107,7 @@ impl DeclarationCopies {
         }
         self.index = request_index(&shared.metadata, MetadataInput::Checkpoint).await?;
         self.checks_left = CHECKS_PER_DECLARATIONS;
-        cold.flush(vec![(METADATA_SHARD, self.index)]).await.then_some(())
+        cold.flush_without_compaction(vec![(METADATA_SHARD, self.index)]).await.then_some(())
     }
 }
 

@@ -240,11 +240,22 @@ impl CheckpointLink {
         store.await.ok()
     }
 
-    /// Records the applied log indexes, and waits until all writes are durable. Returns false if the store has failed.
+    /// Records the applied log indexes, waits until all writes are durable, and frees the space of deleted messages.
+    /// Returns false if the store has failed.
     pub(crate) async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
+        self.run(move |store| make_durable(store, &applied).and_then(|()| store.compact_deleted())).await
+    }
+
+    /// Like [`Self::flush`], but frees no space. A compaction can hold up all spilling for a second, and with it the
+    /// publishers of full shards, so nothing that any client can cause with one request may start one.
+    pub(crate) async fn flush_without_compaction(&self, applied: Vec<(u16, u64)>) -> bool {
+        self.run(move |store| make_durable(store, &applied)).await
+    }
+
+    async fn run(&self, job: impl FnOnce(&ColdStore) -> Result<(), StorageError> + Send + 'static) -> bool {
         let (reply, done) = oneshot::channel();
         // The requester may be gone.
-        let job: WriterJob = Box::new(move |store| checkpoint(store, &applied).map(|()| _ = reply.send(())));
+        let job: WriterJob = Box::new(move |store| job(store).map(|()| _ = reply.send(())));
         self.channels.write.send(WriteRequest::Run(job)).is_ok() && done.await.is_ok()
     }
 }
@@ -447,14 +458,13 @@ fn notify_stored(stored: Vec<StoredChunk>) {
     }
 }
 
-fn checkpoint(store: &ColdStore, applied: &[(u16, u64)]) -> Result<(), StorageError> {
+fn make_durable(store: &ColdStore, applied: &[(u16, u64)]) -> Result<(), StorageError> {
     let mut batch = ColdBatch::new();
     for (shard, index) in applied {
         batch.put_applied(*shard, *index);
     }
     store.write(batch)?;
-    store.flush()?;
-    store.compact_deleted()
+    store.flush()
 }
 
 /// Returns false when the thread must end.
