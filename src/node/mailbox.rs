@@ -17,8 +17,6 @@ pub(crate) struct Mailbox<T> {
     bytes: AtomicUsize,
     bytes_max: usize,
     paused: AtomicBool,
-    /// See [`Self::take_turn`].
-    has_turn: AtomicBool,
     drained: Notify,
 }
 
@@ -38,7 +36,6 @@ impl<T> Mailbox<T> {
             bytes: AtomicUsize::new(0),
             bytes_max,
             paused: AtomicBool::new(false),
-            has_turn: AtomicBool::new(false),
             drained: Notify::new(),
         }
     }
@@ -76,40 +73,15 @@ impl<T> Mailbox<T> {
 
     /// Waits until more messages may be sent.
     pub(crate) async fn capacity_available(&self) {
-        self.wait_until(|| self.has_capacity()).await;
-    }
-
-    /// Waits until [`Self::take_turn`] is worth a try.
-    pub(crate) async fn turn_available(&self) {
-        self.wait_until(|| self.has_capacity() || self.has_turn.load(Ordering::Acquire)).await;
-    }
-
-    async fn wait_until(&self, is_over: impl Fn() -> bool) {
-        while !is_over() {
+        while !self.has_capacity() {
             let drained = self.drained.notified();
             tokio::pin!(drained);
             drained.as_mut().enable();
-            if is_over() {
+            if self.has_capacity() {
                 return;
             }
             drained.await;
         }
-    }
-
-    /// Returns whether a sender that has waited may continue.
-    ///
-    /// Each time the mailbox gets capacity, one waiting sender may continue even if the capacity is gone before its task
-    /// runs. Otherwise the dead letters of a busy shard, which resume within the shard's own task, would use up the
-    /// capacity each time, and the publishers of other users would wait until all dead letters have arrived.
-    pub(crate) fn take_turn(&self) -> bool {
-        self.has_capacity() || self.has_turn.swap(false, Ordering::AcqRel)
-    }
-
-    fn wake_senders(&self) {
-        if self.has_capacity() {
-            self.has_turn.store(true, Ordering::Release);
-        }
-        self.drained.notify_waiters();
     }
 
     /// Returns whether messages may be sent without waiting.
@@ -121,7 +93,7 @@ impl<T> Mailbox<T> {
     /// Stops or resumes the acceptance of messages.
     pub(crate) fn set_paused(&self, paused: bool) {
         if self.paused.swap(paused, Ordering::AcqRel) && !paused {
-            self.wake_senders();
+            self.drained.notify_waiters();
         }
     }
 
@@ -129,7 +101,7 @@ impl<T> Mailbox<T> {
     pub(crate) fn take(&self, into: &mut Vec<T>) {
         std::mem::swap(&mut lock(&self.state).items, into);
         if self.bytes.swap(0, Ordering::AcqRel) > 0 {
-            self.wake_senders();
+            self.drained.notify_waiters();
         }
     }
 
@@ -186,18 +158,5 @@ mod tests {
         waiting.await;
         mailbox.set_paused(true);
         assert!(!mailbox.has_capacity());
-    }
-
-    #[tokio::test]
-    async fn one_waiting_sender_continues_although_the_capacity_is_gone_again() {
-        let mailbox = Mailbox::<u8>::new(10);
-        mailbox.set_paused(true);
-        let waiting = mailbox.turn_available();
-        tokio::pin!(waiting);
-        assert!(futures_util::poll!(waiting.as_mut()).is_pending() && !mailbox.take_turn());
-        mailbox.set_paused(false);
-        mailbox.set_paused(true);
-        assert!(futures_util::poll!(waiting.as_mut()).is_ready());
-        assert_eq!([mailbox.take_turn(), mailbox.take_turn()], [true, false]);
     }
 }

@@ -28,9 +28,9 @@ pub(super) enum FullReceiver {
 }
 
 impl FullReceiver {
-    fn ends_wait(&self, shared: &Shared, now_ms: u64) -> bool {
+    fn has_capacity(&self, shared: &Shared, now_ms: u64) -> bool {
         match self {
-            Self::Shard(target) => shared.shard(*target).take_turn(),
+            Self::Shard(target) => shared.shard(*target).has_capacity(),
             Self::Queue(id, until_ms) => !shared.resources.full_queues.contains(*id) || *until_ms <= now_ms,
             Self::Requester(requester, until_ms) => requester.has_capacity() || *until_ms <= now_ms,
         }
@@ -98,7 +98,7 @@ impl FullReceivers {
         if self.is_empty() {
             return;
         }
-        self.receivers.retain(|receiver| !receiver.ends_wait(shared, now_ms));
+        self.receivers.retain(|receiver| !receiver.has_capacity(shared, now_ms));
         if self.is_empty() {
             self.extra_bytes = 0;
         }
@@ -107,7 +107,7 @@ impl FullReceivers {
     /// Waits until the first full receiver has capacity. Pending if there is none.
     pub(super) async fn capacity_available(&self, shared: &Shared) {
         match self.receivers.first() {
-            Some(FullReceiver::Shard(target)) => shared.shard(*target).turn_available().await,
+            Some(FullReceiver::Shard(target)) => shared.shard(*target).capacity_available().await,
             Some(FullReceiver::Requester(requester, _)) => requester.capacity_available().await,
             Some(FullReceiver::Queue(..)) | None => std::future::pending().await,
         }
