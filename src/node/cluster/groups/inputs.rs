@@ -8,8 +8,27 @@ use crate::node::cluster::queue_server::remote_sessions::not_leader;
 
 /// Maximum time to transfer leadership and commit all records before the node stops.
 const STOP_TIMEOUT_MS: u64 = 3000;
+/// Less than this is taken from another node also on a full disk. It may acknowledge or purge messages, or be the
+/// snapshot of an empty group.
+const COUNTED_BYTES_MIN: usize = 128 << 10;
 
 impl GroupTask {
+    /// Whether the disk can take a Raft message. If not, the message counts as lost, and the leader repeats it.
+    ///
+    /// A node that returns with a full disk gets all entries that it has missed. If it took them, it would use up the
+    /// reserve with which it has started, stop again, and never start again.
+    fn has_room_for_entries(&self, bytes: usize) -> bool {
+        // The log and the next checkpoint each write the entries.
+        self.has_room_for(2 * bytes, 0)
+    }
+
+    /// Whether the disk can take these bytes from another node, and still have more than `kept_bytes`.
+    pub(super) fn has_room_for(&self, bytes: usize, kept_bytes: u64) -> bool {
+        bytes < COUNTED_BYTES_MIN
+            || self.shared.live_config.load().disk.free_bytes_min == 0
+            || self.shared.resources.disk_budget.admit(bytes as u64, kept_bytes)
+    }
+
     pub(super) fn handle_input(&mut self, input: GroupInput) {
         match input {
             GroupInput::Requests(requests) => match &mut self.stage {
@@ -22,7 +41,10 @@ impl GroupTask {
                     self.responses.push(not_leader(&requests));
                 }
             },
-            GroupInput::Raft(from, messages) => self.raft.receive(from, &messages, self.now_ms),
+            GroupInput::Raft(from, mut messages) => {
+                messages.retain(|message| self.has_room_for_entries(message.len()));
+                self.raft.receive(from, &messages, self.now_ms);
+            }
             GroupInput::LogSynced(index) => self.raft.log_synced(index),
             GroupInput::Snapshot(from, piece) => self.handle_snapshot_piece(from, piece),
             GroupInput::Link(node, state) => self.link_changed(node, state),
