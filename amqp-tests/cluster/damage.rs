@@ -198,8 +198,11 @@ fn damage_in_each_kind_of_file_is_repaired_under_load() {
     for (number, leader) in [(1, 0), (20, 1)] {
         lead(&nodes, leader);
         let repairs = nodes.log_of(0).matches(REPAIRED).count();
+        // Until a checkpoint has ended, a start takes the messages from the log and never reads the damaged file.
+        let blobs = || files(&nodes.data_dir(0).join("cold"), ".blob");
+        eventually("a checkpoint", || places(&blobs(), &mark(20)).pop());
+        nodes.stop(0);
         damage_stored_message(&nodes, 0, number);
-        nodes.kill(0);
         nodes.start_node(0);
         eventually("the repair", || {
             lead(&nodes, 0);
@@ -322,6 +325,10 @@ fn each_replica_can_lead_if_all_are_damaged() {
     nodes.await_healthy();
     publish(&nodes, 0, BACKLOG, &backlog());
     nodes.await_healthy();
+    for index in 0..3 {
+        let blobs = || files(&nodes.data_dir(index).join("cold"), ".blob");
+        eventually("a checkpoint", || places(&blobs(), &mark(30)).pop());
+    }
     (0..3).for_each(|index| nodes.stop(index));
     let scrubs =
         [("WARREN_STORAGE__SCRUB_INTERVAL_S", "1"), ("WARREN_STORAGE__SCRUB_BYTES_PER_S", "100000000")];
