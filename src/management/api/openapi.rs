@@ -1,6 +1,7 @@
 //! Serves the OpenAPI description of this API, which is written by hand in `openapi.json`.
 //!
-//! The test below compares its operations with the routes.
+//! Two tests keep it true. The one below compares its operations with the routes, and
+//! `amqp-tests/python/test_openapi.py` compares its schemas with real responses.
 
 use axum::Router;
 use axum::response::IntoResponse;
@@ -27,6 +28,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::management::api::testing;
     use crate::management::router;
 
     /// Returns a line such as `GET /api/queues/{}`. The names of parameters are left out, because clients do not see them.
@@ -70,7 +72,7 @@ mod tests {
             described.extend(["PATCH", "DELETE"].map(|method| operation(method, &path)));
         }
 
-        let routed = operations_of(&router::routes());
+        let routed = operations_of(&router::routes().merge(testing::routes_without_broker()));
 
         let missing: Vec<_> = routed.difference(&described).collect();
         assert!(missing.is_empty(), "describe these routes in openapi.json: {missing:#?}");

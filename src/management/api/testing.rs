@@ -24,11 +24,15 @@ struct TestBroker {
 pub(in crate::management) fn routes(control: &Control) -> Router<Api> {
     let Some(testing) = control.testing() else { return Router::new() };
     let initial = Arc::new(definitions::export(&control.topology()));
+    routes_without_broker().layer(Extension(TestBroker { testing, initial }))
+}
+
+/// Is separate from [`routes`] so that a test can compare it with the OpenAPI description.
+pub(super) fn routes_without_broker() -> Router<Api> {
     Router::new()
         .route("/api/test/clock", post(advance))
         .route("/api/test/reset", post(reset))
         .route("/api/test/alarms/{resource}", put(set_alarm::<true>).delete(set_alarm::<false>))
-        .layer(Extension(TestBroker { testing, initial }))
 }
 
 async fn advance(Extension(broker): Extension<TestBroker>, caller: Administrator, body: Body) -> ApiResult {
