@@ -32,6 +32,8 @@ impl Topology {
     pub(super) fn forget_node(&mut self, node: NodeId, replacement: NodeId) -> Outcome {
         let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
         let outcome = self.migrate(|queues| queues.forget_predecessors_on(node));
+        let outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
+        // Auto-delete exchanges that have lost their last binding with these queues may have left orphans on the node.
         let mut outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
         for id in self.queue_ids_where(is_there) {
             let moved = self.move_queue(id, Home::Node(replacement));

@@ -219,6 +219,26 @@ fn transient_queues_are_deleted_with_their_node() {
 }
 
 #[test]
+fn a_forgotten_node_leaves_no_orphan_of_an_auto_delete_exchange() {
+    let mut topology = topology_on(1);
+    let delayed = Command::DeclareExchange {
+        vhost: "/".to_owned(),
+        name: "later".to_owned(),
+        kind: "x-delayed-message".to_owned(),
+        passive: false,
+        durable: false,
+        auto_delete: true,
+        internal: false,
+        arguments: table(&[("x-delayed-type", string("fanout"))]),
+    };
+    for command in [delayed, queue("q"), bind("later", to_queue("q"), "")] {
+        topology.apply_from(2, command).unwrap();
+    }
+    topology.apply_from(1, Command::ForgetNode { node: 2, replacement: 1 }).unwrap();
+    assert!(topology.all_queues().is_empty());
+}
+
+#[test]
 fn a_moved_queue_keeps_its_id_and_bindings() {
     let mut topology = topology_on(1);
     topology.apply(durable_queue("q")).unwrap();
