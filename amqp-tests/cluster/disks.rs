@@ -230,6 +230,10 @@ fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     let _alone = alone();
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(1, 0, disk.path(), 40 << 20);
+    // The messages stay in the log and do not fit into memory, so the replay writes them to the cold store.
+    let settings = [("WARREN_STORAGE__LOG_BYTES_MAX", "512MiB"), ("WARREN_MEMORY__MESSAGES_BYTES", "4MiB")];
+    nodes.stop(0);
+    nodes.start_program(0, &program(), &settings);
     let runtime = Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let (_connection, channel) = declarations::open(&nodes.addresses()[0]).await;
@@ -238,20 +242,20 @@ fn a_node_starts_on_a_disk_that_another_program_has_filled() {
         let bound = channel.queue_bind("q".into(), "amq.fanout".into(), "".into(), options, arguments);
         bound.await.expect("a binding");
         let body = noise(500_000);
-        for _ in 0..140 {
+        for _ in 0..120 {
             assert_eq!(publish_to_all(&channel, &body).await, Ok(true));
         }
     });
     nodes.kill(0);
     disk.fill();
-    nodes.start_node(0);
+    nodes.start_program(0, &program(), &settings);
     runtime.block_on(async {
         let (_connection, channel) = declarations::open(&nodes.addresses()[0]).await;
         let message = channel.basic_get("q".into(), BasicGetOptions { no_ack: true }).await;
         assert_eq!(message.expect("an answer").expect("a message").data.len(), 500_000);
         assert_eq!(
             channel.queue_purge("q".into(), QueuePurgeOptions::default()).await.expect("a purge"),
-            139
+            119
         );
         assert_eq!(publish_to_all(&channel, b"after the alarm").await, Ok(true));
     });

@@ -1,8 +1,9 @@
 //! Keeps space in the data directory with which the node can start on a full disk.
 //!
-//! A start needs a new log segment, and consuming or purging frees space only after a checkpoint, which first writes.
-//! The alarm leaves room for both, but other programs do not respect it. So the file `RESERVE` occupies that room, and
-//! a start on a full disk deletes it. A running node never does, because the other program would take that space too.
+//! A start needs a new log segment. It also writes each message of the log to the cold store: during the replay if the
+//! memory is full, and otherwise in the checkpoint without which consuming or purging frees no space. Other programs do
+//! not respect the alarm, so the file `RESERVE` occupies that room, and a start on a full disk deletes it. A running node
+//! never does, because the other program would take that space too.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,15 +30,17 @@ pub(super) fn checkpoint_bytes(config: &Config, log_bytes: u64) -> u64 {
     log_bytes.min(config.memory.messages_bytes / 2 * 3 + buffer_bytes)
 }
 
-fn needed_bytes(config: &Config) -> u64 {
-    let storage = &config.storage;
-    storage.segment_bytes + checkpoint_bytes(config, storage.log_bytes_max) + MARGIN_BYTES
+/// Returns the free space that a start with a log of this size needs.
+fn needed_bytes(config: &Config, log_bytes: u64) -> u64 {
+    config.storage.segment_bytes + log_bytes + MARGIN_BYTES
 }
 
 /// Deletes the reserve if a start would lack room. Must precede the writes of a start.
 pub(crate) fn release_if_needed(config: &Config) {
     let free_bytes = machine::free_bytes(&config.node.data_dir).unwrap_or(u64::MAX);
-    if free_bytes < needed_bytes(config) && fs::remove_file(path(config)).is_ok() {
+    let segments = fs::read_dir(config.node.data_dir.join("log")).into_iter().flatten().flatten();
+    let log_bytes = segments.filter_map(|segment| segment.metadata().ok()).map(|file| file.len()).sum();
+    if free_bytes < needed_bytes(config, log_bytes) && fs::remove_file(path(config)).is_ok() {
         tracing::warn!(
             free_bytes,
             "the disk is full: starting with the space of the file RESERVE; consume, purge or delete queues, or \
@@ -52,13 +55,15 @@ pub(super) fn is_due(spare_bytes: u64) -> bool {
 }
 
 /// Creates the reserve, or enlarges it. It takes at most half of the space above the alarm, so that a small disk
-/// remains usable.
+/// remains usable. The log exceeds `storage.log_bytes_max` while a checkpoint runs or a group needs old entries, so its
+/// present size `log_bytes` counts too.
 ///
 /// # Errors
 /// If the file system cannot allocate the space.
-pub(super) fn maintain(config: &Config, spare_bytes: u64) -> io::Result<()> {
+pub(super) fn maintain(config: &Config, spare_bytes: u64, log_bytes: u64) -> io::Result<()> {
     let present_bytes = fs::metadata(path(config)).map_or(0, |file| file.len());
-    let bytes = needed_bytes(config).min(u64::midpoint(spare_bytes, present_bytes));
+    let wanted_bytes = needed_bytes(config, log_bytes.max(config.storage.log_bytes_max));
+    let bytes = wanted_bytes.min(u64::midpoint(spare_bytes, present_bytes));
     if bytes < present_bytes + MARGIN_BYTES {
         return Ok(());
     }

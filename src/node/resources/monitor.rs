@@ -178,7 +178,8 @@ impl ResourceMonitor {
             return;
         }
         let shared = Arc::clone(&self.shared);
-        let maintain = move || disk_reserve::maintain(&shared.config, spare_bytes);
+        let log_bytes = shared.statistics.storage_stats().log_bytes;
+        let maintain = move || disk_reserve::maintain(&shared.config, spare_bytes, log_bytes);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(maintain).await {
             self.has_reserve_failed = error.kind() != io::ErrorKind::StorageFull;
             tracing::warn!(%error, "cannot create the file RESERVE: a start on a full disk may fail");
