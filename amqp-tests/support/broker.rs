@@ -14,12 +14,14 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 use super::conn::{Conn, Dial};
 use super::http_api::HttpApi;
 use super::wait::eventually;
 
 const STARTUP: Duration = Duration::from_secs(60);
+const ANY_PORT: &str = "127.0.0.1:0";
 
 const SMALL_LOG: &str = "[storage]\nsegment_bytes = 1048576\nlog_bytes_max = 2097152\n";
 
@@ -29,6 +31,8 @@ pub(crate) struct Broker {
     watchdog: Child,
     addresses: Addresses,
     dir: TempDir,
+    /// See [`reserve_port`].
+    _ports: Vec<TcpSocket>,
 }
 
 /// The addresses on which a broker listens.
@@ -91,7 +95,7 @@ impl Broker {
                 management: address("http_url"),
                 ..Addresses::default()
             };
-            Self { watchdog: watch(child.id(), &dir), child, addresses, dir }
+            Self { watchdog: watch(child.id(), &dir), child, addresses, dir, _ports: Vec::new() }
         })
     }
 
@@ -111,7 +115,7 @@ impl Broker {
         Self::may_start().then(|| {
             let mut command = Command::new("sh");
             command.args(["-c", "ulimit $0 && exec \"$@\"", limit]).arg(program());
-            Self::start_command(command, "127.0.0.1:0", SMALL_LOG)
+            Self::start_command(command, ANY_PORT, SMALL_LOG)
         })
     }
 
@@ -121,7 +125,7 @@ impl Broker {
         Self::may_start().then(|| {
             let mut command = Command::new(program());
             command.env("MIMALLOC_ALLOW_THP", "0");
-            Self::start_command(command, "127.0.0.1:0", config)
+            Self::start_command(command, ANY_PORT, config)
         })
     }
 
@@ -315,7 +319,7 @@ impl Broker {
     }
 
     fn start(config: &str) -> Self {
-        Self::start_at("127.0.0.1:0", config)
+        Self::start_at(ANY_PORT, config)
     }
 
     fn start_at(bind: &str, config: &str) -> Self {
@@ -325,13 +329,30 @@ impl Broker {
     fn start_command(command: Command, bind: &str, config: &str) -> Self {
         let dir = TempDir::with_prefix("warren-test-").expect("a temporary directory");
         std::fs::write(dir.path().join("warren.toml"), config).expect("a configuration file");
-        let any = || "127.0.0.1:0".to_owned();
-        let requested =
-            Addresses { amqp: bind.to_owned(), management: any(), metrics: any(), ..Addresses::default() };
-        let (child, addresses) = spawn(command, &dir, &requested);
+        let mut ports = Vec::new();
+        let [amqp, management, metrics] =
+            [bind, ANY_PORT, ANY_PORT].map(|bind| reserve_port(bind, &mut ports));
+        let (child, addresses) =
+            spawn(command, &dir, &Addresses { amqp, management, metrics, ..Addresses::default() });
         let watchdog = watch(child.id(), &dir);
-        Self { child, watchdog, addresses, dir }
+        Self { child, watchdog, addresses, dir, _ports: ports }
     }
+}
+
+/// Replaces [`ANY_PORT`] by a free port, and adds a socket that keeps it.
+///
+/// While a broker is restarted, the system could give its ports to a broker or a client of another test. It does not
+/// while any socket is bound to them. Only Linux lets the broker bind a port as well, as long as the socket does not listen.
+fn reserve_port(bind: &str, ports: &mut Vec<TcpSocket>) -> String {
+    if bind != ANY_PORT || !cfg!(target_os = "linux") {
+        return bind.to_owned();
+    }
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("an option of sockets");
+    socket.bind(bind.parse().expect("an address")).expect("a free port");
+    let address = socket.local_addr().expect("a bound socket");
+    ports.push(socket);
+    address.to_string()
 }
 
 impl Drop for Broker {
