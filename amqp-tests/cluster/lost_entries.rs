@@ -124,7 +124,7 @@ fn rescued_delayed_messages_with_an_id_wait_for_an_operator() {
             (api.get("/exchanges/%2F/later").1["messages_delayed"] == count).then_some(())
         });
     };
-    eventually("the other files", || rescued(&nodes, "waiting").is_empty().then_some(()));
+    assert!(rescued(&nodes, "waiting").is_empty(), "a cluster is healthy only after the rescue");
     await_delayed(3);
     std::fs::rename(&held, held.with_extension("waiting")).expect("a file");
     await_delayed(6);

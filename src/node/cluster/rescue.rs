@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::handle::Cluster;
 use crate::broker::batch::{self, Role};
 use crate::broker::codec;
 use crate::broker::ids::QueueId;
@@ -187,22 +188,41 @@ fn read_parts(file: &mut impl Read) -> io::Result<Vec<Bytes>> {
     Ok(parts)
 }
 
+/// Returns whether rescued messages are still on their way to their queues. Until then the cluster is not complete,
+/// although all replicas may be in sync.
+pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
+    // In this order: `run` clears the flag only after it has counted the files.
+    if !cluster.has_diverged.load(Ordering::SeqCst) && cluster.rescued_files.load(Ordering::SeqCst) == 0 {
+        return false;
+    }
+    list(shared.config.node.data_dir.join(FOLDER)).await.iter().any(|path| is_waiting(path))
+}
+
+fn is_waiting(path: &Path) -> bool {
+    path.extension().is_some_and(|state| state == WAITING)
+}
+
+/// Returns the sorted files of the folder; none if it does not exist.
+async fn list(folder: PathBuf) -> Vec<PathBuf> {
+    let files = in_background(move || fs::read_dir(folder)?.map(|file| Ok(file?.path())).collect()).await;
+    let mut files: Vec<PathBuf> = files.unwrap_or_default();
+    files.sort();
+    files
+}
+
 /// Publishes rescued messages and repeats the alarm, until the node ends.
 pub(crate) async fn run(shared: Arc<Shared>) {
     let Some(cluster) = shared.cluster.clone() else { return };
     let folder = shared.config.node.data_dir.join(FOLDER);
     for check in 0_u64.. {
-        if cluster.has_diverged.swap(false, Ordering::Relaxed) {
-            let folder = folder.clone();
-            let write =
-                move || fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(NOTE), NOTE_TEXT));
-            cluster.has_diverged.fetch_or(in_background(write).await.is_err(), Ordering::Relaxed);
+        let (notes, has_diverged) = (folder.clone(), cluster.has_diverged.load(Ordering::SeqCst));
+        let write = move || fs::create_dir_all(&notes).and_then(|()| fs::write(notes.join(NOTE), NOTE_TEXT));
+        let is_noted = has_diverged && in_background(write).await.is_ok();
+        let files = list(folder.clone()).await;
+        cluster.rescued_files.store(files.len() as u64, Ordering::SeqCst);
+        if is_noted {
+            cluster.has_diverged.store(false, Ordering::SeqCst);
         }
-        let listed = folder.clone();
-        let files = in_background(move || fs::read_dir(listed)?.map(|file| Ok(file?.path())).collect()).await;
-        let mut files: Vec<PathBuf> = files.unwrap_or_default();
-        files.sort();
-        cluster.rescued_files.store(files.len() as u64, Ordering::Relaxed);
         if !files.is_empty() && check.is_multiple_of(CHECKS_PER_ALARM) {
             tracing::error!(
                 folder = %folder.display(),
@@ -211,7 +231,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
                  was reset, and decide about files that end in .held or .refused; then empty the folder"
             );
         }
-        for path in files.iter().filter(|path| path.extension().is_some_and(|state| state == WAITING)) {
+        for path in files.iter().filter(|path| is_waiting(path)) {
             // Until then the queue's number may mean another queue to the leader.
             if cluster.is_up_to_date(shared.clock.now_ms())
                 && let Err(error) = publish(&shared, path).await

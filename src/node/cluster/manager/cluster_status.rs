@@ -59,6 +59,9 @@ pub struct NodeStatus {
     /// Recent delay of the node's writes and syncs in milliseconds; 0 if its disk is fast or idle.
     #[serde(default)]
     pub disk_delay_ms: u64,
+    /// The node is publishing confirmed messages again that the other replicas had lost.
+    #[serde(default)]
+    pub is_rescuing: bool,
 }
 
 /// A Raft group.
@@ -126,11 +129,14 @@ pub(crate) struct NodeReport {
     /// Recent delay of the node's writes and syncs in milliseconds.
     #[serde(default)]
     pub(crate) disk_delay_ms: u64,
+    /// See [`NodeStatus::is_rescuing`].
+    #[serde(default)]
+    pub(crate) is_rescuing: bool,
 }
 
 impl ClusterStatus {
-    /// Returns whether all nodes are up without a slow disk, and every group has a leader and all its replicas in
-    /// sync and spread over the zones.
+    /// Returns whether all nodes are up without a slow disk or an unfinished rescue, and every group has a leader and
+    /// all its replicas in sync and spread over the zones.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let staying = || self.nodes.iter().filter(|node| !node.is_leaving);
@@ -151,7 +157,8 @@ impl ClusterStatus {
                 && in_one_zone <= zones.voters_per_zone_max(voters.len())
                 && group.members.iter().all(|member| member.is_in_sync)
         };
-        self.nodes.iter().all(|node| node.is_up && !node.has_slow_disk) && self.groups.iter().all(is_complete)
+        let is_well = |node: &NodeStatus| node.is_up && !node.has_slow_disk && !node.is_rescuing;
+        self.nodes.iter().all(is_well) && self.groups.iter().all(is_complete)
     }
 }
 

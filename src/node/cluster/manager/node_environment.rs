@@ -22,6 +22,7 @@ use crate::node::cluster::manager::admin_requests::{AdminRequest, AdminResponse,
 use crate::node::cluster::manager::cluster_status::QueueOverview;
 use crate::node::cluster::members::MemberNode;
 use crate::node::cluster::peer::PeerMessage;
+use crate::node::cluster::rescue;
 use crate::node::cluster::transport::PeerLinks;
 use crate::node::inputs::MetadataInput;
 use crate::node::lock;
@@ -194,6 +195,10 @@ impl Environment for NodeEnvironment {
             remaining += u64::from(!counts.flatten().is_some_and(is_empty));
         }
         remaining
+    }
+
+    async fn is_rescuing(&self) -> bool {
+        rescue::is_unfinished(&self.shared, &self.cluster).await
     }
 
     fn requested_replicas(&self, group: GroupId) -> usize {

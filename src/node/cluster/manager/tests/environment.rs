@@ -57,6 +57,10 @@ impl Environment for FakeEnvironment {
         self.state().unmigrated_queues
     }
 
+    async fn is_rescuing(&self) -> bool {
+        false
+    }
+
     fn requested_replicas(&self, _: GroupId) -> usize {
         0
     }
