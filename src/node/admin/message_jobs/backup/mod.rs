@@ -1,4 +1,4 @@
-//! The node's part of backups, see `docs/guides/backup.md`. The command line program writes and reads the file, and keeps
+//! The node's part of backups, see `docs/reference/backup.md`. The command line writes and reads the file, and keeps
 //! the position. A node keeps nothing between two requests, so any request for a page can be repeated after a failure.
 //!
 //! ```text
