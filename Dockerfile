@@ -27,9 +27,12 @@ LABEL org.opencontainers.image.title="Warren" \
 RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq rabbitmq \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/log/rabbitmq /etc/rabbitmq /etc/rabbitmq/conf.d \
+    && mkdir -p /opt/rabbitmq/plugins && ln -s /opt/rabbitmq/plugins /plugins \
     && for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins; do \
            ln -s /usr/bin/warren "/usr/local/bin/$name"; \
        done
+# Many Dockerfiles download the plugin for delayed messages to this place. It is built in, so the file is not used.
+ENV RABBITMQ_HOME=/opt/rabbitmq
 COPY --chmod=755 config/container/docker-entrypoint.sh /usr/local/bin/
 VOLUME /var/lib/rabbitmq
 EXPOSE 5672 5671 15672 15671 15692

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::{Command, Stdio};
 
 use serde_json::json;
@@ -195,6 +195,14 @@ fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_
             "default_pass",
             "containers.md",
         ),
+        (advanced, r#"[{rabbit, [{loopback_users, [<<"guest">>]}]}]."#, "loopback_users", "containers.md"),
+        (
+            advanced,
+            r#"[{rabbit, [{tcp_listeners, [{"127.0.0.1", 5672}]}]}]."#,
+            "tcp_listeners",
+            "containers.md",
+        ),
+        (advanced, "[{rabbit, [{auth_mechanisms, ['EXTERNAL']}]}].", "auth_mechanisms", "containers.md"),
     ];
     for (file, text, key, document) in cases {
         let mut container = Container::new();
@@ -205,6 +213,53 @@ fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_
         assert!(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(named).exists(), "{named}");
         assert!(!container.path("var").exists());
     }
+}
+
+#[test]
+fn the_older_files_name_the_definitions_and_the_place_of_the_data() {
+    let mut container = Container::new();
+    let users = json!({"users": [{"name": "ann", "password": "pw", "tags": "administrator"}]});
+    let file = container.put("defs.json", &users.to_string());
+    let harmless = "{loopback_users, [ ]}, {tcp_listeners, [5672]}, {auth_mechanisms, ['PLAIN']}";
+    let terms =
+        format!("[{{rabbit, [{harmless}]}}, {{rabbitmq_management, [{{load_definitions, {file:?}}}]}}].");
+    container.put("etc/rabbitmq/rabbitmq.config", &terms);
+    container.put(CONF, "heartbeat = 5");
+    let env_file = "etc/rabbitmq/rabbitmq-env.conf";
+    container.put(env_file, "MNESIA_BASE=$HOME/data\n");
+    assert!(container.refusal().contains("computes RABBITMQ_MNESIA_BASE"));
+    let mnesia = container.path("own/mnesia");
+    container
+        .put(env_file, &format!("NODENAME=rabbit@$(hostname)\nMNESIA_BASE={mnesia:?} # on the volume\n"));
+    container.start();
+    assert_eq!(names(&container.http().with_login("ann", "pw"), "/users"), ["ann"]);
+    assert!(container.path("own/warren/log").exists());
+    container.lines_with("RABBITMQ_NODENAME in rabbitmq-env.conf");
+    container.run("rabbitmqctl ping").expect_success();
+}
+
+#[test]
+fn a_mistake_in_the_files_does_not_create_guest() {
+    let mut container = Container::new();
+    let file = container.path("defs.json");
+    container.put(CONF, &format!("load_definitions = {}\n", file.display()));
+    std::fs::create_dir(&file).unwrap();
+    assert!(container.refusal().contains("empty folder"));
+    std::fs::remove_dir(&file).unwrap();
+
+    container.put("defs.json", r#"{"users": [{"name": "ann", "password_hash": "${HASH}", "tags": ""}]}"#);
+    // The owner of the folder can still enter it, so this needs a server that changes its user.
+    if rustix::process::geteuid().is_root() {
+        let set_mode = |container: &Container, mode| {
+            std::fs::set_permissions(container.path("etc/rabbitmq"), PermissionsExt::from_mode(mode))
+                .unwrap();
+        };
+        set_mode(&container, 0o700);
+        assert!(container.refusal().contains("Let the user 999 enter"));
+        set_mode(&container, 0o755);
+    }
+    container.start();
+    assert_eq!(container.http().get("/whoami").0, 401);
 }
 
 #[test]
@@ -229,10 +284,15 @@ fn data_of_rabbitmq_prevents_the_first_start_and_is_never_changed() {
 }
 
 #[test]
-fn the_data_is_on_the_volume_if_that_is_mounted_at_the_folder_of_rabbitmq() {
+fn the_data_is_on_the_volume_if_that_is_mounted_at_or_in_the_folder_of_rabbitmq() {
+    ["var/lib/rabbitmq/mnesia", "var/lib/rabbitmq/mnesia/rabbit@mq"].into_iter().for_each(check_volume_at);
+}
+
+fn check_volume_at(place: &str) {
     let mut container = Container::new();
-    let (volume, mnesia) = (container.path("volume"), container.path("var/lib/rabbitmq/mnesia"));
-    [&volume, &mnesia].iter().for_each(|folder| std::fs::create_dir_all(folder).unwrap());
+    let (volume, mnesia) = (container.path("volume"), container.path(place));
+    [&volume, &mnesia].iter().for_each(|folder| std::fs::create_dir_all(folder).expect("a folder"));
+    std::fs::set_permissions(&volume, PermissionsExt::from_mode(0o700)).expect("a folder");
     let with_volume = |program: &std::path::Path| {
         let mut command = container.with_variables(Command::new("unshare"));
         command.args(["--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && exec \"$2\""]);

@@ -1,5 +1,6 @@
 //! Imports the definitions file, or the folder of them, named in the configuration at each start.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -14,11 +15,27 @@ use warren::node::{Control, Node};
 pub(crate) fn read(config: &Config) -> Result<Vec<Value>, String> {
     let files = match &config.load_definitions {
         Some(folder) if folder.is_dir() => {
-            files_in(folder).map_err(|error| format!("definitions in {}: {error}", folder.display()))?
+            let files =
+                files_in(folder).map_err(|error| format!("definitions in {}: {error}", folder.display()))?;
+            // Docker creates a folder if the file of a mount is missing. The node would get `guest` instead of the file's users.
+            if files.is_empty() && folder.extension().is_some_and(|end| end == "json") {
+                return Err(format!(
+                    "definitions in {}: this is an empty folder; mount the file there",
+                    folder.display()
+                ));
+            }
+            files
         }
         file => Vec::from_iter(file.clone()),
     };
-    files.iter().map(|file| definitions::read(file)).collect()
+    let mut files = files.iter().map(|file| definitions::read(file)).collect::<Result<Vec<_>, _>>()?;
+    if config.node.is_temporary {
+        // Tests log in with the name and password that the broker prints, so no file may change them.
+        for users in files.iter_mut().filter_map(|file| file.get_mut("users")?.as_array_mut()) {
+            users.retain(|user| user["name"] != *config.security.default_user);
+        }
+    }
+    Ok(files)
 }
 
 /// Returns the files of a folder in the order of their names. Hidden ones are left out: editors and Kubernetes create
@@ -27,7 +44,12 @@ pub(crate) fn files_in(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
-        if entry.path().is_file() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+        // A file that cannot be examined is included, so that reading it reports the reason.
+        let is_file = entry
+            .path()
+            .metadata()
+            .map_or_else(|error| error.kind() == ErrorKind::PermissionDenied, |found| found.is_file());
+        if is_file && !entry.file_name().as_encoded_bytes().starts_with(b".") {
             files.push(entry.path());
         }
     }
@@ -35,10 +57,11 @@ pub(crate) fn files_in(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Returns whether the files contain users. If they do not, a new node creates its default user before the
-/// import, which may be interrupted.
-pub(crate) fn has_users(files: &[Value]) -> bool {
-    files.iter().filter_map(|file| file.get("users")?.as_array()).any(|users| !users.is_empty())
+/// Returns whether a new node gets only the users of the files. It then has no default user even if their import fails,
+/// because a mistake in a file must not open a well-known login.
+pub(crate) fn replace_default_user(config: &Config, files: &[Value]) -> bool {
+    let mut users = files.iter().filter_map(|file| file.get("users")?.as_array());
+    !config.node.is_temporary && users.any(|users| !users.is_empty())
 }
 
 /// Imports the definitions. A single node finishes the import before it accepts clients. A cluster node may
@@ -51,9 +74,9 @@ pub(crate) async fn load(
     if files.is_empty() {
         return Ok(None);
     }
-    let (control, is_new) = (node.control(), node.is_new());
+    let control = node.control();
     if config.cluster.is_none() {
-        return import_into(&control, &files, is_new).await.map(|()| None);
+        return import_into(&control, &files).await.map(|()| None);
     }
     #[expect(
         clippy::disallowed_methods,
@@ -61,16 +84,14 @@ pub(crate) async fn load(
     )]
     let import = tokio::spawn(async move {
         control.cluster().wait_for_majority().await;
-        if let Err(error) = import_into(&control, &files, is_new).await {
+        if let Err(error) = import_into(&control, &files).await {
             tracing::error!(error, "importing the definitions failed");
         }
     });
     Ok(Some(import))
 }
 
-/// Imports the definitions. A new node creates its default user if no user of the files could be imported;
-/// otherwise no user could log in.
-async fn import_into(control: &Control, files: &[Value], is_new: bool) -> Result<(), String> {
+async fn import_into(control: &Control, files: &[Value]) -> Result<(), String> {
     tracing::info!("importing the definitions of management.load_definitions");
     for file in files {
         let report = definitions::import(control, file, None, Mode::Import).await?;
@@ -78,9 +99,6 @@ async fn import_into(control: &Control, files: &[Value], is_new: bool) -> Result
             tracing::warn!("{object}");
         }
         tracing::info!(counts = ?report.counts, "definitions imported");
-    }
-    if is_new {
-        control.create_default_user().await.map_err(|error| error.to_string())?;
     }
     Ok(())
 }

@@ -202,7 +202,7 @@ async fn serve(
     listeners.write_addresses(&mut config);
     let unavailable = |listeners| management::start_unavailable(listeners, management_threads);
     let (management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));
-    let has_users = load_definitions::has_users(&definitions);
+    let has_users = load_definitions::replace_default_user(&config, &definitions);
     let starting = async {
         let starting = Node::start(config.clone(), server.salvage, tls.clone(), file_limits, has_users);
         let mut node = Box::pin(starting).await.map_err(start_error)?;

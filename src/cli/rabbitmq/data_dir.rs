@@ -6,11 +6,15 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use super::env_file::EnvFile;
 use super::sources::system_path;
 use crate::cli::access::variable;
 
 /// User and group of the broker in RabbitMQ's image. Existing volumes and certificates belong to them.
 const RABBITMQ_ID: u32 = 999;
+
+/// The variables that name the folder of RabbitMQ's data.
+pub(super) const VARIABLES: [&str; 2] = ["RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"];
 
 const NAME: &str = "warren";
 const IGNORE_VARIABLE: &str = "WARREN_IGNORE_RABBITMQ_DATA";
@@ -22,17 +26,20 @@ pub(super) struct DataDir {
 }
 
 impl DataDir {
-    /// Finds the directory without reading the configuration files, so that health checks stay cheap.
+    /// Finds the directory without reading `rabbitmq.conf`, so that health checks stay cheap.
     pub(super) fn find() -> Self {
-        let named =
-            variable("RABBITMQ_MNESIA_BASE").or_else(|| variable("RABBITMQ_MNESIA_DIR")).map(PathBuf::from);
+        // The server reads this file again with its other settings, and does not start if that fails.
+        let mut env_file = EnvFile::read().unwrap_or_default();
+        let named = VARIABLES.iter().find_map(|name| env_file.take(name).ok()?).map(PathBuf::from);
         if let Some(path) = variable("WARREN_NODE__DATA_DIR").map(PathBuf::from) {
             return Self { mnesia: named.unwrap_or_else(|| path.with_file_name("mnesia")), path };
         }
         let mnesia = named.unwrap_or_else(|| system_path("var/lib/rabbitmq/mnesia"));
-        // Many Compose files mount their volume at `mnesia` itself. A folder beside it would be outside the volume, and
-        // all confirmed messages would be lost when the container is created again.
-        let path = if is_mount_point(&mnesia) { mnesia.join(NAME) } else { mnesia.with_file_name(NAME) };
+        // Many Compose files mount their volume at `mnesia` or at `mnesia/rabbit@HOST`. A folder beside `mnesia` would be
+        // outside the volume, and all confirmed messages would be lost when the container is created again.
+        let mut places: Vec<_> = volumes_in(&mnesia).iter().map(|volume| volume.join(NAME)).collect();
+        places.sort_by_key(|place| !place.exists());
+        let path = places.into_iter().next().unwrap_or_else(|| mnesia.with_file_name(NAME));
         Self { path, mnesia }
     }
 
@@ -72,8 +79,11 @@ impl DataDir {
             return lchown(&self.path, Some(RABBITMQ_ID), Some(RABBITMQ_ID));
         }
         // A mounted folder of the host may be closed to other users. RabbitMQ's image takes it over as well.
-        if parent == system_path("var/lib/rabbitmq") && fs::metadata(parent)?.mode() & 0o001 == 0 {
-            lchown(parent, Some(RABBITMQ_ID), None)?;
+        let home = system_path("var/lib/rabbitmq");
+        for folder in parent.ancestors().take_while(|folder| folder.starts_with(&home)) {
+            if fs::metadata(folder)?.mode() & 0o001 == 0 {
+                lchown(folder, Some(RABBITMQ_ID), None)?;
+            }
         }
         hand_over_tree(&self.path)
     }
@@ -118,12 +128,14 @@ fn has_files(folder: &Path) -> bool {
     }
 }
 
-/// Compares with the list of mounts, because a folder that is mounted from the same file system has the same device.
-fn is_mount_point(folder: &Path) -> bool {
-    let Ok(folder) = folder.canonicalize() else { return false };
+/// Returns the folders that are mounted at or below this one, sorted. It reads the list of mounts, because a folder that
+/// is mounted from the same file system has the same device.
+fn volumes_in(folder: &Path) -> Vec<PathBuf> {
+    let Ok(folder) = folder.canonicalize() else { return Vec::new() };
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mounts
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .any(|path| Path::new(&path.replace("\\040", " ")) == folder)
+    let paths =
+        mounts.lines().filter_map(|line| Some(PathBuf::from(line.split(' ').nth(4)?.replace("\\040", " "))));
+    let mut volumes: Vec<_> = paths.filter(|path| path.starts_with(&folder) && path.is_dir()).collect();
+    volumes.sort();
+    volumes
 }

@@ -8,6 +8,7 @@
 //! The result is an ordinary configuration; the node knows nothing of this module.
 //!
 //! - `sources`: finds RabbitMQ's files and reads its variables; `conf`: the format of `rabbitmq.conf`
+//! - `env_file`: values of variables from `rabbitmq-env.conf`
 //! - `translate`: Warren's settings for RabbitMQ's; `refusals`: the settings that must not be ignored
 //! - `data_dir`: the place of the data and its owner
 //! - `commands`: `rabbitmqctl` and `rabbitmq-diagnostics`; `equivalents`: hints for their other commands
@@ -16,6 +17,7 @@
 mod commands;
 mod conf;
 mod data_dir;
+mod env_file;
 mod equivalents;
 mod plugins;
 mod refusals;
@@ -126,7 +128,7 @@ pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
         return;
     }
     // The start has read the same sources a moment ago, and has reported their errors.
-    let Ok(Sources { entries, ignored, plugins }) = Sources::read() else { return };
+    let Ok(Sources { entries, ignored, plugins, .. }) = Sources::read() else { return };
     let Ok(translation) = Translation::of(entries) else { return };
     let keys = translation.ignored.iter().map(|entry| entry.name());
     let settings = keys.chain(ignored.iter().map(String::as_str)).collect::<Vec<_>>().join(", ");

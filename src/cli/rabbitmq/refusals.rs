@@ -63,21 +63,41 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
 pub(super) fn check_erlang(source: &str, terms: &str) -> Result<(), String> {
     const MOVE: (&str, &str) =
         ("Warren does not read Erlang terms; write this setting into rabbitmq.conf", GUIDE);
-    let words: Vec<_> =
-        terms.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty()).collect();
-    for (at, word) in words.iter().enumerate() {
-        let reason = match *word {
+    let mut rest = terms;
+    let is_in_word = |c: char| c.is_alphanumeric() || c == '_';
+    while let Some(start) = rest.find(is_in_word) {
+        let word;
+        rest = &rest[start..];
+        (word, rest) = rest.split_at(rest.find(|c| !is_in_word(c)).unwrap_or(rest.len()));
+        // The value up to the end of its list, without the signs that only enclose or separate texts.
+        let list = || {
+            rest.split(']')
+                .next()
+                .unwrap_or_default()
+                .replace(|c: char| c.is_whitespace() || "[<>\"'\\,".contains(c), "")
+        };
+        let text = || rest.split(|c| !is_in_word(c)).find(|next| !next.is_empty());
+        let reason = match word {
             "rabbit_auth_backend_internal" => continue,
             backend if backend.starts_with("rabbit_auth_backend_") => BACKENDS,
             "rabbitmq_auth_backend_oauth2" => OAUTH2,
             "cluster_formation" | "cluster_nodes" => CLUSTER,
-            "default_pass" if words.get(at + 1) != Some(&"guest") => MOVE,
+            "default_permissions" if list() != ".*.*.*" => PERMISSIONS,
+            "default_user" | "default_pass" if text() != Some("guest") => MOVE,
+            "loopback_users" if !list().is_empty() && text() != Some("none") => MOVE,
+            "auth_mechanisms" if !list().contains("PLAIN") => MOVE,
+            "tcp_listeners" if !is_public(&list()) => MOVE,
             "ssl_options" => MOVE,
             _ => continue,
         };
         return Err(refusal(&format!("{word} ({source})"), reason));
     }
     Ok(())
+}
+
+/// Returns whether a list of listeners, such as `5672` or `{0.0.0.05672}` without its punctuation, has one on all addresses.
+fn is_public(listeners: &str) -> bool {
+    listeners.starts_with(|c: char| c.is_ascii_digit()) || listeners.contains("{0.0.0.0")
 }
 
 fn refusal(setting: &str, (reason, document): (&str, &str)) -> String {

@@ -1,9 +1,11 @@
 //! Collects the settings of `rabbitmq-server` from RabbitMQ's files and environment variables.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::conf::{Entries, read_text};
-use super::{plugins, refusals};
+use super::env_file::{self, EnvFile};
+use super::{data_dir, plugins, refusals};
 use crate::cli::access::variable;
 use crate::load_definitions::files_in;
 
@@ -54,98 +56,110 @@ pub(super) struct Sources {
     pub(super) ignored: Vec<String>,
     /// Names of the enabled plugins.
     pub(super) plugins: Vec<String>,
+    env_file: EnvFile,
 }
 
 impl Sources {
     /// Reads `rabbitmq.conf`, `conf.d` and the variables, in this order.
     pub(super) fn read() -> Result<Self, String> {
-        let mut sources =
-            Self { entries: Entries::default(), ignored: variable_names(), plugins: Vec::new() };
-        // `DataDir` uses these.
-        sources
-            .ignored
-            .retain(|name| !["RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"].contains(&name.as_str()));
+        let (ignored, env_file) = (variable_names(), EnvFile::read()?);
+        let mut sources = Self { entries: Entries::default(), ignored, plugins: Vec::new(), env_file };
+        // Other modules use these. The image itself sets the last one, for Dockerfiles that download plugins.
+        for name in data_dir::VARIABLES.into_iter().chain([env_file::VARIABLE, "RABBITMQ_HOME"]) {
+            sources.take_variable(name)?;
+        }
         sources.entries.add_variable("the default of the image", "loopback_users.guest", "false");
         sources.read_files()?;
         sources.read_variables()?;
+        sources.ignored.extend(sources.env_file.ignored());
         Ok(sources)
     }
 
     /// Returns the value of a variable, which then does not count as ignored.
-    fn take_variable(&mut self, name: &str) -> Option<String> {
+    fn take_variable(&mut self, name: &str) -> Result<Option<String>, String> {
         self.ignored.retain(|other| other != name);
-        variable(name)
+        self.env_file.take(name)
     }
 
     fn read_files(&mut self) -> Result<(), String> {
         let folder = system_path("etc/rabbitmq");
-        let named = self.take_variable("RABBITMQ_CONFIG_FILE");
+        let named = self.take_variable("RABBITMQ_CONFIG_FILE")?;
         let main = named.as_ref().map_or_else(|| folder.join("rabbitmq"), PathBuf::from);
-        // The name may lack its extension.
-        let candidates =
-            ["", ".conf", ".config"].map(|end| PathBuf::from(format!("{}{end}", main.display())));
-        match candidates.iter().find(|file| file.is_file()) {
-            Some(file) if file.extension().is_some_and(|end| end == "config") => {
-                self.ignore_erlang_file(file)?;
+        let mut is_found = false;
+        // The name may lack its extension, and then files of both formats may exist.
+        for file in ["", ".config", ".conf"].map(|end| PathBuf::from(format!("{}{end}", main.display()))) {
+            if !is_file(&file)? {
+                continue;
             }
-            Some(file) => self.entries.add_file(file)?,
-            None => {
-                self.ignored.extend(named.map(|name| format!("RABBITMQ_CONFIG_FILE ({name} is no file)")));
+            is_found = true;
+            if file.extension().is_some_and(|end| end == "config") {
+                self.read_erlang_file(&file)?;
+            } else {
+                self.entries.add_file(&file)?;
             }
         }
+        let missing = named.filter(|_| !is_found);
+        self.ignored.extend(missing.map(|name| format!("RABBITMQ_CONFIG_FILE ({name} is no file)")));
         let find = |named: Option<String>, name: &str| {
             let beside = Some(main.with_file_name(name)).filter(|path| path.exists());
             named.map(PathBuf::from).or(beside).unwrap_or_else(|| folder.join(name))
         };
-        let additional = find(self.take_variable("RABBITMQ_CONFIG_FILES"), "conf.d");
+        let additional = find(self.take_variable("RABBITMQ_CONFIG_FILES")?, "conf.d");
         for file in additional_files(&additional)? {
             self.entries.add_file(&file)?;
         }
-        let advanced = find(self.take_variable("RABBITMQ_ADVANCED_CONFIG_FILE"), "advanced.config");
-        if advanced.is_file() {
-            self.ignore_erlang_file(&advanced)?;
+        let advanced = find(self.take_variable("RABBITMQ_ADVANCED_CONFIG_FILE")?, "advanced.config");
+        if is_file(&advanced)? {
+            self.read_erlang_file(&advanced)?;
         }
-        let shell_file = find(self.take_variable("RABBITMQ_CONF_ENV_FILE"), "rabbitmq-env.conf");
-        self.ignored.extend(shell_file.is_file().then(|| shell_file.display().to_string()));
-        let plugins_file = find(self.take_variable("RABBITMQ_ENABLED_PLUGINS_FILE"), "enabled_plugins");
-        self.plugins = match self.take_variable("RABBITMQ_ENABLED_PLUGINS") {
+        let plugins_file = find(self.take_variable("RABBITMQ_ENABLED_PLUGINS_FILE")?, "enabled_plugins");
+        self.plugins = match self.take_variable("RABBITMQ_ENABLED_PLUGINS")? {
             Some(list) => plugins::names(&list),
-            None if plugins_file.is_file() => plugins::names(&without_comments(&read_text(&plugins_file)?)),
+            None if is_file(&plugins_file)? => plugins::names(&without_comments(&read_text(&plugins_file)?)),
             None => Vec::new(),
         };
         Ok(())
     }
 
-    fn ignore_erlang_file(&mut self, file: &Path) -> Result<(), String> {
-        let name = file.display().to_string();
-        refusals::check_erlang(&name, &without_comments(&read_text(file)?))?;
-        self.ignored.push(name);
+    /// Takes only the path of the definitions from Erlang terms. Without their users, `guest` would be created.
+    fn read_erlang_file(&mut self, file: &Path) -> Result<(), String> {
+        let (name, terms) = (file.display().to_string(), without_comments(&read_text(file)?));
+        refusals::check_erlang(&name, &terms)?;
+        let value = terms.split_once("load_definitions").and_then(|(_, rest)| rest.split('}').next());
+        if let Some(path) = value.and_then(|value| value.split('"').nth(1)) {
+            self.entries.add_variable(&name, "load_definitions", path);
+            self.ignored.push(format!("{name} except load_definitions"));
+        } else {
+            self.ignored.push(name);
+        }
         Ok(())
     }
 
     fn read_variables(&mut self) -> Result<(), String> {
         for name in ["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_SERVER_START_ARGS"] {
-            let Some(arguments) = self.take_variable(name) else { continue };
+            let Some(arguments) = self.take_variable(name)? else { continue };
             refusals::check_erlang(name, &arguments)?;
             self.read_erlang_arguments(name, &arguments);
         }
+        let mut given = Vec::new();
         for (name, key) in VARIABLES {
-            if let Some(value) = self.take_variable(name) {
+            if let Some(value) = self.take_variable(name)? {
                 self.entries.add_variable(name, key, &value);
+                given.push(name);
             }
         }
         for (name, key, value) in IMPLIED {
-            if variable(name).is_some() && self.entries.get(key).is_none() {
+            if given.contains(&name) && self.entries.get(key).is_none() {
                 self.entries.add_variable(name, key, value);
             }
         }
         for (name, key) in FILE_VARIABLES {
-            let Some(file) = self.take_variable(name) else { continue };
+            let Some(file) = self.take_variable(name)? else { continue };
             let text = read_text(Path::new(&file)).map_err(|error| format!("{name}: {error}"))?;
             self.entries.add_variable(name, key, text.trim_end_matches(['\r', '\n']));
         }
         let (host, port) =
-            (self.take_variable("RABBITMQ_NODE_IP_ADDRESS"), self.take_variable("RABBITMQ_NODE_PORT"));
+            (self.take_variable("RABBITMQ_NODE_IP_ADDRESS")?, self.take_variable("RABBITMQ_NODE_PORT")?);
         if host.is_some() || port.is_some() {
             let name = if port.is_some() { "RABBITMQ_NODE_PORT" } else { "RABBITMQ_NODE_IP_ADDRESS" };
             let address =
@@ -192,13 +206,29 @@ pub(super) fn system_path(path: &str) -> PathBuf {
     Path::new(variable("SYS_PREFIX").as_deref().unwrap_or("/")).join(path)
 }
 
+/// Returns whether a file exists.
+///
+/// # Errors
+/// If its folder is closed. The server reads its settings as root, and again as the user 999. If a closed folder counted
+/// as empty, it would then start with the defaults, which admit `guest` from anywhere.
+pub(super) fn is_file(path: &Path) -> Result<bool, String> {
+    match path.metadata() {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(format!(
+            "cannot read {}: {error}. Let the user {} enter its folders",
+            path.display(),
+            rustix::process::geteuid().as_raw()
+        )),
+        found => Ok(found.is_ok_and(|found| found.is_file())),
+    }
+}
+
 /// Returns the files `*.conf` of a folder, or the files that match a path with one `*` in its last part.
 fn additional_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     let path = if path.is_dir() { path.join("*.conf") } else { path.to_owned() };
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let pattern = name_of(&path);
     let (Some(folder), Some((start, end))) = (path.parent(), pattern.split_once('*')) else {
-        return Ok(Vec::from_iter(path.is_file().then_some(path)));
+        return Ok(Vec::from_iter(is_file(&path)?.then_some(path)));
     };
     let mut files = files_in(folder).map_err(|error| format!("cannot read {}: {error}", folder.display()))?;
     files.retain(|file| name_of(file).strip_prefix(start).is_some_and(|rest| rest.ends_with(end)));

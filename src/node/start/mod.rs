@@ -111,7 +111,6 @@ pub struct Node {
     failure: Failure,
     /// Cluster state, if the node is clustered.
     cluster_member: Option<ClusterMember>,
-    is_new: bool,
     /// Locked while the node runs.
     _directory: DirectoryLock,
 }
@@ -177,7 +176,7 @@ impl Node {
         let scrubber = Scrubber::start(Arc::clone(&shared), log.clone(), Arc::clone(&cold))
             .map_err(|error| StartError::System(format!("cannot start the thread for scrubbing: {error}")))?;
         let cold = start_cold(cold, &shared, &failure)?;
-        let mut node = Self {
+        let node = Self {
             shared,
             addresses,
             sockets,
@@ -187,7 +186,6 @@ impl Node {
             scrubber,
             failure,
             cluster_member,
-            is_new: false,
             _directory: directory,
         };
         node.start_tasks(queues, &indexes, is_salvaged);
@@ -197,8 +195,7 @@ impl Node {
         if !is_initial {
             node.wait_for_metadata().await;
         }
-        node.is_new = (is_initial || node.is_up_to_date_creator()) && node.is_unconfigured();
-        if node.is_new {
+        if (is_initial || node.is_up_to_date_creator()) && node.is_unconfigured() {
             if is_initial {
                 upgrade::raise(&node.shared, crate::storage::newest_version())
                     .await
@@ -299,12 +296,6 @@ impl Node {
         self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.shared)));
         self.supervise_optional("shovels", supervisor::run(Arc::clone(&self.shared)));
         Ok(())
-    }
-
-    /// Returns whether the data directory was empty before this start.
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        self.is_new
     }
 
     /// Returns the AMQP listeners, and whether they use TLS. The first one is `listener.bind`.
