@@ -120,7 +120,12 @@ fn a_reset_returns_to_the_state_after_the_start() {
     let file = folder.path().join("definitions.json");
     let queue =
         json!({"name": "loaded", "vhost": "/", "durable": true, "auto_delete": false, "arguments": {}});
-    std::fs::write(&file, json!({"queues": [queue]}).to_string()).expect("a file");
+    // Neither may cost the test its login, or a reset its shovel.
+    let users = ["ann", "guest"].map(|name| json!({"name": name, "password": "other", "tags": ""}));
+    let value = json!({"src-uri": "amqp://ann:other@127.0.0.1:1", "src-queue": "far", "dest-uri": "amqp://", "dest-queue": "loaded"});
+    let shovel = json!({"component": "shovel", "vhost": "/", "name": "s", "value": value});
+    let definitions = json!({"queues": [queue], "users": users, "parameters": [shovel]});
+    std::fs::write(&file, definitions.to_string()).expect("a file");
     let Some(broker) = Broker::temporary_with(&format!("[management]\nload_definitions = {file:?}")) else {
         return;
     };

@@ -23,7 +23,7 @@ struct TestBroker {
 /// Returns no routes unless the broker is temporary. Must be called before clients change the definitions.
 pub(in crate::management) fn routes(control: &Control) -> Router<Api> {
     let Some(testing) = control.testing() else { return Router::new() };
-    let initial = Arc::new(definitions::export(&control.topology()));
+    let initial = Arc::new(definitions::export_with_passwords(&control.topology()));
     routes_without_broker().layer(Extension(TestBroker { testing, initial }))
 }
 

@@ -14,7 +14,7 @@ use crate::protocol::negotiation::COMPATIBLE_VERSION;
 
 /// Exports all definitions.
 #[must_use]
-pub(in crate::management) fn export(topology: &Topology) -> Value {
+pub(super) fn export(topology: &Topology) -> Value {
     let vhosts = topology.vhosts();
     let mut file = json!({});
     file["users"] = topology.users().into_iter().map(show_user).collect();
@@ -23,6 +23,18 @@ pub(in crate::management) fn export(topology: &Topology) -> Value {
     file["topic_permissions"] = json!(TopicPermission::rows(topology, None, None));
     file["global_parameters"] = topology.parameters().map(global_parameter).collect();
     insert_common_fields(&mut file, topology, &vhosts);
+    file
+}
+
+/// Like [`export`], with the passwords of shovels. The result must not leave the process.
+#[must_use]
+pub(in crate::management) fn export_with_passwords(topology: &Topology) -> Value {
+    let mut file = export(topology);
+    let parameters = file["parameters"].as_array_mut().into_iter().flatten();
+    let exported = parameters.filter(|parameter| parameter["component"] == shovel::COMPONENT);
+    for (parameter, shovel) in exported.zip(topology.shovels()) {
+        parameter["value"] = serde_json::from_str(&shovel.spec().definition).unwrap_or(Value::Null);
+    }
     file
 }
 

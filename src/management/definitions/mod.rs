@@ -22,7 +22,7 @@ mod step;
 mod users;
 mod vhosts;
 
-pub(super) use export::export;
+pub(super) use export::export_with_passwords;
 pub use export::{limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
 pub use import::{Mode, import, read};
