@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use tokio_rustls::rustls::version;
+use tokio_rustls::rustls::{ClientConnection, version};
 
 use crate::support::certificates::{Authority, Folder, Signed, pair};
 use crate::support::program::run;
@@ -34,6 +34,18 @@ fn clients_can_use_tls_1_2_and_1_3() {
     }
     let plain = broker.connect();
     assert_works(&plain);
+}
+
+#[test]
+fn a_certificate_of_x509_version_1_is_presented_to_clients() {
+    let (pem, folder) = (include_str!("fixtures/x509-version-1.pem"), Folder::new());
+    let signed = Signed { certificate: pem.to_owned(), key: pem.to_owned() };
+    let Some(broker) = Broker::own_with(&folder.config(&signed)) else { return };
+    let mut client =
+        ClientConnection::new(Authority::new("ours").client().into(), "localhost".try_into().unwrap())
+            .unwrap();
+    let error = client.complete_io(&mut TcpStream::connect(broker.tls()).unwrap()).unwrap_err();
+    assert!(error.to_string().contains("UnsupportedCertVersion"), "rustls has seen it: {error}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{ServerConfig, version};
+use tokio_rustls::rustls::{Error, InconsistentKeys, ServerConfig, version};
 
 use super::files::{FileError, authorities, certificates, key};
 use super::server_names::CertificateResolver;
@@ -63,10 +63,19 @@ fn load_certified_key(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, FileError> {
     let (chain, key) = (certificates(&files.certificate)?, key(&files.key)?);
-    CertifiedKey::from_der(chain, key, provider).map_err(|error| {
-        let reason = format!("with the key {}: {error}", files.key.display());
-        FileError::new(&files.certificate, &reason)
-    })
+    let invalid =
+        |error| FileError::new(&files.certificate, &format!("with the key {}: {error}", files.key.display()));
+    let certified = CertifiedKey::new(chain, provider.key_provider.load_private_key(key).map_err(invalid)?);
+    match certified.keys_match() {
+        Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(certified),
+        // `openssl x509 -req` before OpenSSL 3.2 writes X.509 version 1. rustls cannot check it, but most clients accept it.
+        Err(Error::InvalidCertificate(reason))
+            if format!("{reason:?}").contains("UnsupportedCertVersion") =>
+        {
+            Ok(certified)
+        }
+        Err(error) => Err(invalid(error)),
+    }
 }
 
 fn verifier(
