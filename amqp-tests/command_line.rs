@@ -351,7 +351,7 @@ fn each_command_has_a_manual_page() {
     let folder = crate::support::certificates::Folder::new();
     run(&[], &["man-pages", folder.path("man1").to_str().unwrap()], "").expect_success();
     for (page, text) in
-        [("warren", "server"), ("warren-server", "salvage"), ("warren-declare-queue", "quorum")]
+        [("warren", "server"), ("warren-server", "salvage"), ("warren-delete-queue", "Deletes a queue")]
     {
         let roff = std::fs::read_to_string(folder.path(&format!("man1/{page}.1"))).unwrap();
         assert!(roff.contains(".SH SYNOPSIS") && roff.contains(text), "{page}: {roff}");

@@ -30,7 +30,7 @@ mod status;
 mod undeliverable;
 mod waiting;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Command, Subcommand};
 use clap_complete::Shell;
@@ -232,11 +232,32 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
             Ok(())
         }
         ClientCommand::ManPages { folder } => std::fs::create_dir_all(&folder)
-            .and_then(|()| clap_mangen::generate_to(program, &folder))
+            .and_then(|()| {
+                let mut program = program.disable_help_subcommand(true);
+                program.build();
+                write_man_pages(&program, &folder)
+            })
             .map_err(|error| {
                 CliError::usage(format!("cannot write the pages to {}: {error}", folder.display()))
             }),
     }
+}
+
+/// Writes the pages of a command and of all its subcommands.
+fn write_man_pages(command: &Command, folder: &Path) -> std::io::Result<()> {
+    // The subcommands of these are described by their objects alone, because `--help` shows them below the verb.
+    let verbs = [("declare", "Creates"), ("set", "Sets"), ("delete", "Deletes"), ("list", "Lists")];
+    let verb = verbs.iter().find(|(name, _)| *name == command.get_name());
+    let verb = verb.filter(|_| command.get_display_name() == Some(&format!("warren-{}", command.get_name())));
+    for mut part in command.get_subcommands().filter(|part| !part.is_hide_set()).cloned() {
+        if let Some(((_, verb), object)) = verb.zip(part.get_about().map(ToString::to_string)) {
+            let (first, rest) = object.split_at_checked(1).unwrap_or_default();
+            part = part.about(format!("{verb} {}{rest}", first.to_lowercase()));
+        }
+        write_man_pages(&part, folder)?;
+    }
+    let page = clap_mangen::Man::new(command.clone()).source(concat!("Warren ", env!("CARGO_PKG_VERSION")));
+    page.generate_to(folder).map(drop)
 }
 
 #[cfg(test)]

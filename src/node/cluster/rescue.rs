@@ -188,7 +188,7 @@ fn read_parts(file: &mut impl Read) -> io::Result<Vec<Bytes>> {
     Ok(parts)
 }
 
-/// Returns whether rescued messages are still on their way to their queues. Until then the cluster is not complete,
+/// Returns whether rescued messages still wait to be published. Until then the cluster is not complete,
 /// although all replicas may be in sync.
 pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
     // In this order: `run` clears the flag only after it has counted the files.

@@ -44,7 +44,7 @@ pub(crate) trait Environment: Send + Sync + 'static {
     /// Returns the number of queues on this node whose messages have not all been transferred to their
     /// successors.
     fn unmigrated_queues(&self) -> impl Future<Output = u64> + Send;
-    /// Returns whether messages that this node has rescued are still on their way to their queues.
+    /// Returns whether messages that this node has rescued still wait to be published.
     fn is_rescuing(&self) -> impl Future<Output = bool> + Send;
     /// Returns the most replicas that a queue of the group asks for; 0 if none does.
     fn requested_replicas(&self, group: GroupId) -> usize;
