@@ -30,6 +30,10 @@ const ADVANCE_MS_MAX: u64 = 3653 * 24 * 3_600_000;
 const TOTAL_ADVANCE_MS_MAX: u64 = 5 * ADVANCE_MS_MAX;
 /// Limit for the due times of one advance. Work that repeats every second would otherwise block it for hours.
 const STEPS_MAX: u32 = 100_000;
+/// A due time is one millisecond after the end of its TTL or delay, because arrival times are truncated. So a message
+/// that passes ten queues with a TTL of an hour needs ten hours and ten milliseconds. An advance adds that millisecond
+/// for each step of at least this length. With shorter ones it would run through a dense series of due times.
+const EXTENDED_STEP_MS_MIN: u64 = 100;
 /// Connections round the age of a delivery down by up to this time. An advance by exactly the consumer timeout goes
 /// that much further, so that the timeout has happened when it answers.
 const DELIVERY_AGE_ROUNDING_MS: u64 = 20;
@@ -103,15 +107,18 @@ impl TestControl {
         if clock.advanced_ms() + by_ms > TOTAL_ADVANCE_MS_MAX {
             return Err(AdvanceError::TooLongInTotal);
         }
-        let (mut left_ms, mut steps) = (by_ms, 0);
+        // The additional millisecond is that of the last due time.
+        let (mut left_ms, mut steps) = (by_ms + u64::from(by_ms > 0), 0);
+        let started_ms = clock.advanced_ms();
         let mut due = self.wait_for_rest().await;
         while left_ms > 0 {
             if steps == STEPS_MAX {
-                return Err(AdvanceError::TooManySteps { advanced_ms: by_ms - left_ms });
+                return Err(AdvanceError::TooManySteps { advanced_ms: clock.advanced_ms() - started_ms });
             }
             let step_ms = due.queues_ms.min(due.clients_ms).saturating_sub(clock.now_ms()).min(left_ms);
             clock.advance(step_ms);
-            (left_ms, steps) = (left_ms - step_ms, steps + 1);
+            let is_extended = step_ms >= EXTENDED_STEP_MS_MIN && step_ms < left_ms;
+            (left_ms, steps) = (left_ms - step_ms + u64::from(is_extended), steps + 1);
             due = self.wait_for_rest().await;
         }
         let rest_ms = due.clients_ms.saturating_sub(clock.now_ms());
