@@ -1,6 +1,6 @@
 //! Keeps space in the data directory with which the node can start on a full disk.
 //!
-//! A start needs a new log segment. It also writes each message of the log to the cold store: during the replay if the
+//! A start needs a new log segment. It may also write each message of the log to the cold store: during the replay if the
 //! memory is full, and otherwise in the checkpoint without which consuming or purging frees no space. Other programs do
 //! not respect the alarm, so the file `RESERVE` occupies that room, and a start on a full disk deletes it. A running node
 //! never does, because the other program would take that space too.
@@ -69,4 +69,24 @@ pub(super) fn maintain(config: &Config, spare_bytes: u64, log_bytes: u64) -> io:
     }
     let file = File::options().create(true).truncate(false).write(true).open(path(config))?;
     Ok(rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_grows_with_a_log_that_exceeds_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::load(None).unwrap();
+        config.node.data_dir = dir.path().to_owned();
+        (config.storage.segment_bytes, config.storage.log_bytes_max) = (1 << 20, 2 << 20);
+        let reserved_mib = |spare_mib: u64, log_mib: u64| {
+            maintain(&config, spare_mib << 20, log_mib << 20).unwrap();
+            fs::metadata(path(&config)).unwrap().len() >> 20
+        };
+        assert_eq!(reserved_mib(100, 0), 11);
+        assert_eq!(reserved_mib(29, 20), 20, "half of the space stays usable");
+        assert_eq!(reserved_mib(100, 20), 29);
+    }
 }
