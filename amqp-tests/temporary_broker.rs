@@ -122,7 +122,7 @@ fn a_reset_returns_to_the_state_after_the_start() {
         json!({"name": "loaded", "vhost": "/", "durable": true, "auto_delete": false, "arguments": {}});
     // Neither may cost the test its login, or a reset its shovel.
     let users = ["ann", "guest"].map(|name| json!({"name": name, "password": "other", "tags": ""}));
-    let value = json!({"src-uri": "amqp://ann:other@127.0.0.1:1", "src-queue": "far", "dest-uri": "amqp://", "dest-queue": "loaded"});
+    let value = json!({"src-uri": "amqp://ann:other@127.0.0.1:1", "src-queue": "far", "dest-uri": "amqp://127.0.0.1:1", "dest-queue": "loaded"});
     let shovel = json!({"component": "shovel", "vhost": "/", "name": "s", "value": value});
     let definitions = json!({"queues": [queue], "users": users, "parameters": [shovel]});
     std::fs::write(&file, definitions.to_string()).expect("a file");

@@ -24,8 +24,9 @@ use crate::node::shared::Shared;
 use crate::protocol::error::AmqpError;
 use crate::protocol::reply_code::ReplyCode;
 
+const DAY_MS: u64 = 24 * 3_600_000;
 /// Ten years with their leap days.
-const ADVANCE_MS_MAX: u64 = 3653 * 24 * 3_600_000;
+const ADVANCE_MS_MAX: u64 = 3653 * DAY_MS;
 /// Limit for all advances since a reset. New queues derive the numbers of their messages from the time.
 const TOTAL_ADVANCE_MS_MAX: u64 = 5 * ADVANCE_MS_MAX;
 /// Limit for the due times of one advance. Work that repeats every second would otherwise block it for hours.
@@ -104,7 +105,8 @@ impl TestControl {
         if by_ms > ADVANCE_MS_MAX {
             return Err(AdvanceError::TooLong);
         }
-        if clock.advanced_ms() + by_ms > TOTAL_ADVANCE_MS_MAX {
+        // In whole days, so that the milliseconds which earlier advances have added do not count.
+        if clock.advanced_ms() / DAY_MS * DAY_MS + by_ms > TOTAL_ADVANCE_MS_MAX {
             return Err(AdvanceError::TooLongInTotal);
         }
         // The additional millisecond is that of the last due time.
