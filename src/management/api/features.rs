@@ -28,7 +28,7 @@ const EMPTY: [&str; 13] = [
 ];
 
 /// RabbitMQ's feature flags that clients check. All of them are always enabled.
-const FLAGS: [(&str, &str); 17] = [
+const FLAGS: [(&str, &str); 18] = [
     ("classic_mirrored_queue_version", "Support setting version for classic mirrored queues"),
     ("drop_unroutable_metric", "Count unroutable publishes to be dropped in stats"),
     ("empty_basic_get_metric", "Count AMQP `basic.get` on empty queues in stats"),
@@ -45,6 +45,7 @@ const FLAGS: [(&str, &str); 17] = [
     ("stream_filtering", "Consumers of streams can filter messages"),
     ("stream_single_active_consumer", "Single active consumer for streams"),
     ("detailed_queues_endpoint", "The HTTP API lists queues with all details at `/api/queues/detailed`"),
+    ("khepri_db", "Declarations are replicated with Raft and need a majority, as with Khepri"),
     ("rabbitmq_4.0.0", "Behaviour of RabbitMQ 4.0"),
     ("rabbitmq_4.1.0", "Behaviour of RabbitMQ 4.1"),
     ("rabbitmq_4.2.0", "Behaviour of RabbitMQ 4.2"),
