@@ -17,7 +17,8 @@ pub(crate) fn read(config: &Config) -> Result<Vec<Value>, String> {
         Some(folder) if folder.is_dir() => {
             let files =
                 files_in(folder).map_err(|error| format!("definitions in {}: {error}", folder.display()))?;
-            // Docker creates a folder if the file of a mount is missing. The node would get `guest` instead of the file's users.
+            // Docker creates a folder if the file of a mount is missing. Importing nothing would create `guest`
+            // instead of the file's users.
             if files.is_empty() && folder.extension().is_some_and(|end| end == "json") {
                 return Err(format!(
                     "definitions in {}: this is an empty folder; mount the file there",

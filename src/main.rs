@@ -202,9 +202,10 @@ async fn serve(
     listeners.write_addresses(&mut config);
     let unavailable = |listeners| management::start_unavailable(listeners, management_threads);
     let (management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));
-    let has_users = load_definitions::replace_default_user(&config, &definitions);
+    let skips_default_user = load_definitions::replace_default_user(&config, &definitions);
     let starting = async {
-        let starting = Node::start(config.clone(), server.salvage, tls.clone(), file_limits, has_users);
+        let starting =
+            Node::start(config.clone(), server.salvage, tls.clone(), file_limits, skips_default_user);
         let mut node = Box::pin(starting).await.map_err(start_error)?;
         node.set_logging(Arc::clone(&logging));
         let import = load_definitions::load(&node, &config, definitions).await?;

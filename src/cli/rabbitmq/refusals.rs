@@ -95,7 +95,9 @@ pub(super) fn check_erlang(source: &str, terms: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns whether a list of listeners, such as `5672` or `{0.0.0.05672}` without its punctuation, has one on all addresses.
+/// Returns whether `tcp_listeners` opens a port on all addresses, as Warren does by default. Otherwise ignoring the
+/// setting would open the broker to more machines. `listeners` has no quotes and commas: `[5672]` arrives as `5672`, and
+/// `[{"0.0.0.0", 5672}]` as `{0.0.0.05672}`.
 fn is_public(listeners: &str) -> bool {
     listeners.starts_with(|c: char| c.is_ascii_digit()) || listeners.contains("{0.0.0.0")
 }

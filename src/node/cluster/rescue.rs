@@ -191,7 +191,8 @@ fn read_parts(file: &mut impl Read) -> io::Result<Vec<Bytes>> {
 /// Returns whether rescued messages still wait to be published. Until then the cluster is not complete,
 /// although all replicas may be in sync.
 pub(crate) async fn is_unfinished(shared: &Shared, cluster: &Cluster) -> bool {
-    // In this order: `run` clears the flag only after it has counted the files.
+    // The flag is read first, because `run` clears it only after it has counted the files. In the other order, both could
+    // be read as empty while a rescue begins.
     if !cluster.has_diverged.load(Ordering::SeqCst) && cluster.rescued_files.load(Ordering::SeqCst) == 0 {
         return false;
     }
