@@ -25,10 +25,7 @@
 //!
 //! `WARREN_CLUSTER_ROUNDS` sets how often each list of faults is run; the default is once. If it is set, a
 //! node is also paused for 30 seconds.
-#![expect(
-    clippy::print_stderr,
-    reason = "tests print their results or why they are skipped; failed ones print the nodes' logs"
-)]
+#![expect(clippy::print_stderr, reason = "tests print their results; failed ones print the nodes' logs")]
 #![expect(clippy::disallowed_methods, reason = "tests read clocks and the environment; src/ may not")]
 
 mod backup;

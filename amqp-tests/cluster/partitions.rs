@@ -1,6 +1,5 @@
 //! Cut and slow connections between nodes.
 
-use std::io::Write;
 use std::time::Duration;
 
 use super::load::Load;
@@ -15,9 +14,7 @@ const FAULT_DURATION: Duration = Duration::from_secs(4);
 pub(super) fn nodes_on_network(count: usize) -> Option<Nodes> {
     let network = Network::new(count);
     if let Err(reason) = &network {
-        // Not `eprintln!`: the output of passing tests is hidden.
-        let test = std::thread::current().name().unwrap_or("a test").to_owned();
-        let _ = writeln!(std::io::stderr(), "skipped: {test} needs network namespaces ({reason})");
+        crate::support::skip::skip(&format!("it needs network namespaces ({reason})"));
     }
     network.ok().map(Nodes::on_network)
 }

@@ -1,7 +1,7 @@
 //! A small disk in memory that can be filled.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
@@ -24,8 +24,7 @@ impl SmallDisk {
         if mounted.is_ok_and(|mounted| mounted.status.success()) {
             return Some(Self { dir });
         }
-        // Not `eprintln!`: the output of passing tests is hidden.
-        let _ = writeln!(io::stderr(), "skipped: this test needs permission to mount a disk");
+        crate::support::skip::skip("it needs permission to mount a disk");
         None
     }
 

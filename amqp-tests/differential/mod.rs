@@ -95,7 +95,7 @@ fn check_titles(scripts: &[(String, Script)], listed: &[Difference]) -> Vec<Stri
 fn rabbitmq_gives_the_recorded_answers() {
     let mode = std::env::var("WARREN_TEST_RABBITMQ").unwrap_or_default();
     if mode.is_empty() {
-        return;
+        return crate::support::skip::skip("it needs RabbitMQ and the variable WARREN_TEST_RABBITMQ");
     }
     assert!(RabbitMq::is_installed(), "Debian's rabbitmq-server is not installed");
     let _alone = alone();

@@ -5,7 +5,7 @@
 //! it. `WARREN_TEST_BIN` selects another program to start.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -131,12 +131,7 @@ impl Broker {
 
     fn may_start() -> bool {
         if external().is_some() {
-            // Not `eprintln!`: the output of passing tests is hidden.
-            let test = std::thread::current().name().unwrap_or("a test").to_owned();
-            let _ = writeln!(
-                std::io::stderr(),
-                "skipped: {test} restarts its broker, which it cannot do with WARREN_TEST_ADDR"
-            );
+            super::skip::skip("it restarts its broker, which it cannot do with WARREN_TEST_ADDR");
             return false;
         }
         true

@@ -18,6 +18,7 @@ pub(crate) mod props;
 pub(crate) mod publish;
 pub(crate) mod request;
 pub(crate) mod setup;
+pub(crate) mod skip;
 pub(crate) mod tunnel;
 pub(crate) mod wait;
 pub(crate) mod waiting;

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::support::backup::BackupFile;
 use crate::support::wire::*;
 
-const GUIDE: &str = include_str!("../docs/reference/ways-into-a-queue.md");
+const GUIDE: &str = include_str!("../../docs/reference/ways-into-a-queue.md");
 
 /// The columns of the table.
 #[derive(Clone, Copy, PartialEq)]

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::alarms::NO_DISK;
+use crate::resources::alarms::NO_DISK;
 use crate::support::broker::{Broker, program};
 use crate::support::program::{run, warren};
 use crate::support::wait::eventually;

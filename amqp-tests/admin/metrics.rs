@@ -220,7 +220,7 @@ fn all_metrics_of_the_dashboards_exist() {
         let has_label = |sample: &String| sample.starts_with(name) && sample.contains(label);
         assert!(scrape.0.keys().any(has_label), "{name} has no {label}");
     }
-    let dashboard = include_str!("../config/grafana/warren.json");
+    let dashboard = include_str!("../../config/grafana/warren.json");
     let words = dashboard.split(|character: char| !(character.is_ascii_alphanumeric() || character == '_'));
     let used: BTreeSet<_> = words
         .filter(|word| word.starts_with("warren_") || word.starts_with("rabbitmq_"))
@@ -248,7 +248,8 @@ fn the_metrics_and_labels_of_the_alert_rules_exist() {
     }
     let shovel = r#"{"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}"#;
     warren(&broker, &["set", "parameter", "shovel", "s", shovel]).expect_success();
-    let rules: Vec<_> = include_str!("../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
+    let rules: Vec<_> =
+        include_str!("../../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
     assert!(rules.len() > 10);
     for rule in rules {
         let words = || rule.split(|c: char| !(c.is_ascii_alphanumeric() || "_.=\"".contains(c)));

@@ -300,7 +300,7 @@ fn check_volume_at(place: &str) {
         command
     };
     if !with_volume("true".as_ref()).status().is_ok_and(|status| status.success()) {
-        return eprintln!("skipped: this test needs the right to mount a folder");
+        return crate::support::skip::skip("this test needs the right to mount a folder");
     }
     let server = with_volume(&container.path("rabbitmq-server"));
     container.start_with(server);

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::json;
 use warren::broker::versions::{NEWEST, REVISION};
 
-use crate::startup::startup_error;
+use crate::durability::startup::startup_error;
 use crate::support::fixtures::{self, FIFTY_YEARS_MS};
 use crate::support::program::warren;
 use crate::support::wire::*;

@@ -66,7 +66,9 @@ fn connection_methods_on_a_closed_channel_are_a_channel_error() {
 #[test]
 fn guest_can_only_log_in_from_this_machine() {
     let Some(broker) = Broker::own_at("0.0.0.0:0", "") else { return };
-    let Some(outside) = own_address() else { return eprintln!("skipped: this machine has no address") };
+    let Some(outside) = own_address() else {
+        return crate::support::skip::skip("this machine has no address");
+    };
     let port = broker.address().parse::<SocketAddr>().expect("an address").port();
     Dial::to(&format!("127.0.0.1:{port}")).open().channel(1).sync();
     let from_outside = Dial::to(&SocketAddr::new(outside, port).to_string());

@@ -11,9 +11,9 @@ use crate::support::program::{run, warren};
 
 /// Exported by RabbitMQ 3.10.8: 106 queues, 12 exchanges, 100 bindings, users, permissions, policies, limits,
 /// parameters.
-const EXPORT_3_10: &str = include_str!("fixtures/rabbitmq-3.10.8.json");
+const EXPORT_3_10: &str = include_str!("../fixtures/rabbitmq-3.10.8.json");
 /// Written by hand in the format of 4.x, with some unsupported objects.
-const EXPORT_4: &str = include_str!("fixtures/rabbitmq-4.json");
+const EXPORT_4: &str = include_str!("../fixtures/rabbitmq-4.json");
 
 fn import(broker: &Broker, text: &str, more: &[&str]) -> (i32, Value, String) {
     let arguments = [&["import", "-", "--output", "json"], more].concat();

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::alarms::NO_DISK;
+use crate::resources::alarms::NO_DISK;
 use crate::support::wire::*;
 
 const MIB: u64 = 1 << 20;

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde_json::{Value as Json, json};
 
-use crate::alarms::NO_DISK;
+use crate::resources::alarms::NO_DISK;
 use crate::support::certificates::{Authority, Folder};
 use crate::support::wire::*;
 

@@ -38,7 +38,7 @@ fn clients_can_use_tls_1_2_and_1_3() {
 
 #[test]
 fn a_certificate_of_x509_version_1_is_presented_to_clients() {
-    let (pem, folder) = (include_str!("fixtures/x509-version-1.pem"), Folder::new());
+    let (pem, folder) = (include_str!("../fixtures/x509-version-1.pem"), Folder::new());
     let signed = Signed { certificate: pem.to_owned(), key: pem.to_owned() };
     let Some(broker) = Broker::own_with(&folder.config(&signed)) else { return };
     let mut client =

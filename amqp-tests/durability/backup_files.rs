@@ -223,7 +223,7 @@ fn the_progress_bar_appears_only_on_a_terminal() {
             .output()
             .is_ok_and(|it| it.status.success())
         {
-            return eprintln!("skipped: `script` cannot provide a terminal");
+            return crate::support::skip::skip("`script` cannot provide a terminal");
         }
         let output = script.output().expect("the program runs");
         let text = String::from_utf8_lossy(&output.stdout);

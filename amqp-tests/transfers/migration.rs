@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::shovels::{fill, numbers, uri};
 use crate::support::program::{CommandOutput, run};
 use crate::support::wire::{Broker, HttpApi, eventually};
+use crate::transfers::shovels::{fill, numbers, uri};
 
 struct Brokers {
     old: Broker,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::startup::startup_error;
+use crate::durability::startup::startup_error;
 use crate::support::wire::*;
 
 const MESSAGES: usize = 300;

@@ -1,15 +1,15 @@
 //! One user must not stop the others. Each workload runs in a vhost for a short time, while clients in another vhost
 //! measure how long their requests wait. The memory of the broker is limited too.
 //!
-//! Tests run on busy machines. So the waits are compared with those of the idle broker just before, and a workload is
-//! repeated if they are too long. Set `WARREN_TEST_WAITS` to print the measured values.
+//! The test only requires that no request waits for seconds, because it runs on busy machines. `scripts/bench --tenants`
+//! sets `WARREN_BENCH_WAITS`, with which the waits are printed, and must also be close to those of the idle broker.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::alarms::{begin_body, send_body};
+use crate::resources::alarms::{begin_body, send_body};
 use crate::support::wire::*;
 
 /// How long a workload runs.
@@ -20,7 +20,6 @@ const IDLE_DURATION: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(5);
 /// 99 % of the requests of another user must wait less, if the machine has no other work.
 const P99_MAX: Duration = Duration::from_millis(100);
-const ATTEMPTS: usize = 5;
 /// Longest time that a request of another user may wait, also while the vhost is deleted.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum resident memory at any time, with 8 MiB for messages. Publishers are blocked above it.
@@ -66,33 +65,33 @@ const WORKLOADS: [(&str, Workload); 17] = [
 fn one_user_does_not_stop_the_others() {
     let _alone = alone();
     for (name, workload) in WORKLOADS {
-        for attempt in 1..=ATTEMPTS {
-            let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
-            let api = HttpApi::of(&broker);
-            let dial = create_tenant(&broker, &api);
-            let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
-            let conn = dial.open();
-            let run = || {
-                let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api };
-                let step = workload(tenant);
-                let end = Instant::now() + DURATION;
-                while Instant::now() < end {
-                    step(tenant);
-                }
-            };
-            let waits = measure(&broker, run, || assert_eq!(api.delete("/vhosts/busy").0, 204));
-            let resident_bytes = broker.peak_bytes();
-            let report = format!("{name}: {waits:?}, idle {idle:?}, {} MiB resident", resident_bytes >> 20);
-            if std::env::var_os("WARREN_TEST_WAITS").is_some() {
-                eprintln!("{report}");
+        let Some(broker) = Broker::without_huge_pages(CONFIG) else { return };
+        let api = HttpApi::of(&broker);
+        let dial = create_tenant(&broker, &api);
+        let idle = measure(&broker, || std::thread::sleep(IDLE_DURATION), || {});
+        let conn = dial.open();
+        let run = || {
+            let tenant = Tenant { ch: conn.channel(1), dial: &dial, api: &api };
+            let step = workload(tenant);
+            let end = Instant::now() + DURATION;
+            while Instant::now() < end {
+                step(tenant);
             }
-            assert!(resident_bytes < RESIDENT_BYTES_MAX, "{report}");
-            let is_short =
-                |(busy, idle): (&Times, &Times)| busy.p99 < P99_MAX + 2 * idle.p99 && busy.longest < WAIT_MAX;
-            if waits.iter().zip(&idle).all(is_short) {
-                break;
-            }
-            assert!(attempt < ATTEMPTS, "another user waited too long in all attempts. {report}");
+        };
+        let waits = measure(&broker, run, || assert_eq!(api.delete("/vhosts/busy").0, 204));
+        let resident_bytes = broker.peak_bytes();
+        let report = format!("{name}: {waits:?}, idle {idle:?}, {} MiB resident", resident_bytes >> 20);
+        assert!(resident_bytes < RESIDENT_BYTES_MAX, "{report}");
+        assert!(
+            waits.iter().all(|times| times.longest < WAIT_MAX),
+            "another user has waited too long. {report}"
+        );
+        if std::env::var_os("WARREN_BENCH_WAITS").is_some() {
+            eprintln!("{report}");
+            assert!(
+                waits.iter().zip(&idle).all(|(busy, idle)| busy.p99 < P99_MAX + 2 * idle.p99),
+                "too slow"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Properties and arguments of queues, and their comparison by redeclarations (behaviours 92-104).
 
-use crate::queues::locked;
 use crate::support::wire::*;
+use crate::topology::queues::locked;
 
 fn inequivalent(arg: &str, name: &str, tail: &str) -> String {
     format!("PRECONDITION_FAILED - inequivalent arg '{arg}' for queue '{name}' in vhost '/': {tail}")

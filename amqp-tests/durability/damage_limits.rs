@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::damaged_files::{body, copy_dir, files, newest_table, number_of};
-use crate::startup::startup_error;
+use crate::durability::damaged_files::{body, copy_dir, files, newest_table, number_of};
+use crate::durability::startup::startup_error;
 use crate::support::bad_sector::BadSectors;
 use crate::support::program::{CommandOutput, run, warren};
 use crate::support::wire::*;

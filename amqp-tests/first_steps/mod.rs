@@ -1,0 +1,7 @@
+//! The container image, the broker for tests, the demo and the first example.
+
+mod container;
+mod lapin_example;
+mod rabbitmq_conf;
+mod temporary_broker;
+mod test_clock;

@@ -1,0 +1,12 @@
+//! Load, faulty clients and scarce resources.
+
+pub(crate) mod alarms;
+mod backpressure;
+mod boundary_values;
+mod load;
+pub(crate) mod memory;
+mod mixed_load;
+mod overload;
+mod robustness;
+mod strangers;
+mod tenants;
