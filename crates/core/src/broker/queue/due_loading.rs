@@ -315,9 +315,14 @@ impl DueLoading {
         effects.push(Effect::LoadDueMessages(request));
     }
 
+    /// A chunk that was not read yet knows only the time of its first message. Its number must not count as 0: the chunk
+    /// would then precede loaded messages with the same time, and be requested again and again without ever fitting.
     fn find_next_unloaded(&mut self, states: &MessageStates) {
-        let next = states.messages.segments().filter_map(Segment::next_unloaded).min();
-        self.next = next.map(|next| next.due);
+        let next_of = |segment: &Segment| {
+            let (due_at_ms, seq) = segment.next_unloaded()?.due;
+            Some((due_at_ms, seq.max(segment.first)))
+        };
+        self.next = states.messages.segments().filter_map(next_of).min();
     }
 
     pub(super) fn receive(&mut self, response: Box<DueMessages>) {
@@ -416,7 +421,8 @@ impl DueLoading {
             bytes += length;
             bytes <= bytes_max
         };
-        let kept = loaded.iter().take_while(fits).count();
+        // The first one stays whatever its size, as in a request. Otherwise it would be loaded and released without end.
+        let kept = loaded.iter().take_while(fits).count().max(1);
         for (due, _) in loaded.iter().skip(kept) {
             states.due_times.remove(*due);
             let Some(at) = states.messages.position(due.1) else { continue };
@@ -425,7 +431,7 @@ impl DueLoading {
         }
         let next = loaded.get(kept).map(|(due, _)| *due);
         self.next = self.next.into_iter().chain(next).min();
-        self.reload_after = loaded.get(kept / 2).filter(|_| kept > 0).map_or((0, 0), |(due, _)| *due);
+        self.reload_after = loaded.get(kept / 2).map_or((0, 0), |(due, _)| *due);
     }
 }
 
