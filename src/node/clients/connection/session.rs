@@ -345,6 +345,12 @@ impl Session {
         self.publisher.clear_cache();
         self.refresh_time();
         self.connection.fail(error, cause, &mut self.context.output.frames, self.context.steady_ms);
+        // During a stop the channels remain for a while. Results of their publishes must not be written any more.
+        for number in self.context.channels.numbers().collect::<Vec<_>>() {
+            if let Some(channel) = self.context.channels.get_mut(number) {
+                channel.epoch = channel.epoch.wrapping_add(1);
+            }
+        }
     }
 
     pub(super) async fn close_for_inbound_error(&mut self, error: &InboundError) {
