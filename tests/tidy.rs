@@ -135,6 +135,53 @@ fn pure_layers_have_no_side_effects() {
     assert_none(&problems);
 }
 
+/// One direct call would make the simulation unrepeatable, or let it touch the real machine.
+#[test]
+fn the_node_reaches_its_machine_only_through_one_crate() {
+    const DIRECT: [&str; 8] = [
+        "std::fs",
+        "fs::{",
+        "std::thread::Builder",
+        "std::sync::mpsc",
+        "tokio::net",
+        "tokio::spawn",
+        "tokio::task::spawn_blocking",
+        "getrandom",
+    ];
+    /// Parts that the simulation does not run.
+    const REAL_ONLY: [&str; 11] = [
+        "cold/rocks",
+        "scratch_copy.rs",
+        "unreadable.rs",
+        "build.rs",
+        "clients/tls",
+        "control_socket.rs",
+        "admin/logging",
+        "node/demo",
+        "definitions/import.rs",
+        "health/expiry.rs",
+        "tests",
+    ];
+    let mut problems = Vec::new();
+    for file in [LAYERS[2], LAYERS[5], LAYERS[6]].iter().flat_map(|layer| rust_files(layer)) {
+        let path = file.strip_prefix(root()).unwrap().display().to_string();
+        let text = read(&file);
+        let code = without_comments(text.split("\nmod tests {").next().unwrap());
+        let code: Vec<_> = code.lines().map(str::trim).collect();
+        let is_direct = |line: &&&str| {
+            DIRECT.iter().any(|call| line.contains(call)) && !line.starts_with("use warren_machine::")
+        };
+        if !REAL_ONLY.iter().any(|part| path.contains(part)) {
+            problems.extend(code.iter().filter(is_direct).map(|line| format!("{path}: {line}")));
+            let is_random = |lines: &&[&str]| lines[0].ends_with("select! {") && lines[1] != "biased;";
+            problems.extend(
+                code.windows(2).filter(is_random).map(|_| format!("{path}: a select! is not biased")),
+            );
+        }
+    }
+    assert_none(&problems);
+}
+
 #[test]
 fn files_are_small() {
     let sizes = source_files().into_iter().map(|file| (read(&file).lines().count(), file));

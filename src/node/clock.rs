@@ -14,7 +14,9 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
+
+use warren_machine::time::{Instant, TimerInstant, for_timers, unix_time, uptime};
 
 use crate::storage::{StateFile, StorageError};
 
@@ -93,7 +95,7 @@ impl Clock {
         let started = Instant::now();
         Self {
             started,
-            started_uptime: uptime(started),
+            started_uptime: uptime(),
             started_ms,
             shared: Arc::new(shared),
             #[cfg(test)]
@@ -152,23 +154,23 @@ impl Clock {
         if let Some(simulated_ms) = self.simulated_ms {
             return simulated_ms.load(Ordering::Relaxed) * 1000;
         }
-        let passed = uptime(self.started).saturating_sub(self.started_uptime);
+        let passed = uptime().saturating_sub(self.started_uptime);
         self.started_ms * 1000 + u64::try_from(passed.as_micros()).unwrap_or(u64::MAX / 2)
     }
 
     /// Returns the instant at which [`Self::now_ms`] reaches `at_ms`; an instant in the past if it already
     /// has. After the machine was suspended, the instant is earlier than before.
     #[must_use]
-    pub(crate) fn instant_of(&self, at_ms: u64) -> tokio::time::Instant {
+    pub(crate) fn instant_of(&self, at_ms: u64) -> TimerInstant {
         self.instant_of_steady(at_ms.saturating_sub(self.advanced_ms()))
     }
 
     /// Like [`Self::instant_of`], for a time of [`Self::steady_ms`].
     #[must_use]
-    pub(crate) fn instant_of_steady(&self, at_ms: u64) -> tokio::time::Instant {
+    pub(crate) fn instant_of_steady(&self, at_ms: u64) -> TimerInstant {
         let suspended_ms = self.shared.suspended_ms.load(Ordering::Relaxed);
         let since_start = Duration::from_millis(at_ms.saturating_sub(self.started_ms + suspended_ms));
-        tokio::time::Instant::from_std(self.started + since_start.min(MAX_DELAY))
+        for_timers(self.started + since_start.min(MAX_DELAY))
     }
 
     /// Converts a time of the node to the system clock's time.
@@ -218,8 +220,7 @@ impl Clock {
     /// Returns the time in which the machine was suspended since the start.
     #[must_use]
     pub(crate) fn suspended_ms(&self) -> u64 {
-        let (passed, counted) =
-            (uptime(self.started).saturating_sub(self.started_uptime), self.started.elapsed());
+        let (passed, counted) = (uptime().saturating_sub(self.started_uptime), self.started.elapsed());
         self.suspended_after(to_ms(passed), to_ms(counted))
     }
 
@@ -240,13 +241,6 @@ impl Clock {
     }
 }
 
-/// Returns the processor time that the current thread has used.
-pub(crate) fn thread_cpu_time() -> Duration {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    let nanoseconds = u32::try_from(used.tv_nsec).unwrap_or_default();
-    Duration::new(u64::try_from(used.tv_sec).unwrap_or_default(), nanoseconds)
-}
-
 const MAX_DELAY: Duration = Duration::from_secs(60 * 60 * 24 * 365);
 
 /// Returns the time of a new run. The last one ended after `last_ms`, when the system clock was `ahead_ms`
@@ -259,23 +253,11 @@ fn resumed_ms(unix_ms: u64, last_ms: u64, ahead_ms: i64) -> u64 {
 }
 
 fn unix_ms() -> u64 {
-    to_ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    to_ms(unix_time())
 }
 
 fn to_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Returns a time that increases evenly, also while the machine is suspended.
-#[cfg(target_os = "linux")]
-fn uptime(_: Instant) -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
-}
-
-#[cfg(not(target_os = "linux"))]
-fn uptime(started: Instant) -> Duration {
-    started.elapsed()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ const CHECKS_PER_SAVE: u32 = 600;
 pub(crate) async fn run(shared: Arc<Shared>) {
     for checks in 1_u32.. {
         tokio::select! {
+            biased;
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = shared.stopped() => return shared.clock.save(),
         }

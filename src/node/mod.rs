@@ -10,7 +10,7 @@
 //! - `shovels`: tasks that move messages between brokers
 //! - `demo`: the shop of `warren demo`
 //! - `resources`: limits for memory, disk space and file descriptors
-//! - `shared`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
+//! - `shared`, `concurrent_map`, `inputs`, `mailbox`: state shared by the tasks, and messages between them
 //! - `clock`, `clock_monitor`, `timer`: time
 //! - `errors`: errors for queues that do not respond; `containment`: limits the damage of a panic
 
@@ -19,6 +19,7 @@ mod clients;
 mod clock;
 mod clock_monitor;
 mod cluster;
+mod concurrent_map;
 mod containment;
 mod demo;
 mod errors;
@@ -30,13 +31,13 @@ mod resources;
 mod shared;
 mod shovels;
 #[cfg(test)]
-#[path = "../../tests/simulation/mod.rs"]
+#[path = "../../tests/group_simulation/mod.rs"]
 mod simulation;
 mod start;
 mod timer;
 mod upgrade;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use warren_machine::sync::lock;
 
 pub use admin::control::{ClusterAdmin, Control, ControlError, NO_CONNECTION, NewPassword, QueueSpec};
 pub use admin::control::{
@@ -82,9 +83,3 @@ pub use resources::machine::{FileLimits, memory_bytes};
 pub use shovels::status::{ShovelState, ShovelStatus};
 pub use start::{CheckResult, Node, StartError, check_directory};
 pub use upgrade::NodeVersions;
-
-/// Locks a mutex, also after a thread has panicked while holding it.
-#[inline]
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

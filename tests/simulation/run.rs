@@ -1,282 +1,435 @@
-//! One run: clients work while faults are injected. Then the faults end, the queues are drained and the
-//! history is checked.
+//! Executes the operations of a scenario.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::path::Path;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::Duration;
 
-use tokio::sync::oneshot;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use warren_machine::control::{self, Crash, CrashPoint};
 
-use super::checker::{check, check_so_far};
-use super::clients::{Broker, Client, ClientContext, Connection, ConnectionState};
-use super::cluster::{SimulatedCluster, Step};
-use super::consumer::Consumer;
-use super::faults::{Faults, heal};
-use super::get_client::GetClient;
-use super::history::Observation;
-use super::publisher::Publisher;
-use super::random::Random;
-use crate::broker::ids::QueueId;
-use crate::node::inputs::ShardInput;
-use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
+use crate::client::Connection;
+use crate::codec::Encoder;
+use crate::http::{self, Request};
+use crate::model::{ChangeId, Fact, Model, Place, Sent};
+use crate::nodes::{self, DATA_DIR, SimulatedNode, address};
+use crate::scenario::{
+    ClientId, ClientSpec, Exchange, Fault, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
+};
+use crate::wire::{self, queue_name};
 
-const INJECT_FAULT: u64 = 0;
-const CHECK_PROGRESS: u64 = 1;
-const FIRST_CLIENT: u64 = 2;
+type Response = Option<(u16, Value)>;
 
-/// Interval of the checks whether the run is finished.
-const CHECK_INTERVAL_US: u64 = 500_000;
-/// The run ends when nothing was observed for this time.
-const QUIET_US: u64 = 8_000_000;
-/// Maximum time after the last fault until all work is done. A longer run counts as stuck.
-const RECOVERY_MAX_US: u64 = 180_000_000;
-
-/// Outcome of a run.
-#[derive(Debug)]
-pub(super) struct Outcome {
-    pub(super) problems: Vec<String>,
-    #[cfg_attr(
-        not(feature = "simulation"),
-        expect(dead_code, reason = "only this feature makes runs repeatable")
-    )]
-    pub(super) fingerprint: u64,
-    pub(super) sent: usize,
-    pub(super) delivered: usize,
-    pub(super) faults: u64,
+pub(crate) struct Run {
+    pub(crate) setup: Setup,
+    pub(crate) model: Model,
+    pub(crate) nodes: Vec<SimulatedNode>,
+    pub(crate) connections: Vec<Connection>,
+    /// The number of each client's current connection.
+    clients: Vec<Option<usize>>,
+    calls: Vec<Call>,
+    /// Nodes whose disk has had a fault, which is a reason to stop.
+    bad_disks: BTreeSet<NodeId>,
+    pub(crate) shovels: BTreeSet<(QueueId, QueueId)>,
+    /// The last node has lost its disk, and the cluster does not know that yet.
+    pub(crate) is_disk_lost: bool,
 }
 
-/// Number of clients, and duration of the faults.
-pub(super) struct Workload {
-    pub(super) publishers: u32,
-    pub(super) consumers: u32,
-    /// Only this number of queues has consumers.
-    pub(super) consumed_queues: usize,
-    pub(super) get_clients: u32,
-    pub(super) faults_until_us: u64,
-    /// All queues have message groups, tenants and producer sequences.
-    pub(super) is_keyed: bool,
+struct Call {
+    request: Request,
+    response: Pin<Box<dyn Future<Output = Response>>>,
+    change: Option<ChangeId>,
+    sent_ms: u64,
 }
 
-impl Workload {
-    pub(super) fn new(random: &mut Random) -> Self {
+impl Run {
+    pub(crate) fn new(setup: &Setup) -> Self {
         Self {
-            publishers: random.between(1, 4) as u32,
-            consumers: random.between(1, 3) as u32,
-            consumed_queues: usize::MAX,
-            get_clients: random.below(3) as u32,
-            faults_until_us: random.between(2_000_000, 25_000_000),
-            is_keyed: false,
+            setup: setup.clone(),
+            model: Model::new(setup),
+            nodes: (0..setup.nodes).map(|node| SimulatedNode::new(node, setup)).collect(),
+            connections: Vec::new(),
+            clients: vec![None; setup.clients.len()],
+            calls: Vec::new(),
+            bad_disks: BTreeSet::new(),
+            shovels: BTreeSet::new(),
+            is_disk_lost: false,
         }
     }
-}
 
-struct Run<P: Broker> {
-    cluster: SimulatedCluster<P>,
-    context: ClientContext,
-    clients: Vec<Box<dyn Client<P>>>,
-    publishers: usize,
-    faults: Faults,
-    faults_until_us: u64,
-    end_us: u64,
-    observation_count: usize,
-    quiet_since_us: u64,
-    final_counts: Option<FinalCountRequest>,
-    /// Why the run made no progress before all nodes were restarted.
-    stuck: Option<String>,
-    random: Random,
-}
+    pub(crate) fn has_failed(&self) -> bool {
+        self.model.problem().is_some() || control::has_panicked()
+    }
 
-/// A request for the message counts of all queues at the end of the run.
-struct FinalCountRequest {
-    connection: Connection,
-    answers: Vec<(QueueId, oneshot::Receiver<QueueResponse>)>,
-}
-
-pub(super) fn run<P: Broker>(
-    mut cluster: SimulatedCluster<P>,
-    workload: &Workload,
-    queues: Vec<QueueId>,
-    dead_letter_targets: BTreeMap<QueueId, QueueId>,
-    on_step: &mut dyn FnMut(&mut SimulatedCluster<P>, &mut ClientContext, Step),
-) -> (SimulatedCluster<P>, Outcome) {
-    let random = cluster.random.fork();
-    let mut context = ClientContext::new(queues.clone());
-    context.history.dead_letter_targets = dead_letter_targets;
-    context.history.is_keyed = workload.is_keyed;
-    context.history.has_skewed_clocks = !P::has_synchronized_clocks(&cluster.setup);
-    let mut clients: Vec<Box<dyn Client<P>>> = Vec::new();
-    for number in 1..=workload.publishers {
-        clients.push(Box::new(Publisher::new(number, cluster.random.fork())));
-    }
-    for queue in queues.iter().take(workload.consumed_queues) {
-        for _ in 0..workload.consumers {
-            clients.push(Box::new(Consumer::new(*queue, cluster.random.fork())));
-        }
-    }
-    for _ in 0..workload.get_clients {
-        clients.push(Box::new(GetClient::new(cluster.random.fork())));
-    }
-    for at in 0..clients.len() {
-        let after_us = cluster.random.below(1_000_000);
-        cluster.schedule(after_us, FIRST_CLIENT + at as u64);
-    }
-    cluster.schedule(1_000_000, INJECT_FAULT);
-    cluster.schedule(CHECK_INTERVAL_US, CHECK_PROGRESS);
-    let mut run = Run {
-        faults: Faults::new(cluster.random.fork()),
-        context,
-        publishers: workload.publishers as usize,
-        faults_until_us: workload.faults_until_us,
-        end_us: workload.faults_until_us + RECOVERY_MAX_US,
-        observation_count: 0,
-        quiet_since_us: 0,
-        final_counts: None,
-        stuck: None,
-        clients,
-        cluster,
-        random,
-    };
-    run.run(on_step);
-    let outcome = run.outcome();
-    (run.cluster, outcome)
-}
-
-impl<P: Broker> Run<P> {
-    fn run(&mut self, on_step: &mut dyn FnMut(&mut SimulatedCluster<P>, &mut ClientContext, Step)) {
-        while let Some(step) = self.cluster.step() {
-            on_step(&mut self.cluster, &mut self.context, step);
-            if self.cluster.failure.is_some() {
-                return;
+    /// Lets clients and requests proceed until `until` is ready.
+    pub(crate) async fn serve<T>(&mut self, until: impl Future<Output = T>) -> T {
+        let mut until = pin!(until);
+        let result = poll_fn(|context| {
+            let Self { connections, calls, model, nodes, .. } = self;
+            // A node may still have been stopping when the faults ended.
+            if nodes.iter().any(|node| !node.host.is_running()) {
+                model.fault_begins();
             }
-            match step {
-                Step::External(INJECT_FAULT) if self.cluster.now_us < self.faults_until_us => {
-                    let after_us = self.faults.inject(&mut self.cluster);
-                    self.cluster.schedule(after_us, INJECT_FAULT);
+            connections.iter_mut().for_each(|connection| connection.poll(context, model));
+            calls.retain_mut(|call| match call.response.as_mut().poll(context) {
+                Poll::Ready(response) => {
+                    call.finish(response, model);
+                    false
                 }
-                Step::External(INJECT_FAULT) => heal(&mut self.cluster),
-                Step::External(CHECK_PROGRESS) => {
-                    if self.is_finished() {
-                        return;
-                    }
-                    self.cluster.schedule(CHECK_INTERVAL_US, CHECK_PROGRESS);
-                }
-                Step::External(client) => {
-                    let at = (client - FIRST_CLIENT) as usize;
-                    let after_us = self.clients[at].act(&mut self.cluster, &mut self.context);
-                    self.cluster.schedule(after_us, client);
-                }
-                Step::Round(_) | Step::Other => {}
-            }
+                Poll::Pending => true,
+            });
+            until.as_mut().poll(context)
+        });
+        let result = result.await;
+        for (node, failure) in self.nodes.iter().map(SimulatedNode::take_failure).enumerate() {
+            let Some(failure) = failure else { continue };
+            tracing::info!(target: "client", "n{node} has ended: {failure}");
+            self.model
+                .check(self.bad_disks.contains(&node), || format!("a node has ended: {failure} (n{node})"));
+            self.model.fault_begins();
         }
+        result
     }
 
-    fn is_finished(&mut self) -> bool {
-        let now_us = self.cluster.now_us;
-        if now_us > self.end_us {
-            return self.is_stuck();
-        }
-        let are_published = self.clients[..self.publishers].iter().all(|client| client.is_done());
-        if now_us < self.faults_until_us || !are_published {
-            return false;
-        }
-        self.context.is_draining = true;
-        let observation_count = self.context.history.observations.len();
-        if observation_count != self.observation_count || !self.clients.iter().all(|client| client.is_done())
-        {
-            (self.observation_count, self.quiet_since_us) = (observation_count, now_us);
-        }
-        now_us > self.quiet_since_us + QUIET_US && self.has_final_counts()
+    pub(crate) async fn wait(&mut self, ms: u64) {
+        self.serve(sleep(Duration::from_millis(ms))).await;
     }
 
-    /// Handles a timeout. The first time it restarts all nodes, which shows whether messages are lost or only
-    /// stuck. Returns true if that did not help.
-    fn is_stuck(&mut self) -> bool {
-        let pending: Vec<_> = self.clients.iter().filter_map(|client| client.pending_work()).collect();
-        let problem =
-            format!("no progress in the {} s after the last fault: {pending:?}", RECOVERY_MAX_US / 1_000_000);
-        if self.stuck.is_some() {
-            self.cluster.failure = Some(problem);
-            return true;
-        }
-        self.cluster.trace(|| problem.clone());
-        self.stuck = Some(problem);
-        self.end_us = self.cluster.now_us + RECOVERY_MAX_US;
-        let nodes: Vec<_> = self.cluster.nodes.keys().copied().collect();
-        nodes.into_iter().for_each(|node| self.cluster.crash(node, false));
-        false
+    /// Describes an answer that the broker still owes.
+    pub(crate) fn pending(&self) -> Option<String> {
+        let call = self.calls.first().map(|call| format!("no response to {:?}", call.request));
+        call.or_else(|| self.connections.iter().find_map(Connection::pending))
     }
 
-    fn has_final_counts(&mut self) -> bool {
-        let is_lost = |final_counts: &FinalCountRequest| {
-            final_counts.connection.state(&self.cluster) == ConnectionState::Lost
+    /// Opens a connection, and returns its number.
+    pub(crate) fn connect(&mut self, spec: ClientSpec) -> usize {
+        self.connections.push(Connection::open(self.connections.len(), spec));
+        self.connections.len() - 1
+    }
+
+    /// Returns the connection of a client, which connects again if necessary.
+    fn client(&mut self, client: ClientId) -> (&mut Connection, &mut Model) {
+        let number = match self.clients[client].filter(|number| !self.connections[*number].is_closed()) {
+            Some(number) => number,
+            None => self.connect(self.setup.clients[client]),
         };
-        if self.final_counts.as_ref().is_none_or(is_lost) {
-            self.request_counts();
-            return false;
-        }
-        let Some(final_counts) = &mut self.final_counts else { return false };
-        let (mut open, mut is_closed) = (Vec::new(), false);
-        for (queue, mut answer) in final_counts.answers.drain(..) {
-            match answer.try_recv() {
-                Ok(QueueResponse::Counts(Some(counts))) => {
-                    let observation = Observation::FinalCounts {
-                        queue,
-                        ready: counts.ready + counts.delayed,
-                        unacked: counts.unacked,
-                    };
-                    self.context.history.record(self.cluster.now_us, observation);
-                }
-                Ok(QueueResponse::Counts(None)) => {
-                    self.cluster.failure = Some(format!("queue {} does not exist", queue.0));
-                }
-                Err(oneshot::error::TryRecvError::Empty) => open.push((queue, answer)),
-                Ok(_) | Err(oneshot::error::TryRecvError::Closed) => is_closed = true,
+        self.clients[client] = Some(number);
+        (&mut self.connections[number], &mut self.model)
+    }
+
+    /// Sends requests on a connection of their own.
+    pub(crate) fn administer(&mut self, node: NodeId, requests: Vec<(Encoder, Option<(Fact, bool)>)>) {
+        let number = self.connect(ClientSpec { node, is_transactional: false, prefetch: 1 });
+        let Self { connections, model, .. } = self;
+        for (method, change) in requests {
+            match change {
+                Some((fact, is_true)) => connections[number].change(&method, model.asks(fact, is_true)),
+                None => connections[number].call(&method),
             }
         }
-        final_counts.answers = open;
-        if is_closed {
-            // The connection was lost: request the counts again.
-            self.final_counts = None;
-            return false;
-        }
-        self.final_counts.as_ref().is_some_and(|final_counts| final_counts.answers.is_empty())
+        connections[number].close(model);
     }
 
-    fn request_counts(&mut self) {
-        let Some(connection) = self.context.connect(&mut self.cluster, &mut self.random) else { return };
-        let mut answers = Vec::new();
-        for queue in self.context.queues.clone() {
-            let (reply, answer) = oneshot::channel();
-            connection.send(
-                &mut self.cluster,
-                queue,
-                ShardInput::Request(queue, QueueRequest::Counts, ReplyTo::Requester(reply)),
-            );
-            answers.push((queue, answer));
-        }
-        self.final_counts = Some(FinalCountRequest { connection, answers });
+    pub(crate) fn call(
+        &mut self,
+        node: NodeId,
+        method: &'static str,
+        path: String,
+        body: Value,
+        fact: Option<Fact>,
+    ) {
+        let request = Request { node, method, path, body };
+        let change = fact.map(|fact| self.model.asks(fact, true));
+        // A host that has lost its power does not close connections.
+        let response = tokio::time::timeout(Duration::from_secs(60), http::send(request.clone()));
+        self.calls.push(Call {
+            response: Box::pin(async { response.await.ok().flatten() }),
+            request,
+            change,
+            sent_ms: crate::model::now(),
+        });
     }
 
-    fn outcome(&self) -> Outcome {
-        let mut problems: Vec<_> = self.stuck.iter().chain(&self.cluster.failure).cloned().collect();
-        // After an early end, undelivered messages are not lost.
-        let has_ended = self.cluster.failure.is_none();
-        let check = if has_ended { check } else { check_so_far };
-        problems.extend(check(&self.context.history));
-        let observations = &self.context.history.observations;
-        for (at_us, observation) in observations {
-            self.cluster.trace(|| format!("{at_us} {observation:?}"));
+    pub(crate) async fn execute(&mut self, op: &Op) {
+        tracing::info!(target: "client", "{op:?}");
+        match *op {
+            Op::Wait { ms } => self.wait(ms).await,
+            Op::Fault(fault) => self.inject(fault).await,
+            Op::Start { node } if self.is_disk_lost && node == self.setup.nodes - 1 => {}
+            Op::Start { node } => self.nodes[node].start(),
+            Op::Heal => self.heal().await,
+            _ => self.execute_request(op),
         }
-        Outcome {
-            problems,
-            fingerprint: self.context.history.fingerprint(),
-            sent: observations
-                .iter()
-                .filter(|(_, observation)| matches!(observation, Observation::Sent { .. }))
-                .count(),
-            delivered: observations
-                .iter()
-                .filter(|(_, observation)| matches!(observation, Observation::Delivered { .. }))
-                .count(),
-            faults: self.faults.count,
+    }
+
+    fn execute_request(&mut self, op: &Op) {
+        match *op {
+            // Such an exchange refuses transactions.
+            Op::Publish(Publish { client, to: Target::Exchange(Exchange::Deduplicating), .. })
+                if self.setup.clients[client].is_transactional => {}
+            Op::Publish(publish) => {
+                let (connection, model) = self.client(publish.client);
+                for number in 0..u64::from(publish.count) {
+                    let spec = Publish { identity: publish.identity.map(|first| first + number), ..publish };
+                    let (id, message) = model.publishes(spec, connection.number());
+                    connection.publish(wire::publish(id, message), Sent::Message(id));
+                }
+            }
+            Op::EndTransaction { client, commits } if self.setup.clients[client].is_transactional => {
+                let (connection, model) = self.client(client);
+                connection.end_transaction(commits, model);
+            }
+            // Resolutions and cancellations are refused in a transaction.
+            Op::Resolve { client, count, commits } if !self.setup.clients[client].is_transactional => {
+                let (connection, model) = self.client(client);
+                resolve(connection, model, count, commits);
+            }
+            Op::CancelDelayed { client, count } if !self.setup.clients[client].is_transactional => {
+                let (connection, model) = self.client(client);
+                for id in model.cancels(count) {
+                    connection.publish(wire::cancellation(id), Sent::Withdrawal(id));
+                }
+            }
+            Op::Consume { client, queue, no_ack } => {
+                let kind = self.setup.queues[queue].kind;
+                let (connection, model) = self.client(client);
+                connection.consume(Place::Queue(queue), kind, no_ack, model);
+            }
+            Op::Cancel { client, queue } => self.client(client).0.cancel(Place::Queue(queue)),
+            Op::Get { client, queue } if self.setup.queues[queue].supports_get() => {
+                self.client(client).0.get(Place::Queue(queue));
+            }
+            Op::Settle { client, skip, count, how } => {
+                let (connection, model) = self.client(client);
+                connection.settle(skip, count, how, model);
+            }
+            Op::Disconnect { client, is_orderly } => match self.clients[client].take() {
+                Some(number) if is_orderly => self.connections[number].close(&mut self.model),
+                Some(number) => self.connections[number].abort(&mut self.model),
+                None => {}
+            },
+            _ => self.execute_change(op),
+        }
+    }
+
+    fn execute_change(&mut self, op: &Op) {
+        match *op {
+            Op::Declare { queue } => {
+                let spec = &self.setup.queues[queue];
+                let declare =
+                    (wire::declare_queue(&queue_name(queue), spec), Some((Fact::Exists(queue), true)));
+                let bind = |exchange| {
+                    (wire::bind(queue, exchange, true), Some((Fact::Bound(queue, exchange), true)))
+                };
+                self.administer(
+                    spec.node,
+                    [declare].into_iter().chain(spec.bound_to.iter().copied().map(bind)).collect(),
+                );
+            }
+            Op::Delete { node, queue } => {
+                let delete = Encoder::method(50, 40).u16(0).short(queue_name(queue)).u8(0);
+                self.administer(node, vec![(delete, Some((Fact::Exists(queue), false)))]);
+            }
+            Op::Purge { node, queue } => {
+                let purge = Encoder::method(50, 30).u16(0).short(queue_name(queue)).u8(0);
+                self.administer(node, vec![(purge, Some((Fact::Removal(queue), true)))]);
+            }
+            Op::Bind { node, queue, exchange, is_bound } => {
+                let change = Some((Fact::Bound(queue, exchange), is_bound));
+                self.administer(node, vec![(wire::bind(queue, exchange, is_bound), change)]);
+            }
+            Op::Policy { node, queue, ref features } => {
+                let (method, body) = if features.is_empty() {
+                    ("DELETE", Value::Null)
+                } else {
+                    ("PUT", wire::policy(queue, features))
+                };
+                self.call(
+                    node,
+                    method,
+                    format!("policies/%2F/p{queue}"),
+                    body,
+                    Some(Fact::Policy(queue, features.clone())),
+                );
+            }
+            Op::Job { node, action, from, to } => {
+                let path = format!("queues/%2F/q{from}/messages/{action:?}")
+                    .replace("Move", "move")
+                    .replace("Copy", "copy");
+                let body = json!({"filter": {}, "destination_queue": queue_name(to)});
+                self.call(node, "POST", path, body, Some(Fact::Transfer(action, from, to)));
+            }
+            Op::RetryUndeliverable { node } => {
+                self.call(
+                    node,
+                    "POST",
+                    "undeliverable/%2F/messages/retry".to_owned(),
+                    json!({"filter": {}}),
+                    Some(Fact::Retry),
+                );
+            }
+            Op::Shovel { node, from, to, is_on } => {
+                let value = json!({
+                    "src-uri": "amqp://", "src-queue": queue_name(from), "src-predeclared": true, "src-prefetch-count": 10,
+                    "dest-uri": "amqp://", "dest-queue": queue_name(to), "dest-predeclared": true,
+                });
+                let (method, body) =
+                    if is_on { ("PUT", json!({"value": value})) } else { ("DELETE", Value::Null) };
+                let fact = is_on.then_some(Fact::Transfer(JobAction::Move, from, to));
+                self.shovels.insert((from, to));
+                self.call(node, method, format!("parameters/shovel/%2F/s{from}-{to}"), body, fact);
+            }
+            Op::Look { node, ref path } => self.call(node, "GET", path.clone(), Value::Null, None),
+            // A request that does not fit its client or queue.
+            _ => {}
+        }
+    }
+
+    pub(crate) fn crash_of(&self, loses_power: bool) -> Crash {
+        if loses_power && !self.setup.limits.is_sync_relaxed { Crash::PowerFailure } else { Crash::Kill }
+    }
+
+    pub(crate) async fn inject(&mut self, fault: Fault) {
+        self.model.fault_begins();
+        let last = self.setup.nodes - 1;
+        match fault {
+            Fault::Stop { node } => self.nodes[node].stop(),
+            Fault::Crash { node, loses_power } => self.nodes[node].host.crash(self.crash_of(loses_power)),
+            Fault::CrashLater { node, loses_power, at_mark, after } => {
+                let point = if at_mark { CrashPoint::Mark } else { CrashPoint::DiskChange };
+                self.nodes[node].host.crash_at(point, after, self.crash_of(loses_power));
+            }
+            Fault::Outage { loses_power, ms } => {
+                self.nodes.iter().for_each(|node| node.host.crash(self.crash_of(loses_power)));
+                self.wait(ms).await;
+            }
+            Fault::Pause { node, is_paused } => self.nodes[node].host.set_paused(is_paused),
+            Fault::StallDisk { node, ms } => self.nodes[node].host.stall_disk(Duration::from_millis(ms)),
+            Fault::DiskError { node, after } => {
+                self.bad_disks.insert(node);
+                self.nodes[node].host.fail_disk_after(after);
+            }
+            Fault::FillDisk { node, free_bytes } => {
+                self.bad_disks.insert(node);
+                self.nodes[node].host.set_free_bytes(free_bytes);
+            }
+            Fault::MemoryAlarm { node } => self.nodes[node].set_memory_alarm(true),
+            Fault::Cut { from, to } => control::cut(address(from), address(to)),
+            Fault::Isolate { node } => {
+                for other in (0..self.setup.nodes).filter(|other| *other != node) {
+                    control::cut(address(node), address(other));
+                    control::cut(address(other), address(node));
+                }
+            }
+            Fault::ResetLink { from, to } => control::reset_connections(address(from), address(to)),
+            Fault::MoveLeader { group, to } => {
+                self.call(
+                    to,
+                    "POST",
+                    "cluster/transfer".to_owned(),
+                    json!({"group": group, "node": nodes::name(to)}),
+                    None,
+                );
+            }
+            Fault::Damage { file, place, is_unreadable } => {
+                let is_data = |path: &Path| {
+                    path.starts_with("/data/cold/large") || path.extension().is_some_and(|end| end == "log")
+                };
+                let mut files = self.nodes[last].host.files();
+                files.retain(|(path, used)| is_data(path) && *used > 0);
+                if let Some((path, used)) = files.get(file as usize % files.len().max(1)) {
+                    tracing::info!(target: "client", "damage in {} at {}", path.display(), place % used);
+                    self.nodes[last].host.damage(path, place % used, is_unreadable);
+                }
+            }
+            Fault::ReplaceDisk => {
+                self.nodes[last].host.crash(Crash::Kill);
+                self.nodes[last].host.remove(Path::new(DATA_DIR));
+                self.is_disk_lost = true;
+            }
+        }
+    }
+
+    pub(crate) async fn heal(&mut self) {
+        control::heal();
+        let last = self.setup.nodes - 1;
+        for (number, node) in self.nodes.iter_mut().enumerate() {
+            node.host.repair();
+            node.host.set_paused(false);
+            node.set_memory_alarm(false);
+            if !(self.is_disk_lost && number == last) {
+                node.start();
+            }
+        }
+        if self.is_disk_lost {
+            self.replace_last_node().await;
+        }
+        self.model.healed();
+    }
+
+    /// Starts nodes that were still stopping when the faults ended.
+    pub(crate) fn restart_stopped_nodes(&mut self) {
+        for node in self.nodes.iter_mut().filter(|node| !node.host.is_running()) {
+            self.model.fault_begins();
+            node.start();
+        }
+        self.model.healed();
+    }
+
+    /// docs/guides/clusters.md describes these steps for a node that has lost its disk.
+    async fn replace_last_node(&mut self) {
+        let last = self.setup.nodes - 1;
+        let mut response = None;
+        for _ in 0..60 {
+            self.nodes[..last].iter_mut().for_each(SimulatedNode::start);
+            self.wait(1000).await;
+            let body = json!({"node": nodes::name(last)});
+            response =
+                self.ask(Request { node: 0, method: "POST", path: "cluster/forget".to_owned(), body }).await;
+            // An earlier request may have succeeded, or the node has lost its disk again before it could join.
+            let is_unknown =
+                |body: &Value| body["reason"].as_str().is_some_and(|text| text.starts_with("no node has"));
+            if response.as_ref().is_some_and(|(status, body)| *status < 300 || is_unknown(body))
+                || self.has_failed()
+            {
+                self.is_disk_lost = false;
+                return self.nodes[last].start();
+            }
+        }
+        self.model.fail(format!("a node without its disk cannot be forgotten: {response:?}"));
+    }
+
+    pub(crate) async fn ask(&mut self, request: Request) -> Response {
+        self.serve(tokio::time::timeout(Duration::from_secs(60), http::send(request))).await.ok().flatten()
+    }
+}
+
+pub(crate) fn resolve(connection: &mut Connection, model: &mut Model, count: usize, commits: bool) {
+    for id in model.resolves(count, commits) {
+        connection.publish(
+            wire::resolution(id, commits),
+            if commits { Sent::Commit(id) } else { Sent::Withdrawal(id) },
+        );
+    }
+}
+
+impl Call {
+    fn finish(&self, response: Response, model: &mut Model) {
+        let status = response.as_ref().map_or(0, |(status, _)| *status);
+        tracing::debug!(target: "client", status, "{} {}", self.request.method, self.request.path);
+        match self.change {
+            Some(change) if (200..300).contains(&status) => model.answered(change),
+            Some(change) => model.unanswered(change),
+            None => {}
+        }
+        // 404 is for objects that an earlier operation has removed, 409 and 429 for too many jobs.
+        if !matches!(status, 200..300 | 404 | 409 | 429) {
+            model.expect_fault_since(self.sent_ms, || {
+                format!("a request has failed: {response:?} for {:?}", self.request)
+            });
         }
     }
 }

@@ -15,4 +15,4 @@ mod golden;
 pub mod protocol;
 
 /// Tests and simulations use small limits, so that they reach them with few messages.
-const HAS_SMALL_LIMITS: bool = cfg!(any(test, feature = "simulation"));
+const HAS_SMALL_LIMITS: bool = cfg!(any(test, feature = "small-limits"));

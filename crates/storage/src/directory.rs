@@ -1,12 +1,12 @@
 //! The data directory: used by one process at a time, with a known format.
 
 use std::{
-    fs::{self, File, TryLockError},
     io,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+use warren_machine::fs::{self, File, TryLockError};
 
 use super::error::StorageError;
 use super::format_file::{FormatFile, newest_version};
@@ -63,17 +63,21 @@ pub fn open_directory(dir: &Path) -> Result<DirectoryLock, StorageError> {
 /// Creates a directory and its missing parents durably. Only their owner can read them, because they contain
 /// messages and password hashes.
 pub(super) fn create_dir(dir: &Path) -> Result<(), StorageError> {
-    if dir.is_dir() {
+    if is_dir(dir) {
         return Ok(());
     }
     let parent = parent_of(dir);
     create_dir(parent)?;
-    match fs::DirBuilder::new().mode(0o700).create(dir) {
+    match fs::create_private_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(StorageError::io("create directory", dir)(error))
         }
         _ => sync_dir(parent),
     }
+}
+
+pub(super) fn is_dir(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_dir())
 }
 
 /// Makes creations, renames and removals inside `dir` durable.

@@ -1,11 +1,12 @@
 //! The file `FORMAT` in a data directory. It names the cluster version of the data, so that a release that does not
 //! support it stops before it reads or changes anything.
 
-use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
+
+use warren_machine::fs::{self, File};
 
 use super::directory::sync_dir;
 use super::error::StorageError;
@@ -43,7 +44,7 @@ impl FormatFile {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(StorageError::read(&path, 0)(error));
             }
-            Err(_) if dir.join("log").exists() || dir.join("cold").exists() => {
+            Err(_) if fs::is_present(dir.join("log")) || fs::is_present(dir.join("cold")) => {
                 Err("the file is missing although the directory contains data; restore it from a backup"
                     .to_owned())
             }

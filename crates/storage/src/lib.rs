@@ -25,7 +25,7 @@ pub mod shared_buffers;
 mod state_file;
 mod unreadable;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use warren_machine::sync::lock;
 
 pub use cold::{
     ColdBatch, ColdOptions, ColdSnapshot, ColdStore, SNAPSHOT_PIECE_BYTES, SnapshotRestore, SnapshotScope,
@@ -48,10 +48,4 @@ pub struct DamageCount {
     pub present: u64,
     /// Places that were found since the start, including those that are gone.
     pub found: u64,
-}
-
-/// Locks a mutex, also after a thread has panicked while holding it.
-#[inline]
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -39,7 +39,7 @@ impl ScratchCopy {
         if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(StorageError::Locked { dir: original });
         }
-        let random = getrandom::u64().map_err(io::Error::other);
+        let random = warren_machine::random::u64().map_err(io::Error::other);
         let random = random.map_err(StorageError::io("generate a name in", parent))?;
         let copy = Self { dir: parent.join(format!("warren-check-{random:016x}")), original, _lock: lock };
         create_dir(&copy.dir)?;

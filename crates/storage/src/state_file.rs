@@ -5,12 +5,12 @@
 //! stay true when more is written, such as "at least up to here".
 
 use std::{
-    fs::File,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
 use crc32c::crc32c_append;
+use warren_machine::fs::File;
 
 use super::error::StorageError;
 

@@ -5,7 +5,7 @@
 //! good. A read of one megabyte fails as a whole, though. [`read_around`] therefore repeats it sector by sector and
 //! returns zeros for the lost ones. The checksums then reject exactly the records that have lost bytes.
 
-use std::{fs::File, io, os::unix::fs::FileExt};
+use std::{io, os::unix::fs::FileExt};
 
 use rustix::io::Errno;
 
@@ -45,7 +45,8 @@ pub(crate) fn read_around(file: &impl FileExt, buffer: &mut [u8], offset: u64) -
 }
 
 /// Returns the content of a file, with zeros for unreadable sectors.
-pub(crate) fn read_all_around(file: &File) -> io::Result<Vec<u8>> {
+#[cfg(feature = "rocksdb")]
+pub(crate) fn read_all_around(file: &std::fs::File) -> io::Result<Vec<u8>> {
     let len = usize::try_from(file.metadata()?.len()).map_err(|_| io::ErrorKind::FileTooLarge)?;
     let mut bytes = vec![0; len];
     read_around(file, &mut bytes, 0).map(|()| bytes)

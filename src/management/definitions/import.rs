@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
+use warren_machine::task;
 
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
 use super::section::{BINDING, SECTIONS, Section, unknown_keys};
@@ -138,9 +139,9 @@ impl Target {
                 let mut running = JoinSet::new();
                 for (index, mut step) in steps.into_iter().enumerate() {
                     let control = control.clone();
-                    running.spawn(async move {
+                    running.spawn(task::adopt(async move {
                         (index, report_step(kind, apply_on_node(&control, &mut step).await, step))
-                    });
+                    }));
                 }
                 let mut reported = running.join_all().await;
                 reported.sort_unstable_by_key(|(index, _)| *index);

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use warren_machine::task;
 
 use super::error::ApiError;
 use crate::broker::policy::Pattern;
@@ -46,7 +47,7 @@ impl NamePattern {
         items: &mut Vec<T>,
         name: impl Fn(&T) -> Option<Cow<'_, str>>,
     ) -> Result<(), ApiError> {
-        tokio::task::block_in_place(|| {
+        task::block_in_place(|| {
             let _turn = FILTER_TURN.lock().unwrap_or_else(PoisonError::into_inner);
             let started = Instant::now();
             let is_timed_out = || started.elapsed() > FILTER_TIMEOUT;

@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
+use warren_machine::task;
 
 use super::web_pages::has_public_host;
 use super::{Peer, handle_request};
@@ -50,7 +51,7 @@ impl HttpServer {
         let service = TowerToHyperService::new(router);
         let tasks = listeners
             .into_iter()
-            .map(|listener| threads.spawn(serve(listener, service.clone(), stopped.clone())))
+            .map(|listener| threads.spawn(task::adopt(serve(listener, service.clone(), stopped.clone()))))
             .collect();
         Self { stopping, tasks }
     }
@@ -74,8 +75,9 @@ async fn serve(
 ) -> HttpListener {
     loop {
         tokio::select! {
-            accepted = listener.accept() => serve_connection(accepted, router.clone(), stopped.clone()),
+            biased;
             () = wait_for_stop(&mut stopped) => break,
+            accepted = listener.accept() => serve_connection(accepted, router.clone(), stopped.clone()),
         }
     }
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, listener.wait_until_closed()).await;
@@ -119,10 +121,11 @@ fn serve_connection(
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_TIMEOUT));
     let connection = builder.serve_connection(TokioIo::new(Box::pin(stream)), service).with_upgrades();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut connection = pin!(connection);
         let serving = async {
             tokio::select! {
+                biased;
                 result = connection.as_mut() => result,
                 () = wait_for_stop(&mut stopped) => {
                     connection.as_mut().graceful_shutdown();

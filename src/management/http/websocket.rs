@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use warren_machine::task;
 
 use super::web_pages::is_from_foreign_page;
 use super::websocket_stream::WebSocketStream;
@@ -35,7 +36,7 @@ pub(in crate::management) async fn amqp_over_websocket(
     let upgrade = hyper::upgrade::on(&mut request);
     // AMQP connections must not wait for HTTP requests.
     let threads = api.amqp_threads.clone();
-    threads.spawn(async move {
+    threads.spawn(task::adopt(async move {
         match upgrade.await {
             Ok(stream) => {
                 let stream = WebSocketStream::new(TokioIo::new(stream));
@@ -43,7 +44,7 @@ pub(in crate::management) async fn amqp_over_websocket(
             }
             Err(error) => tracing::debug!(peer = %peer.address, %error, "WebSocket failed"),
         }
-    });
+    }));
     let headers = [
         (header::CONNECTION, HeaderValue::from_static("upgrade")),
         (header::UPGRADE, HeaderValue::from_static("websocket")),

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::body::Frame;
 use tokio::sync::mpsc;
+use warren_machine::task;
 
 use super::text::Text;
 
@@ -49,6 +50,6 @@ where
     F: Future<Output = Option<()>> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(QUEUED_PARTS_MAX);
-    tokio::spawn(write(Writer(sender)));
+    task::spawn(write(Writer(sender)));
     ([("content-type", content_type)], Body::new(PartsBody(receiver))).into_response()
 }

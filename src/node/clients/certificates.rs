@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use warren_machine::task;
+
 use crate::node::clients::tls::ReloadOutcome;
 use crate::node::shared::Shared;
 
@@ -12,10 +14,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(shared: Arc<Shared>, reload: impl Fn() -> ReloadOutcome + Clone + Send + 'static) {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            biased;
             () = shared.stopped() => return,
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
-        if let Ok(outcome) = tokio::task::spawn_blocking(reload.clone()).await {
+        if let Ok(outcome) = task::spawn_blocking(reload.clone()).await {
             outcome.log();
         }
     }

@@ -11,8 +11,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::Accept;
+use warren_machine::net::{TcpListener, TcpStream};
 
 use super::bound_socket::BoundSocket;
 use super::connection::ByteStream;

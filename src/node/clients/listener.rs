@@ -5,7 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
+use warren_machine::net::{TcpListener, TcpStream};
+use warren_machine::task;
 
 use super::proxy;
 use crate::node::clients::client_endpoint::ClientEndpoint;
@@ -22,6 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<Tls>>) {
     loop {
         let (socket, peer) = tokio::select! {
+            biased;
+            () = shared.stopped() => return,
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
@@ -30,7 +33,6 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
                     continue;
                 }
             },
-            () = shared.stopped() => return,
         };
         let Some(slot) = shared.clients.slots.take().map(Arc::new) else {
             tracing::warn!(
@@ -41,7 +43,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener, tls: Option<
             continue;
         };
         let (shared, tls) = (Arc::clone(&shared), tls.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut serving = pin!(serve(shared, socket, peer, tls, Arc::clone(&slot)));
             // `ConnectionSlot::run` would also check the slot after the login, and cause cache misses on each wake-up.
             let is_replaced = tokio::select! {

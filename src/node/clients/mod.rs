@@ -24,11 +24,11 @@ pub(crate) mod tls;
 
 use std::sync::Arc;
 
-use dashmap::DashMap;
 use tokio::sync::Semaphore;
 
 use crate::broker::ids::ConnectionId;
 use crate::config::Config;
+use crate::node::concurrent_map::ConcurrentMap;
 use crate::node::inputs::ClientLink;
 use connection_registry::ConnectionRegistry;
 use connection_slots::ConnectionSlots;
@@ -39,7 +39,7 @@ use replies::Replies;
 pub(crate) struct Clients {
     /// Every connection holds a slot. The configuration and the limit of open files determine their number.
     pub(crate) slots: Arc<ConnectionSlots>,
-    pub(crate) links: DashMap<ConnectionId, Arc<ClientLink>>,
+    pub(crate) links: ConcurrentMap<ConnectionId, Arc<ClientLink>>,
     /// Those that have opened a vhost.
     pub(crate) registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
@@ -52,7 +52,7 @@ impl Clients {
     pub(crate) fn new(config: &Config, shards: u16) -> Self {
         Self {
             slots: ConnectionSlots::new(config.listener.connections_max),
-            links: DashMap::new(),
+            links: ConcurrentMap::default(),
             registry: ConnectionRegistry::default(),
             replies: Replies::default(),
             routing_turns: Semaphore::new(usize::from(shards.max(1))),

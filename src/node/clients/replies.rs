@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use dashmap::DashMap;
 
 use crate::broker::ids::NodeId;
 use crate::broker::queue::ConsumerId;
+use crate::node::concurrent_map::ConcurrentMap;
 use crate::node::inputs::{ClientInput, ClientLink};
 
 /// Pseudo-queue that clients consume from and set as `reply_to`.
@@ -54,7 +54,7 @@ pub(crate) struct RemoteReply {
 /// All channels that wait for replies.
 #[derive(Debug, Default)]
 pub(crate) struct Replies {
-    by_name: DashMap<String, Arc<Requester>, foldhash::fast::RandomState>,
+    by_name: ConcurrentMap<String, Arc<Requester>>,
 }
 
 impl Replies {

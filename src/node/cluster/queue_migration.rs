@@ -17,6 +17,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
+use warren_machine::sometimes;
+use warren_machine::task;
 
 use crate::broker::batch;
 use crate::broker::channel::unacked::Settlement;
@@ -58,10 +60,12 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
         let queues = shared.topology().all_queues();
         for queue in queues.iter().filter(|queue| needs_task(queue)) {
             if started.insert(queue.id) {
-                tasks.spawn(migrate(Arc::clone(&shared), queue.id, Arc::clone(&permits)));
+                tasks.spawn(task::adopt(migrate(Arc::clone(&shared), queue.id, Arc::clone(&permits))));
             }
         }
         tokio::select! {
+            biased;
+            () = shared.stopped() => return,
             () = cluster.policies_changed.notified() => {}
             Some(ended) = tasks.join_next() => {
                 for ended in std::iter::once(ended).chain(std::iter::from_fn(|| tasks.try_join_next())) {
@@ -73,7 +77,6 @@ pub(crate) async fn run(shared: Arc<Shared>, cluster: Arc<Cluster>) {
                     }
                 }
             }
-            () = shared.stopped() => return,
         }
     }
 }
@@ -113,6 +116,7 @@ async fn ensure_successor(shared: &Shared, id: QueueId) -> Option<(Arc<QueueEntr
 /// Sleeps. Returns `None` if the node stops in the meantime.
 async fn sleep_unless_stopped(shared: &Shared, time: Duration) -> Option<()> {
     tokio::select! {
+        biased;
         () = tokio::time::sleep(time) => Some(()),
         () = shared.stopped() => None,
     }
@@ -202,11 +206,12 @@ impl Migration {
     /// Returns the next input, or `None` if the migration has ended.
     async fn next(&self, report_idle: bool) -> Option<MigrationInput> {
         tokio::select! {
+            biased;
+            () = self.shared.stopped() => return None,
             () = self.link.mailbox.wait_until_filled() => {}
             () = tokio::time::sleep(IDLE_BEFORE_COMPLETE), if report_idle => {
                 return Some(MigrationInput::Idle);
             }
-            () = self.shared.stopped() => return None,
         }
         let (mut inputs, mut deliveries) = (Vec::new(), Vec::new());
         self.link.mailbox.take(&mut inputs);
@@ -261,6 +266,7 @@ impl Migration {
         }
         let (queue, consumer) = (self.predecessor.target(), self.consumer);
         let kind = if self.store(transfers).await? { Settlement::Migrate } else { Settlement::Requeue };
+        sometimes!("migrated messages are in both queues");
         self.shared.send(queue, QueueRequest::Settle { consumer, kind, ranges });
         self.shared.send(queue, QueueRequest::Credit(consumer, bytes as u64));
         Some(())

@@ -7,9 +7,10 @@
 //! is killed in between, the next start would find intact files and vote with an incomplete log. So the file exists
 //! from before the repair until the first checkpoint.
 
-use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+
+use warren_machine::fs::{self, File};
 
 use crate::node::shared::Shared;
 use crate::storage::StorageError;
@@ -36,7 +37,7 @@ impl RepairState {
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         let file = data_dir.join(FILE);
         let is_due = fs::read(&file).is_ok_and(|text| text == Self::Due.text().as_bytes());
-        file.exists().then_some(if is_due { Self::Due } else { Self::Begun })
+        fs::is_present(&file).then_some(if is_due { Self::Due } else { Self::Begun })
     }
 
     /// # Errors

@@ -16,7 +16,6 @@
 //! The alarm lasts until an operator deletes the files, because only an operator can find the cause. A note among them
 //! keeps the alarm on if only declarations or settlements were lost.
 
-use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,6 +23,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use warren_machine::fs::{self, File};
+use warren_machine::task;
 
 use super::handle::Cluster;
 use crate::broker::batch::{self, Role};
@@ -76,7 +77,8 @@ pub(crate) fn save(
     for ((entry, queue), is_held) in files {
         let (kind, state) = if is_held { ("delayed", HELD) } else { ("queue", WAITING) };
         let draft = folder.join(format!("{prefix}-{kind}-{}.{DRAFT}", entry.id.0));
-        if [HELD, WAITING, PUBLISHED, REFUSED].iter().any(|state| draft.with_extension(state).exists()) {
+        if [HELD, WAITING, PUBLISHED, REFUSED].iter().any(|state| fs::is_present(draft.with_extension(state)))
+        {
             continue;
         }
         let mut file = BufWriter::new(File::create(&draft).map_err(failed)?);
@@ -316,5 +318,5 @@ fn find_queue(shared: &Shared, header: &[u8]) -> Option<Arc<QueueEntry>> {
 async fn in_background<T: Send + 'static>(
     job: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(job).await.map_err(io::Error::other)?
+    task::spawn_blocking(job).await.map_err(io::Error::other)?
 }

@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
+use warren_machine::net::TcpStream;
+use warren_machine::task;
 
 use super::shovels::client::{AmqpClient, CHANNEL, describe_unexpected};
 use crate::protocol::properties::{self, Properties};
@@ -53,7 +54,7 @@ pub fn start_demo_traffic(url: &str) -> Result<(), String> {
     use Service::{Analytics, Checkout, Mailer, Payment, Warehouse};
     for service in [Checkout, Payment, Warehouse, Mailer, Analytics] {
         let uri: AmqpUri = url.parse()?;
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 let Err(reason) = service.run(&uri).await;
                 tracing::info!(service = service.name(), reason, "a client of the demo connects again");

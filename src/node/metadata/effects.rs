@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, RwLockWriteGuard};
 
+use warren_machine::sometimes;
+
 use crate::broker::ids::{GroupId, Home, QueueId};
 use crate::broker::topology::{HistoryReplay, Outcome, QueueEntry, Topology};
 use crate::node::cluster::handle::QueueServerInput;
@@ -150,6 +152,7 @@ impl Effects {
     }
 
     fn delete_queue(&mut self, home: Home, id: QueueId) {
+        sometimes!("a deleted queue still has its messages");
         if self.is_local(home) {
             let shard = usize::from(self.shared.layout.mailbox_of(home, id));
             if let Some(shard) = self.shared.local_shards().get(shard) {

@@ -61,7 +61,7 @@ impl RowLog {
     /// Returns all rows that were appended, or `None` if the cold store fails. It blocks the thread until the store has
     /// caught up, so it is only for undoing a panic.
     pub(super) fn read_rows(&self) -> Option<Vec<Row>> {
-        let (sender, receiver) = std::sync::mpsc::channel();
+        let (sender, receiver) = warren_machine::sync::mpsc::channel();
         self.cold.run_after_writes(move |store| {
             // The receiver waits for it.
             let _ = sender.send(store.metadata().collect::<Result<Vec<_>, _>>());

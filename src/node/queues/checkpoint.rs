@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use warren_machine::sometimes;
+use warren_machine::task;
 
 use super::broken::write_from_log;
 use super::cold::CheckpointLink;
@@ -173,6 +175,7 @@ async fn checkpoint(
         // The group reports the index it needs after the flush, below.
         request_index(group, GroupInput::Checkpoint).await?;
     }
+    sometimes!("a checkpoint is written but not flushed");
     if !cold.flush(applied.clone()).await {
         return None;
     }
@@ -183,9 +186,10 @@ async fn checkpoint(
         applied
             .push((shard_of(METADATA_GROUP), request_index(&shared.metadata, MetadataInput::Flushed).await?));
     }
+    sometimes!("a checkpoint is flushed but the log is not released");
     let synced: Vec<_> = applied.into_iter().map(|(shard, index)| LogPosition { shard, index }).collect();
     let log = log.clone();
-    tokio::task::spawn_blocking(move || log.release(&synced)).await.ok().map(drop)
+    task::spawn_blocking(move || log.release(&synced)).await.ok().map(drop)
 }
 
 /// Returns false if only the log has some of their messages, so that it must not be released.
@@ -204,7 +208,7 @@ async fn write_broken_queues(
     }
     let Some(store) = cold.store_after_writes().await else { return false };
     let (log_dir, applied) = (log.dir().to_path_buf(), applied.to_vec());
-    let written = tokio::task::spawn_blocking(move || write_from_log(&store, &log_dir, &entries, &applied));
+    let written = task::spawn_blocking(move || write_from_log(&store, &log_dir, &entries, &applied));
     let reason = match written.await {
         Ok(Ok(())) => return true,
         Ok(Err(error)) => error.to_string(),

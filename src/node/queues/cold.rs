@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use warren_machine::sync::mpsc::{Receiver, Sender, channel};
+use warren_machine::thread::{self, JoinHandle};
 
 use super::requests::{QueueResponse, ReplyTo};
 use super::shard::take_up_to;
@@ -432,9 +432,9 @@ fn start_thread<T: Send + 'static>(
     mut execute: impl FnMut(T) -> Result<bool, StorageError> + Send + 'static,
     on_failure: impl Fn(StorageError) + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+    thread::Builder::new().name(name.to_owned()).spawn(move || {
         let run = || -> Result<(), StorageError> {
-            for request in &requests {
+            while let Ok(request) = requests.recv() {
                 if !execute(request)? {
                     break;
                 }

@@ -11,9 +11,10 @@
 //! The thread also passes the number of damaged places to the statistics, including those that other reads have found.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
+
+use warren_machine::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use warren_machine::thread::{self, JoinHandle};
 
 use crate::broker::ids::{Home, QueueId};
 use crate::broker::queue::part_count;
@@ -45,7 +46,7 @@ impl Scrubber {
     pub(crate) fn start(shared: Arc<Shared>, log: LogHandle, store: Arc<ColdStore>) -> std::io::Result<Self> {
         let (stop, stopped) = channel();
         let mut passes = Passes { shared, log, store, stopped, rows: DamageCount::default() };
-        let thread = std::thread::Builder::new().name("scrub".to_owned()).spawn(move || _ = passes.run())?;
+        let thread = thread::Builder::new().name("scrub".to_owned()).spawn(move || _ = passes.run())?;
         Ok(Self { stop, thread })
     }
 

@@ -22,6 +22,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use warren_machine::sometimes;
 
 use super::shard::{record, take_up_to};
 use crate::broker::batch::Batch;
@@ -244,7 +245,9 @@ impl Transactions {
         while self.unsynced.front().is_some_and(|(log_index, ..)| *log_index <= index)
             && let Some((index, parts, reply)) = self.unsynced.pop_front()
         {
+            sometimes!("a commit is synced but not applied");
             self.apply(parts, reply);
+            debug_assert!(index > self.applied, "commits are applied in the order of the log, and once");
             self.applied = index;
         }
     }

@@ -336,6 +336,7 @@ impl TaskTransfers {
             () = &mut interrupted => return vec![false; self.outcomes.len()],
         }
         tokio::select! {
+            biased;
             () = self.wait() => {}
             () = interrupted => {}
         }

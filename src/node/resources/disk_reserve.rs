@@ -5,11 +5,10 @@
 //! not respect the alarm, so the file `RESERVE` occupies that room, and a start on a full disk deletes it. A running node
 //! never does, because the other program would take that space too.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
 
-use rustix::fs::FallocateFlags;
+use warren_machine::fs::{self, File};
 
 use super::machine;
 use crate::config::Config;
@@ -68,7 +67,7 @@ pub(super) fn maintain(config: &Config, spare_bytes: u64, log_bytes: u64) -> io:
         return Ok(());
     }
     let file = File::options().create(true).truncate(false).write(true).open(path(config))?;
-    Ok(rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
+    Ok(fs::allocate(&file, bytes)?)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Resources of the machine and their use by this process.
 
-use std::fs::read_to_string;
 use std::io;
 use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use warren_machine::fs::{self, read_to_string};
 
 use crate::storage::ColdOptions;
 
@@ -46,18 +46,17 @@ pub fn memory_bytes() -> Option<u64> {
 /// # Errors
 /// If the directory does not exist or its file system does not provide the value.
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
-    let free = rustix::fs::statvfs(dir)?;
-    Ok(free.f_bavail.saturating_mul(free.f_frsize))
+    fs::space(dir).map(|(free, _)| free)
 }
 
 /// Returns the size of the file system with this directory, if it is known.
 pub(crate) fn disk_bytes(dir: &Path) -> Option<u64> {
-    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize))
+    fs::space(dir).ok().map(|(_, size)| size)
 }
 
 /// Returns the number of open file descriptors and their limit; 0 if unknown or unlimited.
 pub(crate) fn open_files() -> (u64, u64) {
-    let open = std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);
+    let open = fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);
     // Reading the directory opens one itself.
     (open.saturating_sub(1), getrlimit(Resource::Nofile).current.unwrap_or(0))
 }
@@ -97,7 +96,7 @@ impl FileLimits {
 
 /// Returns the total size of all files in a directory, including subdirectories.
 pub(crate) fn directory_bytes(dir: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let bytes = entries.flatten().map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => directory_bytes(&entry.path()),
         // Files may be deleted while they are counted.

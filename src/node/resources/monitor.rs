@@ -4,6 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use warren_machine::task;
+
 use crate::broker::ids::NODES_MAX;
 use crate::node::cluster::peer::{DiskSpace, PeerMessage};
 use crate::node::inputs::ClientInput;
@@ -126,7 +128,7 @@ impl ResourceMonitor {
         if self.shared.resources.alarms.is_active(Resource::Memory) {
             let allocate = || drop(std::hint::black_box(Box::new(0_u8)));
             // If the system has no thread left, the next check tries again.
-            let _ = std::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);
+            let _ = warren_machine::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);
         }
     }
 
@@ -180,7 +182,7 @@ impl ResourceMonitor {
         let shared = Arc::clone(&self.shared);
         let log_bytes = shared.statistics.storage_stats().log_bytes;
         let maintain = move || disk_reserve::maintain(&shared.config, spare_bytes, log_bytes);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(maintain).await {
+        if let Ok(Err(error)) = task::spawn_blocking(maintain).await {
             self.has_reserve_failed = error.kind() != io::ErrorKind::StorageFull;
             tracing::warn!(%error, "cannot create the file RESERVE: a start on a full disk may fail");
         }

@@ -112,7 +112,7 @@ impl<'a> End<'a> {
         }
         let (delay, first_delay) = (self.delay, self.worker.shovel().settings().reconnect_delay);
         // The jitter keeps the shovels to a failed broker from reconnecting all at once.
-        self.open_after(delay - delay / 1000 * (getrandom::u32().unwrap_or(0) % 250));
+        self.open_after(delay - delay / 1000 * (warren_machine::random::u32().unwrap_or(0) % 250));
         self.delay = delay.saturating_mul(2).min(RECONNECT_DELAY_MAX).max(first_delay);
         if delay.is_zero() { Err(error) } else { Ok(error) }
     }

@@ -14,6 +14,7 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use warren_machine::task;
 
 use super::client::{AmqpClient, CHANNEL, Tuning};
 use super::end::Side;
@@ -84,7 +85,7 @@ impl Connection {
     fn start(client: AmqpClient) -> Arc<Self> {
         let ((stream, tuning), (output, frames)) = (client.into_stream(), mpsc::channel(BACKLOG_MAX));
         let members = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        tokio::spawn(run_connection(stream, tuning, frames, Arc::clone(&members)));
+        task::spawn(run_connection(stream, tuning, frames, Arc::clone(&members)));
         Arc::new(Self { output, members, last_channel: Mutex::new(0), tuning })
     }
 
@@ -98,7 +99,7 @@ impl Connection {
         let ((sender, frames), (near, far)) = (mpsc::channel(BACKLOG_MAX), tokio::io::duplex(PIPE_BYTES));
         lock(&self.members).as_mut()?.insert(number, sender);
         let client = AmqpClient::on_shared_connection(Box::pin(near), self.tuning);
-        tokio::spawn(self.run_member(number, far, frames));
+        task::spawn(self.run_member(number, far, frames));
         Some(client)
     }
 
@@ -195,6 +196,7 @@ async fn run_connection(
         }
     };
     tokio::select! {
+        biased;
         _ = write => {}
         () = read => {}
     }

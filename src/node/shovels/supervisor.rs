@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use warren_machine::task;
 
 use super::placement::own_shovels;
 use super::sharing::SharedConnections;
@@ -80,8 +81,7 @@ impl RunningShovels {
         let mut workers = lock(&self.workers);
         if is_current && !self.is_stopping.load(Ordering::SeqCst) {
             let (shared, worker) = (Arc::clone(shared), Arc::new(Worker::new(shared, shovel)));
-            workers
-                .insert(key, (Arc::clone(&worker), tokio::spawn(async move { worker.run(&shared).await })));
+            workers.insert(key, (Arc::clone(&worker), task::spawn(async move { worker.run(&shared).await })));
         }
     }
 }

@@ -6,9 +6,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use tokio::io::DuplexStream;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
+use warren_machine::net::TcpStream;
+use warren_machine::task;
 
 use super::tls;
 use crate::node::admin::events::topology::INTERNAL_USER;
@@ -39,7 +40,7 @@ pub(super) async fn open(
     }
     let name = ServerName::try_from(uri.option("server_name_indication").unwrap_or(host).to_owned())?;
     let uri = uri.clone();
-    let config = tokio::task::spawn_blocking(move || tls::client_config(&uri)).await??;
+    let config = task::spawn_blocking(move || tls::client_config(&uri)).await??;
     Ok(Box::pin(TlsConnector::from(Arc::new(config)).connect(name, socket).await?))
 }
 
@@ -64,6 +65,6 @@ fn open_pipe(shared: &Arc<Shared>, identity: Option<Identity>) -> Result<DuplexS
     let endpoint =
         ClientEndpoint { identity: identity.map(Box::new), ..ClientEndpoint::new(peer, Some(local)) };
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
-    tokio::spawn(connection::run(Arc::clone(shared), Socket::buffered(server), endpoint, Arc::new(slot)));
+    task::spawn(connection::run(Arc::clone(shared), Socket::buffered(server), endpoint, Arc::new(slot)));
     Ok(client)
 }

@@ -74,6 +74,7 @@ impl Worker {
             sleep(STOP_TIMEOUT).await;
         };
         tokio::select! {
+            biased;
             // A shovel that has ended keeps its status and must not be started again.
             () = self.forward_with_retries(shared) => {
                 self.status().rate = 0.0;

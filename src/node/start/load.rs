@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use warren_machine::task;
+
 use super::failure::{Failure, StartError};
-#[cfg(feature = "rocksdb")]
 use super::repair::load_member;
 use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
 use crate::broker::topology::Topology;
@@ -24,20 +25,16 @@ use crate::storage::{
 
 pub(super) fn shard_count(config: &Config) -> u16 {
     match config.node.shards {
-        0 => std::thread::available_parallelism()
-            .ok()
-            .and_then(|cores| u16::try_from(cores.get()).ok())
-            .unwrap_or(1),
+        0 => u16::try_from(warren_machine::thread::cores()).unwrap_or(1),
         shards => shards,
     }
 }
 
 pub(super) async fn lock_directory(dir: PathBuf) -> Result<DirectoryLock, StartError> {
-    let opened = tokio::task::spawn_blocking(move || open_directory(&dir)).await;
+    let opened = task::spawn_blocking(move || open_directory(&dir)).await;
     Ok(opened.map_err(|error| StartError::System(format!("cannot open the data directory: {error}")))??)
 }
 
-#[cfg(feature = "rocksdb")]
 pub(super) fn load(
     config: &Config,
     directory: &DirectoryLock,
@@ -60,21 +57,7 @@ pub(super) fn load(
     Ok(load_from(&source, salvage.then(Salvage::default), open)?)
 }
 
-#[cfg(not(feature = "rocksdb"))]
-pub(super) fn load(
-    _: &Config,
-    _: &DirectoryLock,
-    _: &ColdOptions,
-    _: MailboxLayout,
-    _: u64,
-    _: bool,
-) -> Result<(ColdStore, RecoveredState), StartError> {
-    let reason = "built without the feature rocksdb".to_owned();
-    Err(StorageError::Cold { action: "open its files", reason }.into())
-}
-
 /// A data directory, and the settings with which it is recovered.
-#[cfg(feature = "rocksdb")]
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     config: &'a Config,
@@ -85,7 +68,6 @@ pub(super) struct Source<'a> {
 }
 
 /// Recovers the state with the store that `open` returns.
-#[cfg(feature = "rocksdb")]
 pub(super) fn load_from(
     source: &Source<'_>,
     mut salvage: Option<Salvage>,

@@ -13,7 +13,6 @@ mod cluster_creation;
 mod failure;
 mod load;
 mod peer_setup;
-#[cfg(feature = "rocksdb")]
 mod repair;
 mod tasks;
 
@@ -22,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use warren_machine::task;
 
 use super::clock::Clock;
 use super::inputs::{MetadataInput, ShardInput};
@@ -149,7 +149,7 @@ impl Node {
             let groups = RecoveredGroups::prepare(&cold, &mut recovered, member.as_ref(), now_ms)?;
             Ok::<_, StartError>((config, directory, cold, recovered, groups))
         };
-        let (config, directory, cold, recovered, groups) = tokio::task::spawn_blocking(load)
+        let (config, directory, cold, recovered, groups) = task::spawn_blocking(load)
             .await
             .map_err(|error| StartError::System(format!("recovery failed: {error}")))??;
         if let Some(peers) = &peers {
@@ -291,7 +291,7 @@ impl Node {
             let address = socket.address();
             let listener = socket.listen().map_err(|error| StartError::Listen(address, setting, error))?;
             let tls = self.tls.clone().filter(|_| is_tls);
-            tokio::spawn(listener::run(Arc::clone(&self.shared), listener, tls));
+            task::spawn(listener::run(Arc::clone(&self.shared), listener, tls));
         }
         self.supervise_optional("at-least-once", at_least_once::run(Arc::clone(&self.shared)));
         self.supervise_optional("shovels", supervisor::run(Arc::clone(&self.shared)));
@@ -346,7 +346,7 @@ impl Node {
         }
         self.stop_groups().await;
         let Self { log, cold, scrubber, failure, _directory: directory, .. } = self;
-        let stopped = tokio::task::spawn_blocking(move || {
+        let stopped = task::spawn_blocking(move || {
             scrubber.stop();
             log.stop();
             cold.stop();

@@ -1,6 +1,6 @@
 //! Determines the node's role in its cluster before the data directory is opened.
 
-use tokio::net::TcpListener;
+use warren_machine::net::TcpListener;
 
 use super::failure::StartError;
 use crate::broker::ids::MailboxLayout;
@@ -57,6 +57,7 @@ impl PeerSetup {
             if is_new { answer_requests.await } else { std::future::pending().await }
         };
         let joined = tokio::select! {
+            biased;
             joined = form(&config.node.name, cluster, data_dir, &addresses, &seeds, salvage) => joined,
             never = listen => match never {},
         };

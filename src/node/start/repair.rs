@@ -7,7 +7,8 @@
 //! Data without a second copy is treated as on a single node: the start is refused, and `--salvage` accepts the loss.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+
+use warren_machine::fs::{self, File};
 
 use super::failure::StartError;
 use super::load::{Source, load_from};
@@ -45,7 +46,7 @@ pub(super) fn load_member(
     }
     let mut repair = Repair { source, accepts_loss, unreadable: BTreeSet::new(), is_store_doubtful: false };
     let was_interrupted = state == Some(RepairState::Begun);
-    repair.is_store_doubtful = was_interrupted && dir.join("cold.damaged").exists();
+    repair.is_store_doubtful = was_interrupted && fs::is_present(dir.join("cold.damaged"));
     let mut loaded = repair.load(rebuilds_store, was_interrupted);
     if !rebuilds_store && matches!(loaded, Err(StorageError::DamagedStore { .. })) {
         loaded = repair.load(true, true);
@@ -86,7 +87,7 @@ impl Repair<'_> {
     fn rebuild_store(&mut self, salvage: &mut Salvage) -> Result<ColdStore, StorageError> {
         let Source { directory, options, layout, .. } = *self.source;
         let (dir, path) = (directory.cold_dir(), directory.cold_dir().join(OUTDATED_FILE));
-        let was_outdated = path.exists();
+        let was_outdated = fs::is_present(&path);
         let (store, mut losses) = ColdStore::salvage_rows(&dir, options, part_count)?;
         losses.is_outdated |= was_outdated;
         if losses.is_outdated {

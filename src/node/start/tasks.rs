@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use warren_machine::task;
+
 use super::Node;
 use crate::broker::ids::Home;
 use crate::broker::queue::Queue;
@@ -87,8 +89,8 @@ impl Node {
 
 #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
 fn spawn(task: impl Future<Output = ()> + Send + 'static, on_panic: impl FnOnce(String) + Send + 'static) {
-    tokio::spawn(async move {
-        if let Some(panic) = tokio::spawn(task).await.err().and_then(|error| error.try_into_panic().ok()) {
+    task::spawn(async move {
+        if let Some(panic) = task::spawn(task).await.err().and_then(|error| error.try_into_panic().ok()) {
             on_panic(describe_panic(&*panic));
         }
     });

@@ -3,10 +3,10 @@
 use std::collections::{HashMap, HashSet};
 
 /// Tests use a fixed seed, so that a simulation depends only on its own seed.
-#[cfg(any(test, feature = "simulation"))]
-pub(super) type HashState = foldhash::fast::FixedState;
-#[cfg(not(any(test, feature = "simulation")))]
-pub(super) type HashState = foldhash::fast::RandomState;
+#[cfg(any(test, feature = "small-limits"))]
+pub type HashState = foldhash::fast::FixedState;
+#[cfg(not(any(test, feature = "small-limits")))]
+pub type HashState = foldhash::fast::RandomState;
 
 pub type Map<K, V> = HashMap<K, V, HashState>;
 pub type Set<T> = HashSet<T, HashState>;

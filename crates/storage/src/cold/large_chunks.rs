@@ -15,19 +15,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
     io::{self, Write},
     ops::Range,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
-        Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
+use warren_machine::fs::{self, File};
+use warren_machine::sync;
 
 use super::batch::ALL_SEQS;
 use crate::{
@@ -194,12 +194,12 @@ impl LargeChunks {
 
     /// Must be held while a batch is written.
     pub(super) fn lock_for_write(&self) -> RwLockReadGuard<'_, ()> {
-        self.write_lock.read().unwrap_or_else(PoisonError::into_inner)
+        sync::read(&self.write_lock)
     }
 
     /// Prevents writes of batches while it is held.
     pub(super) fn block_writes(&self) -> RwLockWriteGuard<'_, ()> {
-        self.write_lock.write().unwrap_or_else(PoisonError::into_inner)
+        sync::write(&self.write_lock)
     }
 
     /// Keeps the current files of these queues.
@@ -316,7 +316,8 @@ impl LargeChunks {
                 } else if self.keeps_settled {
                     lock(&self.kept_chunks).push(key);
                     // A missing file takes no space, and the queues of a fanout share theirs.
-                    let bytes = fs::metadata(&path).map_or(0, |file| file.len() / file.nlink().max(1));
+                    let bytes =
+                        fs::metadata(&path).map_or(0, |file| file.len() / fs::link_count(&file).max(1));
                     self.kept_bytes.fetch_add(bytes, Ordering::Relaxed);
                 } else {
                     remove(&path)?;
@@ -461,7 +462,7 @@ mod tests {
                 .for_each(|queue| batch.put_records(queue, 1, b"descriptor", front.to_vec(), shared.clone()));
             store.write(batch).unwrap();
         };
-        let links = |queue: u64| fs::metadata(store.large_chunks.path(queue, 1)).unwrap().nlink();
+        let links = |queue: u64| fs::link_count(&fs::metadata(store.large_chunks.path(queue, 1)).unwrap());
         write(0..5, b"front");
         write(5..10, b"front");
         write(10..11, b"other");

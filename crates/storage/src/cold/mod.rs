@@ -7,7 +7,7 @@
 //! - `compression`: the stored form of chunks
 //! - `large_chunks`: chunks stored as files
 //! - `snapshot`, `restore`: snapshots of queues for other nodes
-//! - `engine`: the key-value store; `rocks`: RocksDB; `simulated`: memory, for tests
+//! - `engine`: the key-value store; `rocks`: RocksDB; `simulated`, `journal`: its replacement in tests
 //!
 //! Writes are durable only after [`ColdStore::flush`] has returned. A crash before that leaves a prefix of
 //! the written batches, each of them complete. The log replays the rest.
@@ -16,6 +16,8 @@ mod batch;
 mod compression;
 mod damage;
 mod engine;
+#[cfg(not(feature = "rocksdb"))]
+mod journal;
 mod keys;
 mod large_chunks;
 mod read;
@@ -45,7 +47,7 @@ use super::log::SyncPolicy;
 use super::marks::{SharedMarks, StoreMark};
 use crate::lock;
 use batch::Family;
-use damage::DamagedChunks;
+use damage::{DamagedChunks, PartCount};
 use engine::Engine;
 use large_chunks::LargeChunks;
 
@@ -180,6 +182,78 @@ impl ColdStore {
     /// When the store cannot be used.
     pub fn compact_deleted(&self) -> Result<(), StorageError> {
         self.engine.compact()
+    }
+
+    /// Opens the store in `dir`. If a part of it is unreadable, replaces it by a store with the rest. Also
+    /// returns what is lost. `part_count` returns the number of parts of a chunk, given the
+    /// first one.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written for another reason than damage.
+    pub fn salvage(
+        dir: &Path,
+        options: &ColdOptions,
+        part_count: PartCount,
+    ) -> Result<(Self, ColdLosses), StorageError> {
+        let (store, losses) = Self::salvage_rows(dir, options, part_count)?;
+        let chunks = store.drop_unreadable_chunks(part_count, &|_| true)?;
+        Ok((store, ColdLosses { chunks, ..losses }))
+    }
+
+    /// Returns all chunks with missing or damaged parts. Deletes those of the queues that `is_dropped` selects, so that
+    /// these continue with their next messages.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written.
+    pub fn drop_unreadable_chunks(
+        &self,
+        part_count: PartCount,
+        is_dropped: &dyn Fn(u64) -> bool,
+    ) -> Result<Vec<UnreadableChunk>, StorageError> {
+        let (mut batch, mut chunks) = (ColdBatch::new(), Vec::new());
+        for row in self.rows(Family::Chunks, None) {
+            let (key, descriptor) = row?;
+            let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
+            if self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged {
+                let parts = self.readable_part(queue, first)?.as_deref().map_or(1, part_count);
+                if is_dropped(queue) {
+                    (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));
+                }
+                chunks.push((queue, first, descriptor));
+            }
+        }
+        self.write(batch)?;
+        self.flush()?;
+        Ok(chunks)
+    }
+}
+
+#[cfg(not(feature = "rocksdb"))]
+impl ColdStore {
+    /// Whether `dir` contains a store.
+    #[must_use]
+    pub fn exists(dir: &Path) -> bool {
+        journal::Journal::exists(dir)
+    }
+
+    /// Opens the store in `dir`, and creates it if it is missing.
+    ///
+    /// # Errors
+    /// When the store cannot be read or written.
+    pub fn open(dir: &Path, _: &ColdOptions) -> Result<Self, StorageError> {
+        Self::with_engine(journal::Journal::open(dir)?, dir)
+    }
+
+    /// Opens the store, whose rows are never damaged.
+    ///
+    /// # Errors
+    /// Like [`Self::open`].
+    pub fn salvage_rows(
+        dir: &Path,
+        options: &ColdOptions,
+        _: PartCount,
+    ) -> Result<(Self, ColdLosses), StorageError> {
+        Ok((Self::open(dir, options)?, ColdLosses::default()))
     }
 }
 

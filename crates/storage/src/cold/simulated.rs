@@ -36,6 +36,12 @@ impl MemoryFiles {
         files.is_failing = false;
     }
 
+    /// Changes only what readers see, for a caller that keeps the data itself.
+    #[cfg(not(feature = "rocksdb"))]
+    pub(super) fn apply_directly(&self, family: Family, operation: BatchOperation<'_>) {
+        apply_operation(&mut lock(&self.0).visible[family as usize], operation);
+    }
+
     /// Returns the number of unflushed batches.
     pub fn unflushed_batches(&self) -> usize {
         lock(&self.0).unflushed.len()
@@ -101,17 +107,20 @@ fn check_disk(fails: bool) -> Result<(), StorageError> {
 
 fn apply(families: &mut [MemoryRows; Family::ALL.len()], batch: &ColdBatch) {
     for (family, operation) in batch.operations() {
-        let rows = &mut families[family as usize];
-        match operation {
-            BatchOperation::Put(key, value) => drop(rows.insert(key.to_vec(), value.concat())),
-            BatchOperation::Delete(key) => drop(rows.remove(key)),
-            BatchOperation::DeleteRange(from, to) => {
-                let gone: Vec<_> = rows
-                    .range(from.to_vec()..to.to_vec().max(from.to_vec()))
-                    .map(|(key, _)| key.clone())
-                    .collect();
-                gone.iter().for_each(|key| drop(rows.remove(key)));
-            }
+        apply_operation(&mut families[family as usize], operation);
+    }
+}
+
+fn apply_operation(rows: &mut MemoryRows, operation: BatchOperation<'_>) {
+    match operation {
+        BatchOperation::Put(key, value) => drop(rows.insert(key.to_vec(), value.concat())),
+        BatchOperation::Delete(key) => drop(rows.remove(key)),
+        BatchOperation::DeleteRange(from, to) => {
+            let gone: Vec<_> = rows
+                .range(from.to_vec()..to.to_vec().max(from.to_vec()))
+                .map(|(key, _)| key.clone())
+                .collect();
+            gone.iter().for_each(|key| drop(rows.remove(key)));
         }
     }
 }

@@ -12,10 +12,11 @@
 
 use std::{
     collections::VecDeque,
-    fs::File,
     io::{self, Read},
     iter::Peekable,
 };
+
+use warren_machine::fs::File;
 
 use super::{ColdStore, batch::Family, engine::View, keys, large_chunks::PinnedChunk};
 use crate::error::StorageError;

@@ -3,10 +3,11 @@
 //! The page cache would add a second copy of the data, pages that are never read, and work at each sync.
 
 use std::{
-    fs::File,
     io::{self, ErrorKind, IoSlice},
     os::unix::fs::FileExt,
 };
+
+use warren_machine::fs::{File, set_direct};
 
 use super::file::LogFile;
 
@@ -92,23 +93,6 @@ impl LogFile for DirectFile {
     fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()
     }
-}
-
-/// Turns direct I/O on or off. Returns false if the file system does not support it.
-#[cfg(target_os = "linux")]
-fn set_direct(file: &File, on: bool) -> bool {
-    use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-    fcntl_getfl(file)
-        .and_then(|mut flags| {
-            flags.set(OFlags::DIRECT, on);
-            fcntl_setfl(file, flags)
-        })
-        .is_ok()
-}
-
-#[cfg(not(target_os = "linux"))]
-fn set_direct(_: &File, _: bool) -> bool {
-    false
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
 //! The write and sync operations of a segment file, behind a trait so that tests can make them fail.
 
-use std::{
-    fs::File,
-    io::{self, ErrorKind, IoSlice, Write},
-};
+use std::io::{self, ErrorKind, IoSlice, Write};
+
+use warren_machine::fs::File;
 
 use super::{SyncPolicy, direct_io::DirectFile};
 

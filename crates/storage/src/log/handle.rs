@@ -4,9 +4,14 @@
 use std::{
     fmt,
     ops::RangeInclusive,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use warren_machine::{
+    sync::Condvar,
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use super::metrics::LogMetrics;
@@ -99,7 +104,7 @@ impl LogHandle {
         let is_damaged = table.record_index.is_damaged(table.marks.synced().number);
         if is_damaged {
             lock(&queue.state).has_damaged_segment = true;
-            queue.wake.notify_one();
+            queue.wake.notify_all();
         }
         !is_damaged
     }
@@ -212,13 +217,13 @@ impl AppendQueue {
         let wake = wakes_writer && !state.pending.is_empty() && std::mem::take(&mut state.is_writer_idle);
         drop(state);
         if wake {
-            self.wake.notify_one();
+            self.wake.notify_all();
         }
     }
 
     pub(super) fn stop(&self) {
         lock(&self.state).is_stopped = true;
-        self.wake.notify_one();
+        self.wake.notify_all();
     }
 
     /// Stops the queue and drops records that were not written.
@@ -259,19 +264,8 @@ impl AppendQueue {
                 return WakeReason::Due;
             }
             state.is_writer_idle = true;
-            state = self.sleep(state, left);
+            state = self.wake.wait(&self.state, state, left);
             state.is_writer_idle = false;
-        }
-    }
-
-    fn sleep<'q>(
-        &self,
-        state: MutexGuard<'q, AppendQueueState>,
-        left: Option<Duration>,
-    ) -> MutexGuard<'q, AppendQueueState> {
-        match left {
-            None => self.wake.wait(state).unwrap_or_else(PoisonError::into_inner),
-            Some(left) => self.wake.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
         }
     }
 }

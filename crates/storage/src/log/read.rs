@@ -1,6 +1,8 @@
 //! Reads all records of a log while it is being written, and changes nothing.
 
-use std::{fs::File, path::Path};
+use std::path::Path;
+
+use warren_machine::fs::File;
 
 use super::{
     Entry, Log,

@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    fs::File,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::{
@@ -16,6 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use warren_machine::fs::File;
 
 use super::{
     StoredRecord,

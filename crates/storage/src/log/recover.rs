@@ -1,13 +1,9 @@
 //! Recovery: replays the files of a log and returns a writer that continues it.
 
-use std::{
-    fs::{self, File},
-    io,
-    os::unix::fs::FileExt,
-    path::Path,
-};
+use std::{io, os::unix::fs::FileExt, path::Path};
 
 use bytes::Bytes;
+use warren_machine::fs::{self, File};
 
 use super::{
     Entry, LogOptions, LogWriter, READABLE_SHARDS,
@@ -76,7 +72,7 @@ impl Log {
     /// # Errors
     /// When the directory exists and cannot be read.
     pub fn exists(dir: &Path) -> Result<bool, StorageError> {
-        Ok(dir.is_dir() && !SegmentFiles::list(dir)?.segments.is_empty())
+        Ok(crate::directory::is_dir(dir) && !SegmentFiles::list(dir)?.segments.is_empty())
     }
 
     /// Replays the log in `dir` in order and returns a writer that continues it.
@@ -140,8 +136,9 @@ fn first_header(dir: &Path, files: &SegmentFiles) -> Result<SegmentHeader, Stora
     for number in &files.spares {
         segment::remove(&spare_path(dir, *number))?;
     }
-    let salt =
-        getrandom::u32().map_err(io::Error::other).map_err(StorageError::io("generate a salt for", dir))?;
+    let salt = warren_machine::random::u32()
+        .map_err(io::Error::other)
+        .map_err(StorageError::io("generate a salt for", dir))?;
     Ok(SegmentHeader { number: files.next_number(), salt, previous_end: 0 })
 }
 
@@ -235,13 +232,9 @@ impl Recovery<'_> {
     /// Asks the system to read a segment soon. Segments written with direct I/O are not cached, and the disk
     /// is faster with more requests in flight.
     fn prefetch(&self, number: u64) {
-        #[cfg(target_os = "linux")]
         if let Ok(file) = File::open(segment_path(self.dir, number)) {
-            // A failure only makes recovery slower.
-            let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed);
+            fs::read_ahead(&file);
         }
-        #[cfg(not(target_os = "linux"))]
-        let _ = number;
     }
 
     /// Without the salt no record can be verified. `salvage` keeps the segments under another name and begins

@@ -1,7 +1,9 @@
 //! Reads a segment that may be torn or damaged, through a window. A record in an unreadable sector is invalid, like one
 //! with a wrong checksum.
 
-use std::{fs::File, io};
+use std::io;
+
+use warren_machine::fs::File;
 
 use super::record::{RECORD_ALIGNMENT, RECORD_HEADER_LEN, RecordHeader};
 use crate::unreadable::read_around;

@@ -1,7 +1,9 @@
 //! Reads the synced records of a running log and verifies their checksums. A node otherwise reads its log only at the
 //! next start, when the messages are no longer in memory.
 
-use std::{fs::File, io, num::NonZero};
+use std::io;
+
+use warren_machine::fs::File;
 
 use super::{
     scan::Scan,
@@ -78,8 +80,5 @@ fn verify(table: &SegmentTable, header: &SegmentHeader, from: u64, end: u64) -> 
 /// Makes the next step read from the disk. The page cache may have a good copy of a damaged sector.
 fn forget_cached(file: &File, offset: u64) {
     // If this fails, damage is found after the system has dropped the pages by itself.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::fs::fadvise(file, offset, NonZero::new(2 * STEP_BYTES), rustix::fs::Advice::DontNeed);
-    #[cfg(not(target_os = "linux"))]
-    let _ = (file, NonZero::new(offset));
+    warren_machine::fs::forget_cached(file, offset, 2 * STEP_BYTES);
 }

@@ -8,14 +8,14 @@
 //! ```
 
 use std::{
-    fs::{self, File},
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
 use crc32c::crc32c;
-use rustix::{fs::FallocateFlags, io::Errno};
+use rustix::io::Errno;
+use warren_machine::fs::{self, File};
 
 use crate::{
     directory::{list, sync_dir},
@@ -176,7 +176,7 @@ fn preallocate(file: &File, bytes: u64) -> io::Result<()> {
     if file.metadata()?.len() > bytes {
         file.set_len(bytes)?;
     }
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
+    match fs::allocate(file, bytes) {
         // Some file systems do not support this. A sparse file is slower, but just as safe.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes),
         done => Ok(done?),

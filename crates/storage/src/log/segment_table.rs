@@ -2,13 +2,15 @@
 
 use std::{
     collections::VecDeque,
-    fs, io,
+    io,
     path::PathBuf,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
+
+use warren_machine::fs;
 
 use super::{
     LogOptions, LogPosition,

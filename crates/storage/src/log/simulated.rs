@@ -12,11 +12,12 @@
 #![allow(clippy::unwrap_used, reason = "only tests use this module")]
 
 use std::{
-    fs::File,
     io::{self, IoSlice, Write},
     os::unix::fs::FileExt,
     sync::{Arc, Mutex},
 };
+
+use warren_machine::fs::File;
 
 use super::{
     LogHandle, LogWriter,

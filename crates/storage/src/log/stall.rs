@@ -5,11 +5,13 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Condvar, Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
+
+use warren_machine::{sync::Condvar, time::Instant};
 
 use super::metrics::DiskCounters;
 use crate::lock;
@@ -45,7 +47,7 @@ impl Default for DiskActivity {
             counters: DiskCounters::default(),
             delays: Mutex::default(),
             is_stopped: Mutex::default(),
-            stopped: Condvar::new(),
+            stopped: Condvar::default(),
         }
     }
 }
@@ -117,9 +119,11 @@ impl DiskActivity {
     }
 
     fn is_stopped_within(&self, timeout: Duration) -> bool {
-        let is_stopped = lock(&self.is_stopped);
-        let result = self.stopped.wait_timeout_while(is_stopped, timeout, |is_stopped| !*is_stopped);
-        *result.unwrap_or_else(PoisonError::into_inner).0
+        let (mut is_stopped, until) = (lock(&self.is_stopped), Instant::now() + timeout);
+        while !*is_stopped && Instant::now() < until {
+            is_stopped = self.stopped.wait(&self.is_stopped, is_stopped, Some(until - Instant::now()));
+        }
+        *is_stopped
     }
 
     fn now_ms(&self) -> u64 {

@@ -7,9 +7,10 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
     sync::{Arc, Mutex},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
+
+use warren_machine::{thread, time::Instant};
 
 use super::{
     Append, LogHandle, LogOptions, LogPosition, READABLE_SHARDS, SyncPolicy,
@@ -114,7 +115,8 @@ impl LogWriter {
 
     #[allow(clippy::unwrap_used, reason = "only tests and the simulation use it")]
     pub(super) fn with_file_wrapper(mut self, file_wrapper: FileWrapper) -> Self {
-        let mut file = std::fs::File::options().read(true).write(true).open(&self.active.path).unwrap();
+        let mut file =
+            warren_machine::fs::File::options().read(true).write(true).open(&self.active.path).unwrap();
         std::io::Seek::seek(&mut file, std::io::SeekFrom::Start(self.active.end)).unwrap();
         self.active.file = file_wrapper(file, self.active.end).unwrap();
         self.file_wrapper = file_wrapper;
@@ -200,6 +202,8 @@ impl LogWriter {
 
     /// Reports everything written since the last report.
     pub(super) fn report(&mut self, on_synced: &OnSynced) {
+        let is_synced = self.active.synced_end == self.active.end || self.options.sync != SyncPolicy::Always;
+        debug_assert!(is_synced, "unsynced records would be confirmed");
         self.table.record_index.add(&self.positions);
         self.positions.clear();
         on_synced(self.unreported.as_slice());
@@ -290,6 +294,8 @@ impl LogWriter {
             self.scratch = Vec::new();
         }
         self.active.end += len;
+        debug_assert!(self.active.end <= self.active.size, "a record ends behind its segment");
+        debug_assert!(self.active.marked_end <= self.active.synced_end, "a mark claims more than is synced");
         self.table.add_live(len);
         self.disk_activity.counters.count_write(len);
         self.unsynced_since.get_or_insert_with(Instant::now);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use warren_machine::time::thread_cpu_time;
 
 use super::{ControlError, QueueSpec};
 use crate::broker::policy::Policy;
 use crate::broker::topology::{Command, MatchedObject, Topology};
 use crate::broker::trace;
-use crate::node::clock::thread_cpu_time;
 use crate::node::shared::Shared;
 
 /// Matches of a name with a pattern between two checks of the time.

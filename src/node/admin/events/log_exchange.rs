@@ -11,8 +11,9 @@ pub(crate) async fn run(shared: Arc<Shared>, lines: LogLines) {
     let mut warnings = ReportTimer::default();
     loop {
         tokio::select! {
-            () = lines.filled() => {}
+            biased;
             () = shared.stopped() => return,
+            () = lines.filled() => {}
         }
         let dropped = lines.publish(&shared);
         if dropped > 0 && warnings.is_due(shared.clock.steady_ms()) {

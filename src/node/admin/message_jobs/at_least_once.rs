@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+use warren_machine::task;
 
 use super::filter::MessageFilter;
 use super::job;
@@ -36,7 +37,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             let Some(queue) = topology.vhost_queue(&vhost, VhostQueue::AtLeastOnce) else { continue };
             passes
                 .entry(queue.id)
-                .or_insert_with(|| tokio::spawn(retry_and_pause(Arc::clone(&shared), Arc::clone(queue))));
+                .or_insert_with(|| task::spawn(retry_and_pause(Arc::clone(&shared), Arc::clone(queue))));
         }
     }
 }

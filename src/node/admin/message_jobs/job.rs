@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
+use warren_machine::sometimes;
 
 use super::handover::follow_leader;
 use super::pages::{FIRST_PAGE, MessagePages, PageMessage};
@@ -225,6 +226,7 @@ impl JobRun<'_> {
     /// Waits until the job is cancelled or the node stops.
     async fn interrupted(&self) {
         tokio::select! {
+            biased;
             () = self.job.cancelled() => {}
             () = self.shared.stopped() => {}
         }
@@ -333,6 +335,7 @@ impl JobRun<'_> {
         // `claimed` releases all messages that are not settled.
         let (seqs, transfers) = self.transfers(&selected, to)?;
         let stored = self.send(&seqs, transfers).await;
+        sometimes!("moved messages are in both queues");
         self.position.removed.extend(&stored);
         claimed.settle_some(&stored);
         self.count(stored.len(), seqs.len() - stored.len())

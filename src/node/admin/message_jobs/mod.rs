@@ -33,6 +33,7 @@ use std::sync::Arc;
 
 use pages::{FIRST_PAGE, MessagePages};
 use queue_access::{QueueAccess, find_leader};
+use warren_machine::task;
 
 use crate::broker::batch::{self, Role};
 use crate::broker::queue::{BrowseRequest, MessageState};
@@ -285,6 +286,6 @@ fn spawn_job(
     position: JobPosition,
 ) -> JobResponse {
     let (status, shared) = (status(shared, &job), Arc::clone(shared));
-    tokio::spawn(async move { job::run(&shared, queue, &job, position).await });
+    task::spawn(async move { job::run(&shared, queue, &job, position).await });
     JobResponse::Job(Box::new(status))
 }

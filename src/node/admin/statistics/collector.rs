@@ -314,7 +314,7 @@ pub(crate) async fn node_stats_with(shared: &Shared, [classic, quorum, stream]: 
         now_ms: shared.clock.now_ms(),
         process_id: std::process::id(),
         stopped: shared.admin.stopped.list(),
-        processors: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
+        processors: warren_machine::thread::cores() as u64,
         resources: ResourceStats {
             memory_alarm: alarms.has_memory_alarm(),
             disk_alarm: alarms.has_disk_alarm(),

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
-use dashmap::DashMap;
 
 use super::RecentKeys;
 use super::histories::{HISTORIES_MAX, Histories};
@@ -22,6 +21,7 @@ use crate::broker::ids::ConnectionId;
 use crate::broker::queue::{ConsumerId, DeathReason};
 use crate::broker::topology::QueueEntry;
 use crate::node::clients::tls::TlsSession;
+use crate::node::concurrent_map::ConcurrentMap;
 use crate::node::lock;
 use crate::storage::DamageCount;
 use crate::storage::log::LogMetrics;
@@ -286,10 +286,10 @@ pub(super) type ExchangeKey = (Box<str>, Box<str>);
 /// Statistics reported by the node's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
-    pub(crate) connections: DashMap<ConnectionId, Arc<ConnectionRecord>>,
-    pub(crate) consumers: DashMap<ConsumerId, Arc<ConsumerRecord>>,
-    exchanges: DashMap<ExchangeKey, (ExchangeCounts, RecentKeys)>,
-    vhosts: DashMap<Box<str>, VhostCounts>,
+    pub(crate) connections: ConcurrentMap<ConnectionId, Arc<ConnectionRecord>>,
+    pub(crate) consumers: ConcurrentMap<ConsumerId, Arc<ConsumerRecord>>,
+    exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys)>,
+    vhosts: ConcurrentMap<Box<str>, VhostCounts>,
     messages: AtomicCounts<{ MessageCounts::COUNT }>,
     /// Publishes with confirms, routed publishes, the four fields of [`Traffic`], and the sum of message
     /// sizes.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use warren_machine::task;
+
 use crate::broker::ids::QueueId;
 use crate::broker::maps::{Map, Set};
 use crate::node::admin::statistics::collector::{node_stats_with, own_queue_totals};
@@ -19,8 +21,9 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let mut client_slots = ClientSlots::default();
     loop {
         tokio::select! {
-            _ = ticks.tick() => sample(&shared, &mut client_slots).await,
+            biased;
             () = shared.stopped() => return,
+            _ = ticks.tick() => sample(&shared, &mut client_slots).await,
         }
     }
 }
@@ -45,7 +48,7 @@ async fn sample(shared: &Shared, client_slots: &mut ClientSlots) {
 async fn measure_files(shared: &Shared) {
     let cold_dir = shared.config.node.data_dir.join("cold");
     let measure = move || (machine::open_files(), machine::directory_bytes(&cold_dir));
-    let Ok(((fds, fds_max), cold_bytes)) = tokio::task::spawn_blocking(measure).await else { return };
+    let Ok(((fds, fds_max), cold_bytes)) = task::spawn_blocking(measure).await else { return };
     shared.statistics.update_resources(|usage| (usage.fds, usage.fds_max) = (fds, fds_max));
     shared.statistics.set_cold_bytes(cold_bytes);
 }

@@ -5,17 +5,18 @@ use std::sync::LazyLock;
 
 use argon2::password_hash::PasswordHasher;
 use argon2::{Algorithm, Argon2, Params, Version};
-use dashmap::DashMap;
 use tokio::sync::Semaphore;
+use warren_machine::task;
 
 use super::hashes::StoredHash;
+use crate::node::concurrent_map::ConcurrentMap;
 
 /// Checks passwords and caches successful checks.
 ///
 /// The cache holds keyed digests of hash and password, which are useless outside this process.
 #[derive(Debug, Default)]
 pub(crate) struct Passwords {
-    verified: DashMap<String, [u64; 2]>,
+    verified: ConcurrentMap<String, [u64; 2]>,
     keys: [RandomState; 2],
 }
 
@@ -48,7 +49,7 @@ impl Passwords {
 /// Hashing takes milliseconds of CPU time and megabytes of memory, so the number of concurrent computations
 /// is limited.
 static HASHING_PERMITS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
+    LazyLock::new(|| Semaphore::new(warren_machine::thread::cores()));
 
 /// Runs hashing work on a blocking thread, limited by [`HASHING_PERMITS`].
 ///
@@ -59,7 +60,7 @@ pub(crate) async fn run_hashing<T: Send + 'static>(
 ) -> Result<T, String> {
     let turn = HASHING_PERMITS.acquire().await.map_err(|error| error.to_string())?;
     // Hold the permit until the work ends, even if the caller is cancelled.
-    let worked = tokio::task::spawn_blocking(move || {
+    let worked = task::spawn_blocking(move || {
         let _turn = turn;
         work()
     });
@@ -73,7 +74,10 @@ pub(crate) async fn run_hashing<T: Send + 'static>(
 pub(crate) fn hash_password(password: &str) -> Result<String, String> {
     let params = Params::new(8 * 1024, 2, 1, None).map_err(|error| error.to_string())?;
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-    Ok(argon2.hash_password(password.as_bytes()).map_err(|error| error.to_string())?.to_string())
+    let mut salt = [0; 16];
+    warren_machine::random::fill(&mut salt).map_err(|error| error.to_string())?;
+    let hash = argon2.hash_password_with_salt(password.as_bytes(), &salt);
+    Ok(hash.map_err(|error| error.to_string())?.to_string())
 }
 
 #[cfg(test)]

@@ -224,7 +224,7 @@ impl Context {
 /// Returns `prefix` and 22 random characters, as RabbitMQ names queues (`amq.gen-`) and consumers (`amq.ctag-`).
 pub(super) fn generate_name(prefix: &str) -> Result<String, AmqpError> {
     let mut random = [0u8; 16];
-    getrandom::fill(&mut random).map_err(|error| {
+    warren_machine::random::fill(&mut random).map_err(|error| {
         let text = format!("cannot generate a name: the system returns no random numbers ({error})");
         AmqpError::connection(ReplyCode::InternalError, text)
     })?;

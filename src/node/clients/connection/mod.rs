@@ -208,6 +208,7 @@ impl Client {
     /// if the socket were closed at once, the resulting reset could hide our reply from them.
     async fn linger(&mut self) {
         tokio::select! {
+            biased;
             _ = tokio::time::timeout(LINGER_TIMEOUT, self.socket.discard_until_closed()) => {}
             () = self.session.context.shared.stopped() => {}
         }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
-use tokio::net::TcpStream;
+use warren_machine::net::TcpStream;
 
 /// Bytes read ahead from a stream.
 const READ_AHEAD_BYTES: usize = 16 * 1024;
@@ -57,7 +57,7 @@ impl Socket {
     /// ahead are known.
     pub(super) fn has_unread_bytes(&self) -> bool {
         match self {
-            Self::Plain(socket) => rustix::io::ioctl_fionread(socket).is_ok_and(|count| count > 0),
+            Self::Plain(socket) => warren_machine::net::has_unread_bytes(socket),
             Self::Buffered(stream) => stream.read_position < stream.read.len(),
         }
     }

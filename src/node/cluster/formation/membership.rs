@@ -6,12 +6,12 @@
 //!
 //! Without this file the node could not return under its number, so it has a checksum and a second copy.
 
-use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
+use warren_machine::fs::{self, File};
 
 use crate::broker::ids::{NODES_MAX, NodeId, RunNumber};
 

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use warren_machine::sometimes;
+
 use super::consumer_recovery::ConsumerRecovery;
 use super::leader::Leader;
 use super::replica::Replica;
@@ -66,6 +68,7 @@ impl GroupTask {
         self.stage = Stage::Leader(Box::new(leader));
         self.checkpoints.restart();
         tracing::info!(group, term, queues = self.queues.len(), "became leader");
+        sometimes!("a new leader is not announced yet");
         self.announce_leader(Some(self.cluster.own_node()), term);
         others.into_iter().for_each(|node| self.announce_leadership_to(node));
     }
@@ -79,6 +82,7 @@ impl GroupTask {
     pub(super) fn step_down(&mut self) {
         let Stage::Leader(leader) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
         tracing::info!(group = self.raft.number(), term = leader.term, "lost leadership");
+        sometimes!("a leader steps down");
         leader.step_down(&mut self.responses);
         self.send_responses();
         self.checkpoints.restart();

@@ -125,6 +125,7 @@ impl Replica {
     fn replay_next(&mut self, declared: &QueueEntries, metadata_index: u64) -> Result<bool, StorageError> {
         let Some(next) = self.pending_entries.front() else { return Ok(false) };
         let (index, data) = (next.index, next.data.clone());
+        debug_assert!(index > self.row.applied, "entry {index} would be replayed twice");
         if !data.is_empty() {
             let (needed, mut records) = entry::decode(&data).ok_or_else(|| malformed(index))?;
             if needed > metadata_index {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use warren_machine::task;
 
 use super::{Environment, KnownNodes};
 use crate::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
@@ -99,7 +100,7 @@ impl NodeEnvironment {
         change: impl FnOnce(&mut Membership) + Send + 'static,
     ) -> tokio::task::JoinHandle<()> {
         let (membership, data_dir) = (Arc::clone(&self.membership), self.shared.config.node.data_dir.clone());
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             let mut membership = lock(&membership);
             let before = membership.clone();
             change(&mut membership);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use warren_machine::task;
 
 use super::{Environment, Manager};
 use crate::broker::ids::NodeId;
@@ -64,7 +65,7 @@ impl<E: Environment> Manager<E> {
         let mut pending = JoinSet::new();
         for node in self.local.environment.members().into_keys() {
             let manager = Arc::clone(self);
-            pending.spawn(async move { manager.report_of(node).await });
+            pending.spawn(task::adopt(async move { manager.report_of(node).await }));
         }
         let mut reports = Reports::new();
         while let Some(report) = pending.join_next().await {
@@ -82,13 +83,13 @@ impl<E: Environment> Manager<E> {
         let mut pending = JoinSet::new();
         for node in others {
             let (manager, request) = (Arc::clone(self), request.clone());
-            pending.spawn(async move {
+            pending.spawn(task::adopt(async move {
                 if !manager.local.environment.is_linked(node) {
                     return (node, None);
                 }
                 let answer = timeout(ANSWER_TIMEOUT, manager.local.environment.ask(node, &request)).await;
                 (node, answer.ok().and_then(Result::ok))
-            });
+            }));
         }
         let mut answers = Vec::new();
         while let Some(answer) = pending.join_next().await {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
+use warren_machine::task;
 
 use super::node_environment::NodeEnvironment;
 use super::requests::RequestSource;
@@ -26,10 +27,11 @@ pub(crate) async fn run(environment: NodeEnvironment, own: Membership, options: 
     let shared = Arc::clone(&environment.shared);
     let manager = Arc::new(Manager::new(environment, own, options));
     tokio::select! {
+        biased;
+        () = shared.stopped() => {}
         () = Arc::clone(&manager).run() => {}
         () = manager.local.monitor_membership(&manager.options) => {}
         () = serve(&manager, &mailbox) => {}
-        () = shared.stopped() => {}
     }
 }
 
@@ -66,7 +68,7 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
         }
         ManagerInput::RequestAll(request, reply) => {
             let manager = Arc::clone(manager);
-            tokio::spawn(async move { reply.send(manager.ask_all_others(&request).await).ok() });
+            task::spawn(async move { reply.send(manager.ask_all_others(&request).await).ok() });
         }
         ManagerInput::Link(node, state) => {
             if state != LinkState::Up {
@@ -76,7 +78,7 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
         }
         ManagerInput::Drain(reply) => {
             let manager = Arc::clone(manager);
-            tokio::spawn(async move { reply.send(manager.handover.drain(manager.options.drain).await).ok() });
+            task::spawn(async move { reply.send(manager.handover.drain(manager.options.drain).await).ok() });
         }
     }
 }
@@ -96,7 +98,7 @@ fn spawn_answer(
         );
     };
     let manager = Arc::clone(manager);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let answer = match decode(&request) {
             Some(request) => answer(&manager, source, request).await,
             None => AdminResponse::reject("unknown request; the node runs another version"),

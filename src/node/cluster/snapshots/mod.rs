@@ -11,12 +11,13 @@ pub(crate) mod transfer;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
+use warren_machine::sometimes;
+use warren_machine::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use warren_machine::thread::{self, JoinHandle};
 
 use crate::node::lock;
 use crate::node::queues::cold::WriteRequest;
@@ -156,6 +157,7 @@ impl RestoreLink {
 
     /// Makes all previous writes durable. `then` is called with whether the snapshot is complete.
     pub(crate) fn finish(&self, then: impl FnOnce(bool) + Send + 'static) {
+        sometimes!("a snapshot is received but not finished");
         self.run_after_writes(SnapshotRestore::finish, then);
     }
 

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
+use warren_machine::net::{TcpListener, TcpStream};
+use warren_machine::task;
 
 use super::connection::Connection;
 use super::link_handshake::{LinkError, NOT_A_MEMBER, Stream, accept_peer, configure_socket};
@@ -33,7 +34,7 @@ pub(super) async fn run(context: Arc<LinkContext>, listener: TcpListener) {
     loop {
         let (socket, address, slot) = handshakes.accept(&listener).await;
         let (context, last_refusal) = (Arc::clone(&context), Arc::clone(&last_refusal));
-        tokio::spawn(async move {
+        task::spawn(async move {
             let accepted = run_handshake(&slot, accept_handshake(&context, socket)).await;
             drop(slot);
             match accepted {

@@ -74,11 +74,12 @@ impl Connection {
     pub(super) async fn run(self: &Arc<Self>, context: &LinkContext, peer: &Peer, stream: Stream) -> Error {
         let _guard = LinkDownGuard(self, context, peer);
         let (reader, writer) = tokio::io::split(stream);
-        let Err(reason) = tokio::select! {
-            end = self.read(context, peer, reader) => end,
-            end = self.write(context.options.ping_interval, writer) => end,
-            end = self.watch(context) => end,
-        };
+        // `try_join!` polls them in turns. With a fixed order, a busy direction could use up the task's budget each time.
+        let Err(reason) = tokio::try_join!(
+            self.read(context, peer, reader),
+            self.write(context.options.ping_interval, writer),
+            self.watch(context)
+        );
         reason
     }
 
@@ -119,6 +120,7 @@ impl Connection {
         let mut is_quiet = true;
         loop {
             tokio::select! {
+                biased;
                 () = self.priority_outbox.wait_until_filled() => {}
                 () = self.outbox.wait_until_filled() => {}
                 _ = tick.tick() => {
@@ -202,6 +204,7 @@ impl Connection {
         let mut silence = Duration::ZERO;
         loop {
             tokio::select! {
+                biased;
                 () = self.ended.notified() => return Err(self.end_reason()),
                 _ = tick.tick() => {}
             }

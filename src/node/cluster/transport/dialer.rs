@@ -48,6 +48,7 @@ pub(super) async fn run(context: Arc<LinkContext>, peer: Arc<Peer>) {
             }
         }
         tokio::select! {
+            biased;
             () = sleep(retry_after) => retry_after = (retry_after * 2).min(delay_max),
             () = peer.changed.notified() => retry_after = delay_min,
         }

@@ -6,9 +6,9 @@ use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
+use warren_machine::net::TcpStream;
 
 use super::LinkOptions;
 use crate::node::cluster::transport::handshake::{
@@ -23,7 +23,6 @@ const TLS_HANDSHAKE: u8 = 22;
 pub(super) const NOT_A_MEMBER: &str = "as a member of the cluster";
 
 /// Closes a connection if sent data is not acknowledged within this time.
-#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 2000;
 
 /// Part of the error for nodes that are not in a cluster yet.
@@ -131,7 +130,7 @@ pub(super) fn new_hello(
 async fn connect(options: &LinkOptions, address: &str) -> Result<TcpStream, LinkError> {
     let mut problem = LinkError::Other(format!("{address} is not a valid address"));
     let mut was_refused = true;
-    let found = timeout(options.connect_timeout, tokio::net::lookup_host(address)).await;
+    let found = timeout(options.connect_timeout, warren_machine::net::lookup_host(address)).await;
     for address in found.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))? {
         match connect_to(options, address).await {
             Ok(socket) => return Ok(socket),
@@ -159,8 +158,7 @@ async fn connect_to(options: &LinkOptions, address: SocketAddr) -> Result<TcpStr
 pub(super) fn configure_socket(socket: &TcpStream) -> Result<(), LinkError> {
     socket.set_nodelay(true)?;
     // If only the outgoing direction is broken, data still arrives, so missing input does not reveal it.
-    #[cfg(target_os = "linux")]
-    rustix::net::sockopt::set_tcp_user_timeout(socket, TCP_USER_TIMEOUT_MS).map_err(Error::from)?;
+    warren_machine::net::set_user_timeout(socket, TCP_USER_TIMEOUT_MS)?;
     Ok(())
 }
 
@@ -273,7 +271,7 @@ pub(super) async fn read_frame(stream: &mut Stream, bytes_max: usize) -> Result<
 
 fn nonce() -> Result<Nonce, LinkError> {
     let mut nonce = Nonce::default();
-    getrandom::fill(&mut nonce).map_err(|error| LinkError::Other(error.to_string()))?;
+    warren_machine::random::fill(&mut nonce).map_err(|error| LinkError::Other(error.to_string()))?;
     Ok(nonce)
 }
 

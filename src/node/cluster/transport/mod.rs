@@ -37,9 +37,10 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
+use warren_machine::net::TcpListener;
+use warren_machine::task;
 
 use crate::broker::ids::NodeId;
 use crate::node::cluster::handle::Peers;
@@ -163,7 +164,7 @@ impl PeerLinks {
             nodes: ArcSwap::default(),
             attempts: AtomicU64::new(1),
         });
-        let acceptor = tokio::spawn(acceptor::run(Arc::clone(&context), listener)).abort_handle();
+        let acceptor = task::spawn(acceptor::run(Arc::clone(&context), listener)).abort_handle();
         Ok(Self { context, acceptor, changes: Mutex::default() })
     }
 
@@ -179,7 +180,7 @@ impl PeerLinks {
         }
         let peer = Arc::new(Peer::new(node, address));
         self.change(|nodes| nodes.insert(node, Arc::clone(&peer)));
-        let dialer = tokio::spawn(dialer::run(Arc::clone(&self.context), Arc::clone(&peer)));
+        let dialer = task::spawn(dialer::run(Arc::clone(&self.context), Arc::clone(&peer)));
         peer.set_dialer(dialer.abort_handle());
     }
 

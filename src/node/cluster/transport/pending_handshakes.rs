@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
+use warren_machine::net::{TcpListener, TcpStream};
 
 use super::link_handshake::LinkError;
 use crate::node::clients::connection_slots::{ConnectionSlot, ConnectionSlots};

@@ -4,9 +4,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use warren_machine::net::TcpListener;
+use warren_machine::task;
 
 use super::link_handshake::{
     LinkError, Stream, accept_peer, dial, new_hello, no_answer, read_frame, write_frame,
@@ -59,7 +60,7 @@ pub(crate) async fn answer_all(
     loop {
         let (socket, _, slot) = handshakes.accept(listener).await;
         let (options, own, answer) = (options.clone(), own.clone(), answer.clone());
-        tokio::spawn(timeout(REQUEST_TIMEOUT, async move {
+        task::spawn(timeout(REQUEST_TIMEOUT, async move {
             let check_purpose = |hello: &Hello| match hello.purpose {
                 Purpose::Request => Ok(()),
                 Purpose::Link | Purpose::Callback => {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use warren_machine::sometimes;
 
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
@@ -48,8 +49,8 @@ pub(super) struct Transfers {
     lease: Option<(Leadership, u64)>,
     /// For groups: batches that must wait until the records up to this index are committed.
     uncommitted: VecDeque<(u64, TransferBatch)>,
-    /// By source queue: the full target that blocks its next dead letter.
-    blocked: BTreeMap<QueueId, TargetQueue>,
+    /// By source queue: the target that its next dead letter waits for, and the disk space that it needs, in bytes.
+    blocked: BTreeMap<QueueId, (TargetQueue, u64)>,
     /// By source queue: messages sent to a full shard of this node.
     sent_while_full: BTreeMap<QueueId, SentWhileFull>,
     /// Queues of half messages that wait before their next checks, with their check queues.
@@ -244,11 +245,13 @@ impl Shard {
         self.transfers
             .sent_while_full
             .retain(|id, sent| waits_on(id, self.shared.shard(sent.target).has_capacity()));
-        self.transfers.blocked.retain(|id, target| {
-            waits_on(
-                id,
-                self.slots.get(id).is_none_or(|slot| may_transfer(&self.shared, &slot.entry, *target)),
-            )
+        // All reasons must have ended. Otherwise the dead letter would be blocked again in each round, without a pause.
+        self.transfers.blocked.retain(|id, (target, disk_bytes)| {
+            let is_free = |slot: &Slot| {
+                is_node_ready(&self.shared, *disk_bytes, now_ms)
+                    && may_transfer(&self.shared, &slot.entry, *target)
+            };
+            waits_on(id, self.slots.get(id).is_none_or(|slot| is_free(slot)))
         });
         for id in sources {
             self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
@@ -325,12 +328,7 @@ impl Shard {
         let bytes_for = |queues| copied_bytes(&self.shared, queues, record.len());
         let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
         let blocked_by = || {
-            if !self.shared.is_up_to_date(now_ms) {
-                // A binding may be missing. The message stays in its queue until this node knows all declarations.
-                return Some(source.target());
-            }
-            // Also with one target: it may be on other disks, and the source frees its space only later.
-            if !self.shared.resources.disk_budget.has_room_for(disk_bytes) {
+            if !is_node_ready(&self.shared, disk_bytes, now_ms) {
                 return Some(source.target());
             }
             let mut all = targets.iter().chain(transfer.delay_queues()).copied();
@@ -339,7 +337,7 @@ impl Shard {
         let copies = match seq.is_some().then(blocked_by).flatten() {
             Some(_) if self.transfers.closing.contains(&source.id) => Err(Reason::SourceDeleted),
             Some(target) => {
-                self.transfers.blocked.insert(source.id, target);
+                self.transfers.blocked.insert(source.id, (target, disk_bytes));
                 self.transfers.targets = targets;
                 return self.return_to_queue(pending);
             }
@@ -462,6 +460,7 @@ impl Shard {
                 .source_queues()
                 .for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target(), bytes));
         }
+        sometimes!("dead letters or due messages leave their queue");
         batch.send(&self.shared);
     }
 
@@ -477,6 +476,12 @@ impl Shard {
             self.update_slot(id);
         }
     }
+}
+
+/// A dead letter stays in its queue until this node knows all declarations, because a binding may be missing. It also
+/// waits for disk space, even with one target: that may be on other disks, and the source frees its space only later.
+fn is_node_ready(shared: &Shared, disk_bytes: u64, now_ms: u64) -> bool {
+    shared.is_up_to_date(now_ms) && shared.resources.disk_budget.has_room_for(disk_bytes)
 }
 
 /// Committed messages do not wait behind publishes. These may be their own commits, which are in flight until the

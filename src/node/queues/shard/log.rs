@@ -185,6 +185,10 @@ impl ShardLog {
     /// Confirms messages when the log is synced up to `index`, or at once without one. Only publishers make the sync
     /// urgent.
     pub(super) fn confirm_at(&mut self, index: Option<u64>, reply_to: ReplyTo) {
+        debug_assert!(
+            index.is_none_or(|index| index <= self.index),
+            "no record would ever cause this confirm"
+        );
         match (reply_to, index.filter(|index| *index > self.synced)) {
             (ReplyTo::None, _) => {}
             (reply_to, None) => self.results.push((reply_to, true)),
@@ -219,6 +223,11 @@ impl ShardLog {
     /// The records up to this index are durable.
     pub(crate) fn synced(&mut self, index: u64) {
         self.synced = self.synced.max(index);
+        debug_assert!(self.unsynced.iter().map(|(_, bytes)| bytes).sum::<usize>() == self.unsynced_bytes);
+        debug_assert!(
+            self.unconfirmed.iter().is_sorted_by_key(|(index, _)| index),
+            "a confirm would be late"
+        );
         self.unsynced_bytes -= take_up_to(&mut self.unsynced, self.synced).sum::<usize>();
         self.results.extend(take_up_to(&mut self.unconfirmed, self.synced).map(|reply_to| (reply_to, true)));
         take_up_to(&mut self.after_sync, self.synced).for_each(|then| then());

@@ -154,6 +154,8 @@ impl Queue {
         if !is_tick {
             self.counters.record(self.has_ready_consumer(), now_ms);
         }
+        #[cfg(all(debug_assertions, feature = "small-limits"))]
+        super::invariants::check(&self.states);
         debug_assert_eq!(self.flow().remaining(), self.states.messages.alive, "every exit must be counted");
         debug_assert_eq!(
             self.states.messages.alive,

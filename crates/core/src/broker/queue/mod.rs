@@ -19,6 +19,7 @@
 //! - `reservation`: message numbers for open transactions
 //! - `consumers`, `turns`, `prefetch`: consumer capacity and order
 //! - `delivery`, `settling`: from ready to unacknowledged, and from there on
+//! - `invariants`: what must hold after each command
 //! - `due_times`, `due_index`, `due_loading`: expiry, and loading from the cold store before it
 //! - `dead_letters`: sends dead letters in order
 //! - `pending_deletion`: an automatic deletion that waits for dead letters
@@ -53,6 +54,8 @@ mod duplicates;
 mod effect;
 mod features;
 mod history_replay;
+#[cfg(any(test, all(debug_assertions, feature = "small-limits")))]
+mod invariants;
 mod keyed;
 mod lanes;
 mod messages;

@@ -18,11 +18,9 @@ use rocksdb::DB;
 use super::options::BLOB_BYTES_MIN;
 use super::pending_parts::PendingParts;
 use super::{Rocks, blob_file, locations, manifest, rocksdb_error};
-use crate::cold::damage::{ChunkState, ColdLosses, PartCount, UnreadableChunk};
+use crate::cold::damage::{ColdLosses, PartCount};
 use crate::cold::engine::{ColdRows, Engine, View};
-use crate::cold::{
-    ColdBatch, ColdOptions, ColdStore, batch::Family, compression::decompress, keys, malformed,
-};
+use crate::cold::{ColdBatch, ColdOptions, ColdStore, batch::Family, compression::decompress, keys};
 use crate::{
     directory::{create_dir, list, sync_dir},
     error::StorageError,
@@ -35,22 +33,6 @@ const BATCH_BYTES: usize = 4 << 20;
 const TRIAL_PART_BYTES: usize = 16;
 
 impl ColdStore {
-    /// Opens the store in `dir`. If a part of it is unreadable, replaces it by a store with the rest. Also
-    /// returns what is lost. `part_count` returns the number of parts of a chunk, given the
-    /// first one.
-    ///
-    /// # Errors
-    /// When the store cannot be read or written for another reason than damage.
-    pub fn salvage(
-        dir: &Path,
-        options: &ColdOptions,
-        part_count: PartCount,
-    ) -> Result<(Self, ColdLosses), StorageError> {
-        let (store, losses) = Self::salvage_rows(dir, options, part_count)?;
-        let chunks = store.drop_unreadable_chunks(part_count, &|_| true)?;
-        Ok((store, ColdLosses { chunks, ..losses }))
-    }
-
     /// Like [`Self::salvage`], but keeps the descriptors of unreadable chunks, so that their loss is still noticed.
     ///
     /// # Errors
@@ -103,33 +85,6 @@ impl ColdStore {
             self.rows(family, None).try_for_each(|row| row.map(drop))?;
         }
         Ok(self)
-    }
-
-    /// Returns all chunks with missing or damaged parts. Deletes those of the queues that `is_dropped` selects, so that
-    /// these continue with their next messages.
-    ///
-    /// # Errors
-    /// When the store cannot be read or written.
-    pub fn drop_unreadable_chunks(
-        &self,
-        part_count: PartCount,
-        is_dropped: &dyn Fn(u64) -> bool,
-    ) -> Result<Vec<UnreadableChunk>, StorageError> {
-        let (mut batch, mut chunks) = (ColdBatch::new(), Vec::new());
-        for row in self.rows(Family::Chunks, None) {
-            let (key, descriptor) = row?;
-            let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
-            if self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged {
-                let parts = self.readable_part(queue, first)?.as_deref().map_or(1, part_count);
-                if is_dropped(queue) {
-                    (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));
-                }
-                chunks.push((queue, first, descriptor));
-            }
-        }
-        self.write(batch)?;
-        self.flush()?;
-        Ok(chunks)
     }
 }
 
@@ -349,6 +304,7 @@ fn remove_dir(dir: &Path) -> Result<(), StorageError> {
 
 #[cfg(test)]
 mod tests {
+    use crate::cold::ChunkState;
     use bytes::Bytes;
 
     use super::*;

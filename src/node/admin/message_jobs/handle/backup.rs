@@ -153,6 +153,7 @@ impl Backups {
             .map_err(ControlError::Invalid)?;
         let interrupted = async {
             tokio::select! {
+                biased;
                 () = shared.stopped() => {}
                 () = sleep(STORE_TIMEOUT) => {}
             }

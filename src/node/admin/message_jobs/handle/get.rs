@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use warren_machine::task;
 
 use super::{ControlError, Messages, control_error};
 use crate::broker::batch;
@@ -82,7 +83,7 @@ impl Messages {
     ) -> FetchResult {
         let messages = self.clone();
         let (requester, result) = oneshot::channel();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let fetched = messages.fetch(&entry, count, mode, truncate, &requester).await;
             // The caller may have disappeared.
             let _ = requester.send(fetched);

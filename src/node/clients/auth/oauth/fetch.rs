@@ -7,6 +7,7 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
 use ureq::Agent;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use warren_machine::task;
 
 use super::keys::Key;
 use crate::config::Oauth2;
@@ -59,7 +60,7 @@ impl Fetcher {
 /// Fetches the keys on a blocking thread.
 pub(super) async fn fetch(fetcher: &Arc<Fetcher>) -> Result<Vec<Key>, String> {
     let fetcher = Arc::clone(fetcher);
-    let result = tokio::task::spawn_blocking(move || fetcher.request_keys()).await;
+    let result = task::spawn_blocking(move || fetcher.request_keys()).await;
     result.unwrap_or_else(|error| Err(error.to_string()))
 }
 

@@ -8,7 +8,7 @@ use crate::broker::queue::ConsumerId;
 
 impl TestQueue {
     pub(super) fn check(&mut self) {
-        self.check_segments();
+        crate::broker::queue::invariants::check(&self.queue.states);
         self.check_counts();
         self.check_states();
         self.check_requeues();
@@ -17,47 +17,10 @@ impl TestQueue {
         self.check_prefetch();
     }
 
-    fn check_segments(&self) {
-        let messages = &self.queue.states.messages;
-        let hot_bytes: usize = messages.segments().map(|segment| segment.hot_bytes()).sum();
-        assert_eq!(messages.hot_bytes(), hot_bytes, "wrong memory usage");
-        assert_eq!(messages.flow().remaining(), messages.alive, "every exit must be counted");
-        let mut end = 0;
-        for lane in messages.lanes.iter() {
-            assert!(lane.base >= end, "lanes must be sorted");
-            end = lane.base;
-            for segment in &lane.segments {
-                assert!(segment.first >= end, "segments must be sorted");
-                assert_eq!(segment.alive().count(), segment.alive as usize);
-                let is_last = lane.segments.back().is_some_and(|last| last.first == segment.first);
-                assert!(segment.alive > 0 || is_last && segment.is_open(), "empty segments must be dropped");
-                end = segment.end();
-            }
-            assert!(lane.next_seq >= end);
-        }
-        let has_few_lanes = messages.lanes.count() <= 3 || self.options.replicated;
-        assert!(messages.alive > 0 || has_few_lanes, "empty lanes must be dropped");
-        assert!(
-            messages.settled.is_empty() && messages.obsolete_chunks.is_empty(),
-            "all changes must be reported"
-        );
-    }
-
     fn check_counts(&self) {
         let states = &self.queue.states;
-        let withheld = states.withheld().len() as u64;
-        assert_eq!(states.messages.alive, states.ready() + states.unacked() + withheld);
-        let alive: u64 = states.messages.segments().map(|segment| u64::from(segment.alive)).sum();
-        assert_eq!(states.messages.alive, alive);
-        let all = states.messages.segments().flat_map(|segment| segment.alive());
-        assert_eq!(states.ready(), all.filter(|seq| states.is_ready(*seq)).count() as u64);
-        assert!(
-            states
-                .requeued()
-                .iter()
-                .all(|seq| seq < states.messages.cursor(seq) && states.messages.is_alive(seq))
-        );
-        assert!(states.withheld().iter().all(|seq| states.messages.is_alive(*seq) && !states.is_ready(*seq)));
+        let has_few_lanes = states.messages.lanes.count() <= 3 || self.options.replicated;
+        assert!(states.messages.alive > 0 || has_few_lanes, "empty lanes must be dropped");
         let limited = self.was_limited;
         // A message that was dropped while it was not in memory leaves its due time in the set.
         let is_dropped = |seq: u64| !states.messages.is_alive(seq) || states.withheld().contains(&seq);

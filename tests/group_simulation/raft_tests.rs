@@ -56,7 +56,7 @@ struct Outcome {
     confirmed: usize,
     terms: usize,
     #[cfg_attr(
-        not(feature = "simulation"),
+        not(feature = "small-limits"),
         expect(dead_code, reason = "only this feature makes runs repeatable")
     )]
     hash: u64,
@@ -394,7 +394,7 @@ fn groups_stay_consistent_under_all_faults() {
 }
 
 #[test]
-#[cfg(feature = "simulation")]
+#[cfg(feature = "small-limits")]
 fn a_seed_reproduces_the_same_run() {
     for seed in 1..4 {
         assert_eq!(run(seed, InjectedBug::None).hash, run(seed, InjectedBug::None).hash, "seed {seed}");

@@ -264,7 +264,7 @@ fn confirmed_messages_survive_membership_changes_and_lost_disks() {
 }
 
 #[test]
-#[cfg(feature = "simulation")]
+#[cfg(feature = "small-limits")]
 fn a_seed_reproduces_the_same_run() {
     // The last two exceed the memory limit: the choice of messages to evict must not depend on the order of a
     // hash map.

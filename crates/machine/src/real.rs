@@ -1,0 +1,220 @@
+//! The machine on which the process runs.
+
+/// See [`crate::sometimes`].
+#[inline]
+pub fn mark(_name: &'static str) {}
+
+/// Files: `std::fs`, and the calls that it lacks.
+pub mod fs {
+    pub use std::fs::*;
+    use std::io;
+    use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+    use std::path::Path;
+
+    /// Whether there is a file or directory. False if that cannot be found out.
+    pub fn is_present(path: impl AsRef<Path>) -> bool {
+        path.as_ref().exists()
+    }
+
+    /// Creates a directory that only its owner can use.
+    pub fn create_private_dir(path: &Path) -> io::Result<()> {
+        DirBuilder::new().mode(0o700).create(path)
+    }
+
+    /// Returns the number of names that a file has.
+    pub fn link_count(file: &Metadata) -> u64 {
+        file.nlink()
+    }
+
+    /// Allocates disk space for the first `bytes` of a file, and extends it if it is shorter.
+    pub fn allocate(file: &File, bytes: u64) -> rustix::io::Result<()> {
+        rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)
+    }
+
+    /// Returns the free bytes and the size of the file system that contains `dir`.
+    pub fn space(dir: &Path) -> io::Result<(u64, u64)> {
+        let disk = rustix::fs::statvfs(dir)?;
+        Ok((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+    }
+
+    #[cfg(target_os = "linux")]
+    pub use linux::{forget_cached, read_ahead, set_direct};
+    #[cfg(not(target_os = "linux"))]
+    pub use other::{forget_cached, read_ahead, set_direct};
+
+    #[cfg(target_os = "linux")]
+    mod linux {
+        use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
+
+        use super::File;
+
+        /// Turns direct I/O on or off. Returns false if the file system does not support it.
+        pub fn set_direct(file: &File, on: bool) -> bool {
+            let change = |mut flags: OFlags| {
+                flags.set(OFlags::DIRECT, on);
+                fcntl_setfl(file, flags)
+            };
+            fcntl_getfl(file).and_then(change).is_ok()
+        }
+
+        /// Asks the system to read a file in the background. It may ignore that.
+        pub fn read_ahead(file: &File) {
+            let _ = fadvise(file, 0, None, Advice::WillNeed);
+        }
+
+        /// Asks the system to drop a part of a file from the page cache. It may ignore that.
+        pub fn forget_cached(file: &File, offset: u64, bytes: u64) {
+            let _ = fadvise(file, offset, std::num::NonZero::new(bytes), Advice::DontNeed);
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    mod other {
+        use super::File;
+
+        pub fn set_direct(_: &File, _: bool) -> bool {
+            false
+        }
+
+        pub fn read_ahead(_: &File) {}
+
+        pub fn forget_cached(_: &File, _: u64, _: u64) {}
+    }
+}
+
+/// TCP sockets.
+pub mod net {
+    use std::io;
+
+    pub use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+
+    /// Asks the system whether bytes have arrived, which the runtime may not have noticed yet.
+    pub fn has_unread_bytes(socket: &TcpStream) -> bool {
+        rustix::io::ioctl_fionread(socket).is_ok_and(|count| count > 0)
+    }
+
+    /// Ends the connection if sent bytes are not acknowledged in time. Only Linux can do that.
+    pub fn set_user_timeout(socket: &TcpStream, timeout_ms: u32) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        rustix::net::sockopt::set_tcp_user_timeout(socket, timeout_ms)?;
+        #[cfg(not(target_os = "linux"))]
+        let _ = (socket, timeout_ms);
+        Ok(())
+    }
+}
+
+/// Random numbers of the system, good enough for secrets.
+pub mod random {
+    pub use getrandom::{Error, fill, u32, u64};
+}
+
+/// Tasks.
+pub mod task {
+    pub use tokio::task::{block_in_place, spawn, spawn_blocking};
+
+    /// Prepares a future for a `JoinSet` or a runtime's handle, which start tasks without [`spawn`].
+    pub fn adopt<F: Future>(future: F) -> F {
+        future
+    }
+}
+
+/// Threads.
+pub mod thread {
+    pub use std::thread::{Builder, JoinHandle, current};
+
+    /// Returns the number of threads that can run at the same time.
+    pub fn cores() -> usize {
+        std::thread::available_parallelism().map_or(1, usize::from)
+    }
+}
+
+/// Ways for threads to wait for each other. A lock is granted also after a thread has panicked while holding it.
+pub mod sync {
+    pub use std::sync::mpsc;
+    use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+    use std::time::Duration;
+
+    #[inline]
+    pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+        mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[inline]
+    pub fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+        lock.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[inline]
+    pub fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+        lock.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A condition variable.
+    #[derive(Debug, Default)]
+    pub struct Condvar(std::sync::Condvar);
+
+    impl Condvar {
+        /// Unlocks `mutex`, waits for a notification or the timeout, and locks it again. May return early.
+        pub fn wait<'m, T>(
+            &self,
+            _mutex: &'m Mutex<T>,
+            guard: MutexGuard<'m, T>,
+            timeout: Option<Duration>,
+        ) -> MutexGuard<'m, T> {
+            match timeout {
+                None => self.0.wait(guard).unwrap_or_else(PoisonError::into_inner),
+                Some(timeout) => {
+                    self.0.wait_timeout(guard, timeout).unwrap_or_else(PoisonError::into_inner).0
+                }
+            }
+        }
+
+        pub fn notify_all(&self) {
+            self.0.notify_all();
+        }
+    }
+}
+
+/// Clocks.
+#[expect(clippy::disallowed_methods, reason = "this is where clocks are read")]
+pub mod time {
+    pub use std::time::Instant;
+    use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+    use rustix::time::{ClockId, clock_gettime};
+    pub use tokio::time::Instant as TimerInstant;
+
+    /// Returns the time of the system clock since 1970.
+    pub fn unix_time() -> Duration {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+
+    /// Returns a time that increases evenly, on Linux also while the machine is suspended.
+    #[inline]
+    pub fn uptime() -> Duration {
+        #[cfg(target_os = "linux")]
+        return read(ClockId::Boottime);
+        #[cfg(not(target_os = "linux"))]
+        {
+            static START: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+            START.elapsed()
+        }
+    }
+
+    /// Returns the processor time that the current thread has used.
+    pub fn thread_cpu_time() -> Duration {
+        read(ClockId::ThreadCPUTime)
+    }
+
+    /// Converts an instant for the timers of tasks.
+    #[inline]
+    pub fn for_timers(instant: Instant) -> TimerInstant {
+        instant.into()
+    }
+
+    #[inline]
+    fn read(clock: ClockId) -> Duration {
+        let time = clock_gettime(clock);
+        Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+    }
+}

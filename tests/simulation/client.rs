@@ -1,0 +1,442 @@
+//! An AMQP connection with one channel. It never waits: operations are queued, and sent when the answer to the previous
+//! request has arrived. It tells the model what it sends and receives, and checks the rules of the protocol itself.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use warren_machine::net::TcpStream;
+
+use crate::codec::{Decoder, Encoder, table};
+use crate::model::{ChangeId, Delivery, MessageId, Model, Place, Sent};
+use crate::nodes::{AMQP_PORT, USER, address};
+use crate::props::Props;
+use crate::scenario::{ClientSpec, QueueType, Settlement};
+use crate::wire;
+
+enum Socket {
+    Connecting(Pin<Box<dyn Future<Output = io::Result<TcpStream>>>>),
+    Open(TcpStream),
+    Closed,
+}
+
+/// The meaning of a request for the model.
+#[derive(Debug)]
+enum Purpose {
+    None,
+    Change(ChangeId),
+    Get(Place),
+    Commit(Vec<MessageId>),
+    Close,
+}
+
+struct Step {
+    frames: Vec<u8>,
+    /// Set if the next step must wait for an answer.
+    request: Option<Purpose>,
+}
+
+/// A method with content whose frames are arriving.
+struct Content {
+    /// `None` for a returned message.
+    delivery: Option<(u64, Place, Option<usize>, bool)>,
+    header: Option<(u64, Props)>,
+    body: Vec<u8>,
+}
+
+/// The side that has sent `connection.close`.
+#[derive(Clone, Copy, PartialEq)]
+enum Ending {
+    None,
+    ByClient,
+    ByBroker,
+}
+
+struct Consumer {
+    place: Place,
+    no_ack: bool,
+    is_active: bool,
+}
+
+pub(crate) struct Connection {
+    /// Unique in the run.
+    number: usize,
+    opened_ms: u64,
+    spec: ClientSpec,
+    socket: Socket,
+    script: VecDeque<Step>,
+    awaited: Option<Purpose>,
+    output: VecDeque<u8>,
+    input: Vec<u8>,
+    content: Option<Content>,
+    published: u64,
+    unconfirmed: BTreeMap<u64, Sent>,
+    /// Tags of consumers are indexes.
+    consumers: Vec<Consumer>,
+    last_tag: u64,
+    unsettled: BTreeMap<u64, (MessageId, Place, Option<usize>)>,
+    /// Publishes and settlements of the open transaction.
+    transaction: (Vec<MessageId>, Vec<(MessageId, Place, Settlement)>),
+    /// Changes that are uncertain until the connection has ended.
+    open_changes: Vec<ChangeId>,
+    ending: Ending,
+    acknowledges_everything: bool,
+}
+
+impl Connection {
+    pub(crate) fn open(number: usize, spec: ClientSpec) -> Self {
+        let connecting = TcpStream::connect(SocketAddr::new(address(spec.node), AMQP_PORT));
+        let mut connection = Self {
+            number,
+            opened_ms: crate::model::now(),
+            spec,
+            socket: Socket::Connecting(Box::pin(connecting)),
+            script: VecDeque::from([Step {
+                frames: b"AMQP\0\0\x09\x01".to_vec(),
+                request: Some(Purpose::None),
+            }]),
+            awaited: None,
+            output: VecDeque::new(),
+            input: Vec::new(),
+            content: None,
+            published: 0,
+            unconfirmed: BTreeMap::new(),
+            consumers: Vec::new(),
+            last_tag: 0,
+            unsettled: BTreeMap::new(),
+            transaction: Default::default(),
+            open_changes: Vec::new(),
+            ending: Ending::None,
+            acknowledges_everything: false,
+        };
+        let capabilities =
+            table([("consumer_cancel_notify", true.into()), ("connection.blocked", true.into())]);
+        let start_ok = Encoder::method(10, 11).table(&table([("capabilities", capabilities.into())]));
+        connection.call(&start_ok.short("PLAIN").long(format!("\0{USER}\0{USER}")).short("en_US"));
+        connection.send(wire::method(&wire::tune_ok()));
+        connection.call(&Encoder::method(10, 40).short("/").short("").u8(0));
+        connection.call(&Encoder::method(20, 10).short(""));
+        connection.call(&Encoder::method(60, 10).u32(0).u16(spec.prefetch).u8(0));
+        connection.call(&if spec.is_transactional {
+            Encoder::method(90, 10)
+        } else {
+            Encoder::method(85, 10).u8(0)
+        });
+        connection
+    }
+
+    pub(crate) fn number(&self) -> usize {
+        self.number
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self.socket, Socket::Closed)
+    }
+
+    /// Describes what the broker still has to answer.
+    pub(crate) fn pending(&self) -> Option<String> {
+        let unconfirmed = self.unconfirmed.values().next();
+        let is_waiting = self.awaited.is_some() || !self.script.is_empty() || unconfirmed.is_some();
+        (is_waiting && !self.is_closed()).then(|| {
+            format!(
+                "connection {} waits for {:?}, and a confirm of {unconfirmed:?}",
+                self.number, self.awaited
+            )
+        })
+    }
+
+    fn send(&mut self, frames: Vec<u8>) {
+        self.script.push_back(Step { frames, request: None });
+    }
+
+    fn request(&mut self, method: &Encoder, purpose: Purpose) {
+        self.script.push_back(Step { frames: wire::method(method), request: Some(purpose) });
+    }
+
+    pub(crate) fn call(&mut self, method: &Encoder) {
+        self.request(method, Purpose::None);
+    }
+
+    pub(crate) fn change(&mut self, method: &Encoder, change: ChangeId) {
+        self.request(method, Purpose::Change(change));
+    }
+
+    pub(crate) fn publish(&mut self, frames: Vec<u8>, sent: Sent) {
+        self.send(frames);
+        if let (true, Sent::Message(id)) = (self.spec.is_transactional, sent) {
+            return self.transaction.0.push(id);
+        }
+        self.published += 1;
+        self.unconfirmed.insert(self.published, sent);
+    }
+
+    pub(crate) fn end_transaction(&mut self, commits: bool, model: &mut Model) {
+        let (messages, settlements) = std::mem::take(&mut self.transaction);
+        if !commits {
+            // The deliveries stay with the channel, which does not settle them again.
+            return self.call(&Encoder::method(90, 30));
+        }
+        model.commit_sent(&messages);
+        settlements.into_iter().for_each(|(id, place, how)| model.settled(id, place, how, self.number));
+        self.request(&Encoder::method(90, 20), Purpose::Commit(messages));
+    }
+
+    pub(crate) fn consume(&mut self, place: Place, kind: QueueType, no_ack: bool, model: &mut Model) {
+        let no_ack = no_ack && kind != QueueType::Stream;
+        self.call(&wire::consume(&place.name(), &self.consumers.len().to_string(), kind, no_ack));
+        self.consumers.push(Consumer { place, no_ack, is_active: true });
+        self.open_changes.extend(no_ack.then(|| model.consumes_without_ack(place)));
+    }
+
+    pub(crate) fn cancel(&mut self, place: Place) {
+        let Some(tag) = self.consumers.iter().position(|known| known.place == place && known.is_active)
+        else {
+            return;
+        };
+        self.consumers[tag].is_active = false;
+        self.call(&Encoder::method(60, 30).short(tag.to_string()).u8(0));
+    }
+
+    pub(crate) fn get(&mut self, place: Place) {
+        self.request(&Encoder::method(60, 70).u16(0).short(place.name()).u8(0), Purpose::Get(place));
+    }
+
+    pub(crate) fn settle(&mut self, skip: usize, count: usize, how: Settlement, model: &mut Model) {
+        let tags: Vec<_> = self.unsettled.keys().copied().skip(skip).take(count).collect();
+        // One frame can settle all deliveries up to a tag, unless some of them have been rolled back.
+        let is_multiple = skip == 0 && how == Settlement::Ack && !self.spec.is_transactional;
+        for tag in &tags {
+            let (id, place, _) = self.unsettled.remove(tag).unwrap();
+            if self.spec.is_transactional {
+                self.transaction.1.push((id, place, how));
+            } else {
+                model.settled(id, place, how, self.number);
+            }
+            let method = match how {
+                Settlement::Ack if is_multiple && Some(tag) != tags.last() => continue,
+                Settlement::Ack => Encoder::method(60, 80).u64(*tag).u8(is_multiple.into()),
+                Settlement::Return => Encoder::method(60, 120).u64(*tag).u8(0b10),
+                Settlement::Fail => Encoder::method(60, 90).u64(*tag).u8(1),
+                Settlement::Reject => Encoder::method(60, 90).u64(*tag).u8(0),
+            };
+            self.send(wire::method(&method));
+        }
+    }
+
+    /// Acknowledges all further deliveries as they arrive.
+    pub(crate) fn acknowledge_everything(&mut self) {
+        self.acknowledges_everything = true;
+    }
+
+    pub(crate) fn send_heartbeat(&mut self) {
+        if self.script.is_empty() && matches!(self.socket, Socket::Open(_)) || self.awaited.is_some() {
+            self.output.extend(wire::frame(8, 0, &[]));
+        }
+    }
+
+    /// Closes the connection after all queued operations.
+    pub(crate) fn close(&mut self, model: &mut Model) {
+        model.releases(self.number);
+        if self.ending == Ending::None {
+            self.ending = Ending::ByClient;
+        }
+        self.request(&Encoder::method(10, 50).u16(200).short("").u32(0), Purpose::Close);
+    }
+
+    /// Closes the socket.
+    pub(crate) fn abort(&mut self, model: &mut Model) {
+        if std::mem::replace(&mut self.socket, Socket::Closed).is_closed() {
+            return;
+        }
+        let is_orderly = self.ending == Ending::ByClient && self.awaited.is_none() && self.script.is_empty();
+        model.disconnected(self.number, is_orderly);
+        let requests =
+            self.awaited.take().into_iter().chain(self.script.drain(..).filter_map(|step| step.request));
+        let changes =
+            requests.filter_map(|purpose| if let Purpose::Change(id) = purpose { Some(id) } else { None });
+        changes.chain(self.open_changes.drain(..)).for_each(|change| model.unanswered(change));
+    }
+
+    /// Sends and receives as much as is possible now.
+    pub(crate) fn poll(&mut self, context: &mut Context<'_>, model: &mut Model) {
+        if let Socket::Connecting(connecting) = &mut self.socket
+            && let Poll::Ready(result) = connecting.as_mut().poll(context)
+        {
+            match result {
+                Ok(socket) => self.socket = Socket::Open(socket),
+                Err(_) => return self.abort(model),
+            }
+        }
+        if let Err(reason) = self.read(context, model).and_then(|()| self.write(context)) {
+            model.expect_fault_since(self.opened_ms, || {
+                format!("connection {} has ended: {reason}", self.number)
+            });
+            self.abort(model);
+        }
+    }
+
+    fn write(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let Socket::Open(socket) = &mut self.socket else { return Ok(()) };
+        while self.awaited.is_none()
+            && self.ending != Ending::ByBroker
+            && let Some(step) = self.script.pop_front()
+        {
+            self.output.extend(&step.frames);
+            self.awaited = step.request;
+        }
+        while !self.output.is_empty()
+            && let Poll::Ready(written) =
+                Pin::new(&mut *socket).poll_write(context, self.output.as_slices().0)
+        {
+            self.output.drain(..written?);
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, context: &mut Context<'_>, model: &mut Model) -> io::Result<()> {
+        let mut buffer = [std::mem::MaybeUninit::uninit(); 16 << 10];
+        loop {
+            let (Socket::Open(socket), mut read) = (&mut self.socket, ReadBuf::uninit(&mut buffer)) else {
+                return Ok(());
+            };
+            if Pin::new(socket).poll_read(context, &mut read)?.is_pending() {
+                return Ok(());
+            }
+            if read.filled().is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let mut input = std::mem::take(&mut self.input);
+            input.extend(read.filled());
+            let mut rest = input.as_slice();
+            while let Some(&[kind, _, _, a, b, c, d]) = rest.first_chunk()
+                && let Some((frame, after)) =
+                    rest.split_at_checked(8 + u32::from_be_bytes([a, b, c, d]) as usize)
+            {
+                model.check(frame.last() == Some(&0xce), || "a frame has a wrong end".to_owned());
+                model.check(self.ending != Ending::ByBroker || kind == 8, || {
+                    format!("a frame follows connection.close: {:?}", &frame[..frame.len().min(11)])
+                });
+                if !self.is_closed() {
+                    self.on_frame(kind, &frame[7..frame.len() - 1], model);
+                }
+                rest = after;
+            }
+            let used = input.len() - rest.len();
+            input.drain(..used);
+            self.input = input;
+        }
+    }
+
+    fn on_frame(&mut self, kind: u8, payload: &[u8], model: &mut Model) {
+        match (kind, &mut self.content) {
+            (1, None) => return self.on_method(Decoder(payload), model),
+            (2, Some(Content { header: header @ None, .. })) => *header = Some(Props::decode(payload)),
+            (3, Some(Content { header: Some(_), body, .. })) => body.extend(payload),
+            (8, _) => return,
+            // A node may close the connection at any point.
+            (1, Some(_)) if payload.starts_with(&[0, 10]) => return self.on_method(Decoder(payload), model),
+            _ => {
+                return model
+                    .fail(format!("connection {} has an unexpected frame of type {kind}", self.number));
+            }
+        }
+        let is_complete =
+            |content: &mut Content| content.header.as_ref().unwrap().0 <= content.body.len() as u64;
+        let Some(Content { delivery, header: Some((_, props)), body }) = self.content.take_if(is_complete)
+        else {
+            return;
+        };
+        let id = props.message_id.as_ref().and_then(|id| id.parse().ok()).unwrap_or(MessageId::MAX);
+        let Some((tag, place, consumer, is_redelivered)) = delivery else {
+            return model.cancelled_too_late(id);
+        };
+        model.check(tag == self.last_tag + 1, || format!("the delivery tag {tag} follows {}", self.last_tag));
+        self.last_tag = tag;
+        model.delivered(&Delivery {
+            id,
+            place,
+            connection: self.number,
+            consumer,
+            is_redelivered,
+            props,
+            body,
+        });
+        if consumer.is_some_and(|consumer| self.consumers[consumer].no_ack) {
+            return model.settled(id, place, Settlement::Ack, self.number);
+        }
+        self.unsettled.insert(tag, (id, place, consumer));
+        if self.ending != Ending::None {
+            model.releases(self.number);
+        } else if self.acknowledges_everything {
+            self.settle(0, 1, Settlement::Ack, model);
+        }
+        let held =
+            self.unsettled.values().filter(|(.., holder)| consumer.is_some() && *holder == consumer).count();
+        if held > self.spec.prefetch.into() {
+            model.expect_fault(|| {
+                format!("a consumer of {place:?} has {held} messages, more than its prefetch")
+            });
+        }
+    }
+
+    fn on_method(&mut self, mut fields: Decoder<'_>, model: &mut Model) {
+        let content = |delivery| Some(Content { delivery, header: None, body: Vec::new() });
+        match (fields.u16(), fields.u16()) {
+            (10, 60 | 61) => {}
+            (10, 50) if self.ending == Ending::None => {
+                let (code, text) = (fields.u16(), fields.short());
+                model.refused(code, &text, false);
+                model.releases(self.number);
+                // The connection is read to its end, because nothing may follow.
+                self.ending = Ending::ByBroker;
+                self.output.extend(wire::method(&Encoder::method(10, 51)));
+            }
+            (10, 50) | (20, 40) => {
+                let (code, text) = (fields.u16(), fields.short());
+                model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(_))));
+                self.abort(model);
+            }
+            (60, 30) => self.consumers[fields.short().parse::<usize>().unwrap()].is_active = false,
+            (60, 50) => self.content = content(None),
+            (60, 60) => {
+                let consumer: usize = fields.short().parse().unwrap();
+                let place = self.consumers[consumer].place;
+                self.content = content(Some((fields.u64(), place, Some(consumer), fields.u8() & 1 == 1)));
+            }
+            (60, id @ (80 | 120)) => {
+                let (last, is_multiple) = (fields.u64(), fields.u8() & 1 == 1);
+                let first = if is_multiple { 0 } else { last };
+                let numbers: Vec<_> =
+                    self.unconfirmed.range(first..=last).map(|(number, _)| *number).collect();
+                model.check(numbers.last() == Some(&last), || {
+                    format!("publish {last} is confirmed twice, or unknown")
+                });
+                for number in numbers {
+                    model.confirmed(self.unconfirmed.remove(&number).unwrap(), id == 80);
+                }
+            }
+            method => match self.awaited.take() {
+                None => model
+                    .fail(format!("connection {} has an answer {method:?} without a request", self.number)),
+                Some(Purpose::Change(change)) => model.answered(change),
+                Some(Purpose::Get(place)) if method == (60, 71) => {
+                    self.content = content(Some((fields.u64(), place, None, fields.u8() & 1 == 1)));
+                }
+                Some(Purpose::Commit(ids)) => {
+                    ids.into_iter().for_each(|id| model.confirmed(Sent::Message(id), true))
+                }
+                Some(Purpose::Close) => self.abort(model),
+                Some(Purpose::None | Purpose::Get(_)) => {}
+            },
+        }
+    }
+}
+
+impl Socket {
+    fn is_closed(&self) -> bool {
+        matches!(self, Self::Closed)
+    }
+}

@@ -1,0 +1,170 @@
+//! The simulation of the whole broker: real nodes on simulated machines, clients that speak AMQP and HTTP, and a model
+//! written from the documents. `docs/internals/testing.md` explains it, and `scripts/simulate` runs it.
+//!
+//! - `scenario`: a run as data; `generator`: makes one from a seed; `shrink`: shortens one that fails
+//! - `phases`: start, operations and end of a run; `run`: executes operations and faults
+//! - `nodes`: starts nodes; `client`, `http`, `wire`: talk to them
+//! - `model`: decides whether what the clients observe is allowed
+//! - `found/`: scenarios of faults that the simulation has found
+//!
+//! ```text
+//! WARREN_SIMULATION_FIRST=n      first seed (1)
+//! WARREN_SIMULATION_SEEDS=n      number of seeds (100)
+//! WARREN_SIMULATION_FILE=path    runs this scenario instead
+//! WARREN_SIMULATION_TRACE=filter prints the logs of clients and nodes, such as `debug`
+//! WARREN_SIMULATION_ON_FAILURE=x `shrink` the first failing seed (default), `stop` there, or `continue`
+//! ```
+
+// Not `required-features`, with which `cargo test --test '*'` would be an error.
+#![cfg(feature = "simulation")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a failed unwrap fails the test, which prints why"
+)]
+#![expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "numbers in the simulation are small"
+)]
+
+mod client;
+#[expect(dead_code, reason = "shared with the tests of the real program")]
+#[path = "../../amqp-tests/support/codec.rs"]
+mod codec;
+mod generator;
+mod http;
+mod model;
+mod nodes;
+mod phases;
+#[path = "../../amqp-tests/support/props.rs"]
+mod props;
+mod run;
+mod scenario;
+mod shrink;
+mod wire;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use generator::generate;
+use scenario::Scenario;
+use tracing_subscriber::fmt::format::Writer;
+use warren_machine::control;
+
+#[test]
+fn random_scenarios_pass() {
+    trace();
+    if let Some(file) = variable("FILE") {
+        return assert_eq!(
+            phases::run(&Scenario::from_text(&fs::read_to_string(file).unwrap())).result.problem,
+            None
+        );
+    }
+    let number = |name, default| variable(name).map_or(default, |text| text.parse().unwrap());
+    let (first, count) = (number("FIRST", 1_u64), number("SEEDS", 100));
+    let (mut confirmed, mut deliveries, mut marks, mut failed) = (0, 0, BTreeSet::new(), 0);
+    for seed in first..first + count {
+        let scenario = generate(seed);
+        if variable("TRACE").is_some() {
+            print!("# seed {seed}\n{}", scenario.to_text());
+        }
+        let report = phases::run(&scenario);
+        (confirmed, deliveries) =
+            (confirmed + report.result.confirmed, deliveries + report.result.deliveries);
+        marks.extend(report.marks);
+        let Some(problem) = report.result.problem else { continue };
+        println!("seed {seed} with {} nodes fails: {problem}", scenario.setup.nodes);
+        failed += 1;
+        let on_failure = variable("ON_FAILURE").unwrap_or_else(|| "shrink".to_owned());
+        assert_ne!(on_failure, "stop");
+        if on_failure == "shrink" {
+            println!("to repeat it: scripts/simulate --seed {seed}");
+            let short = shrink::shrink(&scenario, &problem);
+            let problem = phases::run(&short).result.problem.unwrap();
+            panic!(
+                "seed {seed} fails; as a file for tests/simulation/found/:\n# {problem}\n{}",
+                short.to_text()
+            );
+        }
+    }
+    println!(
+        "{count} seeds: {confirmed} confirmed messages, {deliveries} deliveries, marks reached: {marks:?}"
+    );
+    assert_eq!(failed, 0, "seeds have failed");
+}
+
+#[test]
+fn faults_that_were_found_stay_fixed() {
+    let failing = |file: PathBuf| {
+        let problem = phases::run(&Scenario::from_text(&fs::read_to_string(&file).unwrap())).result.problem?;
+        Some(format!("{}: {problem}", file.display()))
+    };
+    assert_eq!(files_in("found").into_iter().filter_map(failing).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+#[test]
+fn a_seed_gives_the_same_bytes_on_all_sockets_and_disks() {
+    let count = variable("REPEATED").map_or(20, |text| text.parse().unwrap());
+    for seed in 1..=count {
+        let [first, second] = [(); 2].map(|()| phases::run(&generate(seed)).fingerprint);
+        assert_eq!(first, second, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_scenario_survives_its_text() {
+    for scenario in (1..=20).map(generate) {
+        assert_eq!(Scenario::from_text(&scenario.to_text()), scenario);
+    }
+}
+
+/// A quote is a comment of the form `FILE.md: "TEXT"`.
+#[test]
+fn the_documents_contain_the_sentences_that_the_model_quotes() {
+    let words =
+        |text: &str| text.split_whitespace().filter(|word| *word != ">").collect::<Vec<_>>().join(" ");
+    let mut quotes = 0;
+    for file in files_in("model") {
+        for line in fs::read_to_string(file).unwrap().lines() {
+            let Some((name, quote)) = line.trim_start_matches([' ', '/']).split_once(".md: \"") else {
+                continue;
+            };
+            let document =
+                fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("{name}.md"))).unwrap();
+            assert!(
+                words(&document).contains(&words(quote.trim_end_matches('"'))),
+                "{name}.md lacks: {quote}"
+            );
+            quotes += 1;
+        }
+    }
+    assert!(quotes > 10, "only {quotes} quotes were recognised");
+}
+
+fn files_in(folder: &str) -> Vec<PathBuf> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/simulation").join(folder);
+    let files: BTreeSet<_> = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()).collect();
+    files.into_iter().collect()
+}
+
+#[expect(clippy::disallowed_methods, reason = "seeds are chosen by environment variables")]
+fn variable(name: &str) -> Option<String> {
+    std::env::var(format!("WARREN_SIMULATION_{name}")).ok()
+}
+
+/// Begins each line of the logs with the simulated time and the host.
+fn trace() {
+    let Some(filter) = variable("TRACE") else { return };
+    let prefix: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
+        let host = control::current_host().unwrap_or_else(|| "dead".to_owned());
+        write!(line, "{:>9.3} {host:<4}", warren_machine::time::uptime().as_secs_f64())
+    };
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(false)
+        .with_timer(prefix)
+        .with_test_writer()
+        .init();
+}

@@ -1,0 +1,300 @@
+//! The rules for each delivery.
+
+use std::collections::BTreeMap;
+
+use super::history::{WORK_MS, now};
+use super::{Fact, MessageId, Model, Place, Withdrawal};
+use crate::codec::{Value, lookup};
+use crate::props::Props;
+use crate::scenario::{Exchange, Feature, QueueId, QueueType, Target};
+use crate::wire;
+
+pub(crate) struct Delivery {
+    pub(crate) id: MessageId,
+    pub(crate) place: Place,
+    pub(crate) connection: usize,
+    /// `None` for `basic.get`.
+    pub(crate) consumer: Option<usize>,
+    pub(crate) is_redelivered: bool,
+    pub(crate) props: Props,
+    pub(crate) body: Vec<u8>,
+}
+
+/// A consumer: its connection and its tag.
+type ConsumerId = (usize, Option<usize>);
+
+#[derive(Default)]
+pub(super) struct Seen {
+    count: u64,
+    /// The last message that a consumer has received from a queue, for each publisher, target and key.
+    latest: BTreeMap<(ConsumerId, QueueId, usize, String, u8), MessageId>,
+    offsets: BTreeMap<(QueueId, i64), MessageId>,
+    last_offsets: BTreeMap<ConsumerId, i64>,
+}
+
+impl Seen {
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+}
+
+type Rule = Result<(), String>;
+
+fn require(holds: bool, problem: impl FnOnce() -> String) -> Rule {
+    if holds { Ok(()) } else { Err(problem()) }
+}
+
+impl Model {
+    pub(crate) fn delivered(&mut self, delivery: &Delivery) {
+        let Delivery { id, place, connection, is_redelivered, .. } = *delivery;
+        tracing::debug!(target: "client", connection, is_redelivered, "message {id} from {place:?}");
+        self.deliveries.count += 1;
+        if let Err(problem) = self.check_delivery(delivery) {
+            return self
+                .fail(format!("{problem} (message {id} from {place:?}: {:?})", self.messages.get(id)));
+        }
+        let copy = self.messages[id].copies.entry(place).or_default();
+        copy.deliveries += 1;
+        copy.holder = Some(connection);
+    }
+
+    fn check_delivery(&mut self, delivery: &Delivery) -> Rule {
+        require(delivery.id < self.messages.len(), || {
+            format!("an unknown message is delivered: {:?}", delivery.props)
+        })?;
+        self.check_content(delivery)?;
+        self.check_release(delivery)?;
+        let Place::Queue(queue) = delivery.place else { return Ok(()) };
+        require(self.reachable_queues(delivery.id).contains(&queue), || {
+            "no way leads to this queue".to_owned()
+        })?;
+        let is_dead_letter = delivery.props.has_header("x-death");
+        if is_dead_letter {
+            self.check_death(delivery)?;
+        }
+        let is_stream = self.setup.queues[queue].kind == QueueType::Stream;
+        if is_stream {
+            self.check_offset(delivery, queue)?;
+        }
+        // The other rules need to know which copy this is.
+        if is_dead_letter || self.has_transfers(queue) {
+            return Ok(());
+        }
+        if !is_stream {
+            self.check_repetition(delivery, queue)?;
+            self.check_group(delivery, queue)?;
+            self.check_group_order(delivery, queue)?;
+        }
+        self.check_deduplication(delivery, queue)?;
+        self.check_order(delivery, queue)
+    }
+
+    fn check_content(&self, delivery: &Delivery) -> Rule {
+        let (message, mut props) = (&self.messages[delivery.id], delivery.props.clone());
+        require(delivery.body == wire::body(delivery.id, message.spec.body_bytes), || {
+            "the body has changed".to_owned()
+        })?;
+        props.headers.iter_mut().for_each(|headers| headers.retain(|(name, _)| !name.starts_with("x-")));
+        props.headers.iter_mut().for_each(|headers| headers.sort_by(|a, b| a.0.cmp(&b.0)));
+        props.expiration = None;
+        require(props == wire::lasting_props(delivery.id, message), || {
+            format!("the properties have changed: {props:?}")
+        })
+    }
+
+    /// Nothing is delivered before its commit or the end of its delay, or after it was withdrawn.
+    fn check_release(&self, delivery: &Delivery) -> Rule {
+        let message = &self.messages[delivery.id];
+        let released = message.released.ok_or("it is delivered without a commit")?;
+        require(message.withdrawal != Withdrawal::Confirmed, || {
+            "it is delivered after its withdrawal".to_owned()
+        })?;
+        let due = if message.transaction.is_some() { message.sent } else { released } + message.delay_ms();
+        require(now() + self.history.clock_error_ms() >= due, || {
+            format!("it is delivered {} ms early", due - now())
+        })
+    }
+
+    /// The last queue has had the reason that `x-death` names.
+    fn check_death(&self, delivery: &Delivery) -> Rule {
+        let death = delivery.props.deaths()[0];
+        let (name, reason) =
+            (lookup(death, "queue").unwrap().text(), lookup(death, "reason").unwrap().text());
+        let queue = (0..self.setup.queues.len()).find(|queue| wire::queue_name(*queue) == name);
+        let Some(queue) = queue else { return Err(format!("it has died in the unknown queue {name}")) };
+        require(self.reasons_to_leave(delivery.id, queue).contains(&reason), || {
+            format!("{name} had no reason for {reason}")
+        })?;
+        let message = &self.messages[delivery.id];
+        let limits = self.features(queue, message.sent).filter_map(|feature| match feature {
+            Feature::TtlMs(ms) => Some(ms as u64),
+            _ => None,
+        });
+        let ttl_ms =
+            limits.chain(message.spec.expiration_ms).min().filter(|_| reason == "expired").unwrap_or(0);
+        let expired = message.sent + message.delay_ms() + ttl_ms;
+        require(now() + self.history.clock_error_ms() >= expired, || {
+            format!("it has expired early in {name}")
+        })
+    }
+
+    /// docs/reference/streams.md: "An offset never refers to another message, not even after a crash."
+    fn check_offset(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let headers = delivery.props.headers.as_ref().unwrap();
+        let offset = lookup(headers, "x-stream-offset").map(Value::int).ok_or("it has no offset")?;
+        let is_same_stream = self.history.is_certain(Fact::Exists(queue), 0, now());
+        let known = *self.deliveries.offsets.entry((queue, offset)).or_insert(delivery.id);
+        require(known == delivery.id || !is_same_stream, || {
+            format!("the offset {offset} was that of message {known}")
+        })?;
+        let last = self.deliveries.last_offsets.insert((delivery.connection, delivery.consumer), offset);
+        let is_increasing = last.is_none_or(|last| last < offset) || self.history.is_disturbed(now(), now());
+        require(is_increasing, || format!("the offset {offset} follows {last:?}"))
+    }
+
+    /// A message has one consumer at a time, is marked when it is repeated, and is gone after its acknowledgement.
+    fn check_repetition(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let message = &self.messages[delivery.id];
+        let Some(copy) = message.copies.get(&delivery.place) else { return Ok(()) };
+        // A dead letter may have returned to this queue, and the observations are of both.
+        if self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue)) {
+            return Ok(());
+        }
+        require(delivery.is_redelivered, || "it is repeated without the flag redelivered".to_owned())?;
+        // docs/reference/message-groups.md: "When a leader fails, a connection breaks or an acknowledgement times out, the old"
+        let is_disturbed = |until| self.history.is_disturbed(message.sent, until) || self.is_migrated(queue);
+        require(copy.holder.is_none() || is_disturbed(now()), || "two consumers have it".to_owned())?;
+        let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
+        let may_be_unread = self.ended.get(&connection) == Some(&false);
+        require(may_be_unread || is_disturbed(acknowledged + WORK_MS), || {
+            "it is back after its acknowledgement".to_owned()
+        })
+    }
+
+    /// docs/reference/message-groups.md: "unacknowledged messages per group, 1 to 65,535, all at one consumer"
+    fn check_group(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let key = self.messages[delivery.id].spec.key;
+        let is_stable =
+            !self.history.is_disturbed(0, now()) && self.history.is_certain(Fact::Exists(queue), 0, now());
+        if !self.setup.queues[queue].has(Feature::Groups) || !is_stable || self.is_migrated(queue) {
+            return Ok(());
+        }
+        let is_held = |(id, other): &(MessageId, &super::Message)| {
+            let is_held = other.copies.get(&delivery.place).is_some_and(|copy| copy.holder.is_some());
+            is_held && other.spec.key == key && *id != delivery.id
+        };
+        let held = self.messages.iter().enumerate().find(is_held).map(|(id, _)| id);
+        require(held.is_none(), || format!("message {held:?} of its group is not settled"))
+    }
+
+    /// docs/reference/message-groups.md: "receives it again before later ones"
+    fn check_group_order(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let this = &self.messages[delivery.id];
+        let gets_dead_letters = self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
+        let is_direct = !this.is_half() && this.delay_ms() == 0 && !gets_dead_letters;
+        if !self.setup.queues[queue].has(Feature::Groups)
+            || !is_direct
+            || self.may_mix_lanes(queue)
+            || self.is_migrated(queue)
+        {
+            return Ok(());
+        }
+        let is_passed = |(id, other): &(MessageId, &super::Message)| {
+            let is_same_way = (other.connection, other.spec.to, other.spec.key)
+                == (this.connection, this.spec.to, this.spec.key);
+            let is_open = other.copies.get(&delivery.place).is_some_and(|copy| copy.acknowledged.is_none());
+            is_same_way && is_open && other.delay_ms() == 0 && self.stays_until_acknowledged(*id, queue)
+        };
+        let passed = self.messages[..delivery.id].iter().enumerate().find(is_passed).map(|(id, _)| id);
+        require(passed.is_none(), || format!("it has passed message {passed:?} of its group"))
+    }
+
+    /// Whether a message that was delivered can leave its queue in no other way.
+    fn stays_until_acknowledged(&self, id: MessageId, queue: QueueId) -> bool {
+        let (message, mut features) = (&self.messages[id], self.features(queue, 0));
+        let is_far_from_limit = !features.any(|feature| matches!(feature, Feature::DeliveryLimit(_)))
+            && message.copies.get(&Place::Queue(queue)).is_some_and(|copy| copy.deliveries < 10);
+        let is_removed = self.history.may_have_happened(Fact::Removal(queue), true, message.sent)
+            || self.history.may_have_happened(Fact::Exists(queue), false, message.sent);
+        let has_reason = self.reasons_to_leave(id, queue).iter().any(|reason| *reason != "delivery_limit");
+        message.confirmed.is_some()
+            && !message.spec.is_transient
+            && is_far_from_limit
+            && !is_removed
+            && !has_reason
+    }
+
+    /// docs/reference/fair-queues.md: "So a new message can pass old ones of its own tenant"
+    /// docs/reference/fair-queues.md: "its order can break once if it has messages in several lanes"
+    fn may_mix_lanes(&self, queue: QueueId) -> bool {
+        let is_first_for_groups =
+            self.setup.queues[queue].has(Feature::Groups) && self.history.policy_count(queue) == 1;
+        !is_first_for_groups
+            && self.history.policy_features(queue, 0).any(|feature| feature == Feature::Tenants)
+    }
+
+    /// Of two persistent publishes with the same ID or sequence number, a queue stores one.
+    fn check_deduplication(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let spec = &self.setup.queues[queue];
+        // docs/reference/queues-and-exchanges.md: "Purging a queue forgets all IDs."
+        let has_forgotten = self.history.may_have_happened(Fact::Removal(queue), true, 0)
+            || !self.history.is_certain(Fact::Exists(queue), 0, now());
+        let gets_dead_letters = self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
+        if !spec.drops_duplicates() || has_forgotten || gets_dead_letters {
+            return Ok(());
+        }
+        // docs/reference/queues-and-exchanges.md: "Dead letters, delayed messages and redeliveries never count as duplicates."
+        let is_checked = |message: &super::Message| {
+            let waits =
+                matches!(message.spec.to, Target::Exchange(Exchange::Delayed | Exchange::Transactional));
+            // docs/reference/ways-into-a-queue.md: "A message whose first copy the same transaction acknowledges or rejects"
+            !waits
+                && !message.spec.is_transient
+                && message.transaction.is_none()
+                && message.spec.identity.is_some()
+        };
+        let this = &self.messages[delivery.id];
+        let is_twin = |(id, other): &(MessageId, &super::Message)| {
+            let is_same = other.spec.identity == this.spec.identity && *id != delivery.id;
+            // A delivery does not wait for the sync, so a crash can undo the first copy after it was seen.
+            let is_safe = other.confirmed.is_some_and(|at| at < this.sent)
+                || !self.history.is_disturbed(other.sent, now());
+            // docs/reference/queues-and-exchanges.md: "remembers an ID while the message is in the queue"
+            let is_remembered = |copy: &super::Copy| {
+                let was_queued = |at| {
+                    other.confirmed.is_some_and(|first| first < this.sent)
+                        && copy.acknowledged.is_none_or(|(left, _)| left > at)
+                };
+                spec.has(Feature::Deduplication)
+                    || spec.has(Feature::Sequences)
+                    || this.confirmed.is_some_and(was_queued)
+                        && self.stays_until_acknowledged(*id, queue)
+                        && !self.is_migrated(queue)
+            };
+            is_same
+                && is_checked(other)
+                && is_safe
+                && other.copies.get(&delivery.place).is_some_and(is_remembered)
+        };
+        let twin =
+            self.messages.iter().enumerate().find(is_twin).filter(|_| is_checked(this)).map(|(id, _)| id);
+        require(twin.is_none(), || format!("it is a duplicate of message {twin:?}"))
+    }
+
+    /// ARCHITECTURE.md: "Messages of one publisher in one queue stay in order, except after a requeue."
+    fn check_order(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let message = &self.messages[delivery.id];
+        if self.may_mix_lanes(queue) || delivery.is_redelivered || message.is_half() || message.delay_ms() > 0
+        {
+            return Ok(());
+        }
+        let consumer = (delivery.connection, delivery.consumer);
+        let lane = (consumer, queue, message.connection, format!("{:?}", message.spec.to), message.spec.key);
+        let before = self.deliveries.latest.insert(lane, delivery.id);
+        let may_restart =
+            self.setup.queues[queue].kind == QueueType::Stream && self.history.is_disturbed(now(), now());
+        require(may_restart || before.is_none_or(|before| before < delivery.id), || {
+            format!("it follows message {before:?}")
+        })
+    }
+}

@@ -1,0 +1,329 @@
+//! The model: a ledger of what the clients have asked for and observed, and the rules that the documents give for it.
+//! It uses no code of the broker, and does not predict what the broker will do. It only knows what is still possible.
+//!
+//! - `history`: what may have been true when: queues, bindings, policies, faults
+//! - `routes`: the queues that a message may or must have reached
+//! - `deliveries`: rules for each delivery: content, place, time, order, duplicates
+//! - `conservation`: at the end, each confirmed message is consumed, or gone for a reason that the documents name
+//!
+//! Each exception quotes the sentence that allows it, and a test checks that the documents still contain it.
+
+mod conservation;
+mod deliveries;
+mod history;
+mod routes;
+
+use std::collections::BTreeMap;
+
+pub(crate) use deliveries::Delivery;
+use history::History;
+pub(crate) use history::{ChangeId, Fact, now};
+
+use crate::scenario::{Exchange, Feature, Publish, QueueId, Settlement, Setup, Target};
+use crate::wire;
+
+/// Index into the list of all published messages.
+pub(crate) type MessageId = usize;
+/// Milliseconds since the start of the run.
+type Time = u64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Place {
+    Queue(QueueId),
+    Undeliverable,
+}
+
+/// Something that the broker confirms.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sent {
+    Message(MessageId),
+    Commit(MessageId),
+    /// The rollback of a half message, or the cancellation of a delayed one.
+    Withdrawal(MessageId),
+}
+
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) spec: Publish,
+    connection: usize,
+    sent: Time,
+    /// Since when it may be routed: not before the commit of its transaction or half message was sent.
+    released: Option<Time>,
+    /// For a half message, the confirm of the half message itself.
+    stored: Option<Time>,
+    confirmed: Option<Time>,
+    withdrawal: Withdrawal,
+    /// The first message of its transaction.
+    transaction: Option<MessageId>,
+    copies: BTreeMap<Place, Copy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Withdrawal {
+    None,
+    Sent,
+    TooLate,
+    Confirmed,
+}
+
+/// The observations of a message in one place.
+#[derive(Debug, Default)]
+struct Copy {
+    deliveries: u32,
+    /// The connection that has not settled it.
+    holder: Option<usize>,
+    /// When which connection has sent an acknowledgement.
+    acknowledged: Option<(Time, usize)>,
+    is_rejected: bool,
+}
+
+pub(crate) struct Model {
+    setup: Setup,
+    history: History,
+    messages: Vec<Message>,
+    deliveries: deliveries::Seen,
+    /// Whether connections have ended in order, so that the broker has read all that they have sent.
+    ended: BTreeMap<usize, bool>,
+    problem: Option<String>,
+}
+
+impl Place {
+    pub(crate) fn name(self) -> String {
+        match self {
+            Self::Queue(queue) => wire::queue_name(queue),
+            Self::Undeliverable => wire::FOUND.to_owned(),
+        }
+    }
+}
+
+impl Message {
+    fn is_half(&self) -> bool {
+        self.spec.to == Target::Exchange(Exchange::Transactional)
+    }
+
+    fn delay_ms(&self) -> u64 {
+        if self.spec.to == Target::Exchange(Exchange::Delayed) { self.spec.delay_ms } else { 0 }
+    }
+}
+
+impl Model {
+    pub(crate) fn new(setup: &Setup) -> Self {
+        let (messages, deliveries, ended, problem) = Default::default();
+        Self {
+            setup: setup.clone(),
+            history: History::new(setup.nodes > 1),
+            messages,
+            deliveries,
+            ended,
+            problem,
+        }
+    }
+
+    pub(crate) fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
+    }
+
+    /// Only the first problem is kept, because it may cause the others.
+    pub(crate) fn fail(&mut self, problem: String) {
+        self.problem.get_or_insert(problem);
+    }
+
+    pub(crate) fn check(&mut self, holds: bool, problem: impl FnOnce() -> String) {
+        if !holds {
+            self.fail(problem());
+        }
+    }
+
+    /// Fails unless there is a fault, or one has just ended.
+    pub(crate) fn expect_fault(&mut self, problem: impl FnOnce() -> String) {
+        self.expect_fault_since(now(), problem);
+    }
+
+    /// For the end of a connection, which a client may notice long after its cause.
+    pub(crate) fn expect_fault_since(&mut self, since: Time, problem: impl FnOnce() -> String) {
+        self.check(self.history.is_disturbed(since, now()), || problem() + ", without a fault");
+    }
+
+    pub(crate) fn fault_begins(&mut self) {
+        self.history.disturb();
+    }
+
+    /// All faults have ended, and all nodes are starting.
+    pub(crate) fn healed(&mut self) {
+        self.history.heal();
+    }
+
+    pub(crate) fn is_calm(&self) -> bool {
+        !self.history.is_disturbed(now(), now())
+    }
+
+    pub(crate) fn asks(&mut self, fact: Fact, is_true: bool) -> ChangeId {
+        self.history.begin(fact, is_true)
+    }
+
+    pub(crate) fn answered(&mut self, change: ChangeId) {
+        self.history.end(change, true);
+    }
+
+    pub(crate) fn unanswered(&mut self, change: ChangeId) {
+        self.history.end(change, false);
+    }
+
+    pub(crate) fn consumes_without_ack(&mut self, place: Place) -> ChangeId {
+        let Place::Queue(queue) = place else { unreachable!("undeliverable messages are acknowledged") };
+        self.history.begin(Fact::Removal(queue), true)
+    }
+
+    /// The broker has closed a channel or connection.
+    pub(crate) fn refused(&mut self, code: u16, text: &str, is_commit: bool) {
+        let has_deletions = (0..self.setup.queues.len())
+            .any(|queue| !self.history.is_certain(Fact::Exists(queue), 0, Time::MAX));
+        let may_be_full = (0..self.setup.queues.len()).any(|queue| self.may_refuse(queue));
+        if !(code == 404 && has_deletions || code == 406 && is_commit && may_be_full) {
+            self.expect_fault(|| format!("the broker has refused a request with {code} {text}"));
+        }
+    }
+
+    pub(crate) fn publishes(&mut self, spec: Publish, connection: usize) -> (MessageId, &Message) {
+        let sent = now();
+        let mut message = Message {
+            spec,
+            connection,
+            sent,
+            released: None,
+            stored: None,
+            confirmed: None,
+            withdrawal: Withdrawal::None,
+            transaction: None,
+            copies: BTreeMap::new(),
+        };
+        message.released =
+            (!message.is_half() && !self.setup.clients[spec.client].is_transactional).then_some(sent);
+        self.messages.push(message);
+        (self.messages.len() - 1, self.messages.last().unwrap())
+    }
+
+    pub(crate) fn commit_sent(&mut self, ids: &[MessageId]) {
+        for id in ids {
+            let message = &mut self.messages[*id];
+            message.transaction = ids.first().copied();
+            message.released = (!message.is_half()).then(now);
+        }
+    }
+
+    /// Chooses half messages to resolve, and notes the resolutions as sent. One without a confirm is repeated.
+    pub(crate) fn resolves(&mut self, count: usize, commits: bool) -> Vec<MessageId> {
+        let is_open = |message: &Message| {
+            let is_undecided =
+                message.withdrawal == Withdrawal::None && (commits || message.released.is_none());
+            message.is_half() && message.stored.is_some() && message.confirmed.is_none() && is_undecided
+        };
+        let ids: Vec<_> =
+            (0..self.messages.len()).filter(|id| is_open(&self.messages[*id])).take(count).collect();
+        for id in &ids {
+            match commits {
+                true => _ = self.messages[*id].released.get_or_insert_with(now),
+                false => self.messages[*id].withdrawal = Withdrawal::Sent,
+            }
+        }
+        ids
+    }
+
+    /// Chooses delayed messages to cancel, and notes the cancellations as sent.
+    pub(crate) fn cancels(&mut self, count: usize) -> Vec<MessageId> {
+        let waits = |message: &Message| {
+            message.delay_ms() > 0 && message.confirmed.is_some() && message.withdrawal == Withdrawal::None
+        };
+        let ids: Vec<_> =
+            (0..self.messages.len()).rev().filter(|id| waits(&self.messages[*id])).take(count).collect();
+        ids.iter().for_each(|id| self.messages[*id].withdrawal = Withdrawal::Sent);
+        ids
+    }
+
+    pub(crate) fn cancelled_too_late(&mut self, id: MessageId) {
+        self.messages[id].withdrawal = Withdrawal::TooLate;
+        let due = self.messages[id].sent + self.messages[id].delay_ms();
+        if now() + self.history.clock_error_ms() < due {
+            self.expect_fault(|| {
+                format!("message {id} could not be cancelled long before the end of its delay")
+            });
+        }
+    }
+
+    pub(crate) fn confirmed(&mut self, sent: Sent, is_ack: bool) {
+        let at = Some(now());
+        match (sent, is_ack) {
+            (Sent::Message(id), true) if self.messages[id].is_half() => self.messages[id].stored = at,
+            (Sent::Message(id) | Sent::Commit(id), true) => {
+                _ = self.messages[id].confirmed.get_or_insert(now())
+            }
+            (Sent::Withdrawal(id), true) if self.messages[id].withdrawal == Withdrawal::Sent => {
+                self.messages[id].withdrawal = Withdrawal::Confirmed;
+                let is_undelivered = self.messages[id].copies.is_empty();
+                self.check(is_undelivered, || {
+                    format!("message {id} was delivered, and then withdrawn with success")
+                });
+            }
+            (Sent::Withdrawal(_), true) => {}
+            (Sent::Message(id), false) if self.may_be_refused(id) => {}
+            (_, false) => self.expect_fault(|| format!("{sent:?} is refused with a nack")),
+        }
+    }
+
+    pub(crate) fn settled(&mut self, id: MessageId, place: Place, how: Settlement, connection: usize) {
+        let Some(copy) = self.messages.get_mut(id).and_then(|message| message.copies.get_mut(&place)) else {
+            return;
+        };
+        copy.holder = None;
+        copy.is_rejected |= how == Settlement::Reject;
+        if how == Settlement::Ack {
+            copy.acknowledged = Some((now(), connection));
+        }
+    }
+
+    /// A connection is about to end, so its messages may go to others.
+    pub(crate) fn releases(&mut self, connection: usize) {
+        let copies = self.messages.iter_mut().flat_map(|message| message.copies.values_mut());
+        copies.filter(|copy| copy.holder == Some(connection)).for_each(|copy| copy.holder = None);
+    }
+
+    pub(crate) fn disconnected(&mut self, connection: usize, is_orderly: bool) {
+        self.releases(connection);
+        self.ended.insert(connection, is_orderly);
+    }
+
+    /// Returns the time until the last delay ends.
+    pub(crate) fn longest_wait_ms(&self) -> u64 {
+        let due =
+            |message: &Message| message.confirmed.or(message.released).unwrap_or(0) + message.delay_ms();
+        self.messages.iter().map(due).max().unwrap_or(0).saturating_sub(now())
+    }
+
+    /// Returns the numbers of confirmed messages and of deliveries.
+    pub(crate) fn counts(&self) -> (usize, u64) {
+        (self.messages.iter().filter(|message| message.confirmed.is_some()).count(), self.deliveries.count())
+    }
+
+    /// Returns the features that a queue may have had since a time, through its arguments or a policy.
+    fn features(&self, queue: QueueId, since: Time) -> impl Iterator<Item = Feature> {
+        self.setup.queues[queue].features.iter().copied().chain(self.history.policy_features(queue, since))
+    }
+
+    fn may_refuse(&self, queue: QueueId) -> bool {
+        let spec = &self.setup.queues[queue];
+        (spec.has(Feature::RejectPublish) || spec.has(Feature::RejectPublishDlx))
+            && self.features(queue, 0).any(|feature| matches!(feature, Feature::MaxLength(_)))
+    }
+
+    fn may_be_refused(&self, id: MessageId) -> bool {
+        let sent = self.messages[id].sent;
+        let is_deleted = |queue| !self.history.is_certain(Fact::Exists(queue), sent, Time::MAX);
+        self.first_queues(id)
+            .into_iter()
+            .any(|queue| self.may_refuse(queue) || is_deleted(queue) || self.is_migrated(queue))
+    }
+
+    fn is_migrated(&self, queue: QueueId) -> bool {
+        self.features(queue, 0).any(|feature| feature == Feature::Replicated)
+    }
+}

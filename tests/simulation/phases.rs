@@ -1,0 +1,220 @@
+//! A whole run: the start, the operations, and the end, in which the broker must show everything that it has.
+
+use serde_json::{Value, json};
+use warren_machine::control::{self, Conditions, Report};
+
+use crate::http::Request;
+use crate::model::Place;
+use crate::run::{Run, resolve};
+use crate::scenario::{ClientSpec, Fault, Op, QueueSpec, QueueType, Scenario};
+use crate::wire::{self, CHECKS, FOUND};
+
+/// A healthy broker that does not finish something in this time is stuck.
+const PATIENCE_MS: u64 = 120_000;
+/// Longer delays are skipped with the nodes turned off, because even idle nodes take time to simulate.
+const WAIT_MS_MAX: u64 = 10_000;
+/// Time without a delivery after which the queues are expected to be empty.
+const QUIET_MS: u64 = 1_000;
+const OBSERVER: ClientSpec = ClientSpec { node: 0, is_transactional: false, prefetch: 100 };
+
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) problem: Option<String>,
+    pub(crate) confirmed: usize,
+    pub(crate) deliveries: u64,
+}
+
+pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
+    let (setup, hardware) = (&scenario.setup, scenario.setup.hardware);
+    let conditions = Conditions {
+        latency_ms_max: hardware.latency_ms_max,
+        sync_ms_max: hardware.sync_ms_max,
+        socket_buffer_bytes: hardware.socket_buffer_bytes,
+        hold_up_one_in: hardware.hold_up_one_in,
+        has_direct_io: hardware.has_direct_io,
+    };
+    let mut report = control::simulate(setup.seed, conditions, async {
+        let mut run = Run::new(setup);
+        let _ = Box::pin(run.all_phases(&scenario.ops)).await;
+        let (confirmed, deliveries) = run.model.counts();
+        Outcome { problem: run.model.problem().map(str::to_owned), confirmed, deliveries }
+    });
+    if let Some(panic) = report.panics.first() {
+        report.result.problem = Some(format!("panic: {panic}"));
+    }
+    report
+}
+
+/// The methods return `None` as soon as there is a problem.
+impl Run {
+    async fn all_phases(&mut self, ops: &[Op]) -> Option<()> {
+        self.begin().await?;
+        for op in ops {
+            self.execute(op).await;
+            self.is_ok()?;
+        }
+        tracing::info!(target: "client", "the end");
+        self.recover().await?;
+        self.finish_clients().await?;
+        let wait_ms = self.model.longest_wait_ms();
+        if wait_ms > WAIT_MS_MAX || self.setup.restarts_at_end {
+            self.restart(if wait_ms > WAIT_MS_MAX { wait_ms } else { 1 }).await?;
+        }
+        self.drain().await?;
+        self.model.check_conservation();
+        self.is_ok()?;
+        // Nothing that was consumed comes back.
+        self.wait(2_500).await;
+        self.restart(1).await?;
+        let queues = self.get("queues").await?;
+        let is_empty =
+            |queue: &&Value| queue["type"] == "stream" || queue["name"] == CHECKS || queue["messages"] == 0;
+        let refilled = queues.as_array()?.iter().find(|queue| !is_empty(queue));
+        self.model.check(refilled.is_none(), || {
+            format!("a restart has filled a queue again: {}", refilled.unwrap())
+        });
+        Some(())
+    }
+
+    fn is_ok(&self) -> Option<()> {
+        (!self.has_failed()).then_some(())
+    }
+
+    async fn begin(&mut self) -> Option<()> {
+        self.model.fault_begins();
+        self.recover().await?;
+        let kind = if self.setup.nodes > 1 { QueueType::Quorum } else { QueueType::Classic };
+        let own = [CHECKS, FOUND]
+            .map(|name| wire::declare_queue(name, &QueueSpec { kind, ..QueueSpec::default() }));
+        let exchanges = self.setup.exchanges.iter().map(|exchange| wire::declare_exchange(*exchange));
+        self.administer(0, own.into_iter().chain(exchanges).map(|method| (method, None)).collect());
+        self.await_answers().await?;
+        self.declare_all().await
+    }
+
+    async fn declare_all(&mut self) -> Option<()> {
+        for queue in 0..self.setup.queues.len() {
+            self.execute(&Op::Declare { queue }).await;
+        }
+        self.await_answers().await
+    }
+
+    /// Waits until `pending` returns nothing, and fails with what it returns if that takes too long.
+    async fn await_none(&mut self, mut pending: impl AsyncFnMut(&mut Self) -> Option<String>) -> Option<()> {
+        let (started, mut pause_ms) = (tokio::time::Instant::now(), 10);
+        while let Some(reason) = pending(self).await {
+            let is_patient = (started.elapsed().as_millis() as u64) < PATIENCE_MS;
+            self.model.check(is_patient, || format!("the broker is stuck: {reason}"));
+            self.is_ok()?;
+            self.wait(pause_ms).await;
+            pause_ms = (pause_ms * 2).min(500);
+        }
+        self.is_ok()
+    }
+
+    async fn await_answers(&mut self) -> Option<()> {
+        self.await_none(async |run| run.pending()).await
+    }
+
+    /// Ends all faults, and waits until the nodes have had their time to recover.
+    async fn recover(&mut self) -> Option<()> {
+        self.heal().await;
+        // A client finds out that a host has lost its power only when it sends something.
+        self.connections.iter_mut().for_each(|connection| connection.send_heartbeat());
+        self.await_none(async |run| {
+            run.restart_stopped_nodes();
+            (!run.model.is_calm()).then(|| "nodes keep stopping".to_owned())
+        })
+        .await
+    }
+
+    /// Every request must get its answer. Then clients and shovels go, and open half messages are committed.
+    async fn finish_clients(&mut self) -> Option<()> {
+        self.await_answers().await?;
+        let number = self.connect(OBSERVER);
+        resolve(&mut self.connections[number], &mut self.model, usize::MAX, true);
+        for (from, to) in self.shovels.clone() {
+            self.execute(&Op::Shovel { node: 0, from, to, is_on: false }).await;
+        }
+        self.await_answers().await?;
+        self.close_all().await?;
+        self.declare_all().await
+    }
+
+    async fn close_all(&mut self) -> Option<()> {
+        let open = self.connections.iter_mut().filter(|connection| !connection.is_closed());
+        open.for_each(|connection| connection.close(&mut self.model));
+        self.await_answers().await
+    }
+
+    /// Cuts the power of all nodes. Each must start again, with the same definitions.
+    async fn restart(&mut self, off_ms: u64) -> Option<()> {
+        let before = self.get("definitions").await?;
+        self.inject(Fault::Outage { loses_power: true, ms: off_ms }).await;
+        self.recover().await?;
+        let after = self.get("definitions").await?;
+        self.model.check(before == after, || {
+            format!("a restart has changed the definitions: {before} became {after}")
+        });
+        self.is_ok()
+    }
+
+    /// Consumes all queues and the undeliverable messages, until nothing is left anywhere.
+    async fn drain(&mut self) -> Option<()> {
+        let number = self.connect(OBSERVER);
+        let queues =
+            self.setup.queues.iter().enumerate().map(|(queue, spec)| (Place::Queue(queue), spec.kind));
+        for (place, kind) in queues.chain([(Place::Undeliverable, QueueType::Classic)]) {
+            self.connections[number].consume(place, kind, false, &mut self.model);
+        }
+        self.connections[number].acknowledge_everything();
+        self.wait(self.model.longest_wait_ms()).await;
+        self.await_none(async |run| {
+            let mut before = u64::MAX;
+            while std::mem::replace(&mut before, run.model.counts().1) != before && !run.has_failed() {
+                run.wait(QUIET_MS).await;
+            }
+            run.leftovers().await
+        })
+        .await?;
+        self.close_all().await
+    }
+
+    /// Describes messages that the broker still has, and moves the undeliverable ones to a queue.
+    async fn leftovers(&mut self) -> Option<String> {
+        let groups = self.get("undeliverable/%2F").await?;
+        if let Some(group) = groups.as_array()?.first() {
+            let store = if group["at_least_once"] == true { "at-least-once" } else { "messages" };
+            let body = json!({"filter": {}, "destination_queue": FOUND});
+            self.call(0, "POST", format!("undeliverable/%2F/{store}/move"), body, None);
+            return Some(format!("undeliverable messages cannot be moved: {group}"));
+        }
+        let mut holders = self.get("queues").await?.as_array()?.clone();
+        holders.retain(|queue| queue["type"] != "stream" && queue["name"] != CHECKS);
+        if self.setup.exchanges.contains(&crate::scenario::Exchange::Delayed) {
+            holders.push(self.get("exchanges/%2F/delayed").await?);
+        }
+        // docs/reference/undeliverable-messages.md: "At rest, `entered` is the number of messages in the queue plus the sum of `left`."
+        let is_empty = |holder: &&Value| {
+            let left = holder["flow"]["left"]
+                .as_object()
+                .map(|left| left.values().filter_map(Value::as_u64).sum::<u64>());
+            holder["messages"].as_u64().unwrap_or(0) == 0
+                && left.is_some()
+                && holder["flow"]["entered"].as_u64() == left
+        };
+        let holder = holders.iter().find(|holder| !is_empty(holder))?;
+        Some(format!(
+            "messages stay in {}: {} with the flow {}",
+            holder["name"], holder["messages"], holder["flow"]
+        ))
+    }
+
+    async fn get(&mut self, path: &str) -> Option<Value> {
+        match self.ask(Request { node: 0, method: "GET", path: path.to_owned(), body: Value::Null }).await {
+            Some((200, body)) => return Some(body),
+            response => self.model.fail(format!("a healthy broker does not answer: {response:?} for {path}")),
+        }
+        None
+    }
+}

@@ -1,0 +1,360 @@
+//! A scenario as plain data: how the nodes, queues and clients are set up, and what happens to them.
+//!
+//! Every operation is valid in every state, so any of them can be removed from a list. That is what shrinking does.
+//! As text, a scenario has the setup in its first line and one operation in each further line, all in JSON.
+
+use serde::{Deserialize, Serialize};
+
+/// Indexes into the lists of [`Setup`].
+pub(crate) type NodeId = usize;
+pub(crate) type QueueId = usize;
+pub(crate) type ClientId = usize;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Scenario {
+    pub(crate) setup: Setup,
+    pub(crate) ops: Vec<Op>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Setup {
+    /// Decides the order of tasks, all delays, and what a power failure leaves.
+    pub(crate) seed: u64,
+    pub(crate) nodes: usize,
+    pub(crate) hardware: Hardware,
+    pub(crate) limits: Limits,
+    pub(crate) exchanges: Vec<Exchange>,
+    pub(crate) queues: Vec<QueueSpec>,
+    pub(crate) clients: Vec<ClientSpec>,
+    /// All nodes crash before the queues are emptied.
+    pub(crate) restarts_at_end: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Hardware {
+    pub(crate) latency_ms_max: u64,
+    pub(crate) sync_ms_max: u64,
+    pub(crate) socket_buffer_bytes: usize,
+    pub(crate) hold_up_one_in: u64,
+    pub(crate) has_direct_io: bool,
+}
+
+/// Settings of the nodes. The sizes are far below those that a configuration file allows.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Limits {
+    pub(crate) shards: u16,
+    pub(crate) groups: u16,
+    pub(crate) segment_bytes: u64,
+    pub(crate) log_segments_max: u64,
+    pub(crate) messages_bytes: usize,
+    pub(crate) mailbox_bytes: usize,
+    /// `sync = "interval"`, with which only kills are injected: a power failure may then lose confirmed messages.
+    pub(crate) is_sync_relaxed: bool,
+    pub(crate) nacks_in_minority: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Exchange {
+    Fanout,
+    Topic,
+    Delayed,
+    /// Has a check queue, so it takes half messages.
+    Transactional,
+    Deduplicating,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) enum QueueType {
+    #[default]
+    Classic,
+    Quorum,
+    Stream,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct QueueSpec {
+    pub(crate) kind: QueueType,
+    /// The node through which it is declared.
+    pub(crate) node: NodeId,
+    pub(crate) features: Vec<Feature>,
+    pub(crate) bound_to: Vec<Exchange>,
+}
+
+/// An argument of a queue, or a key of a policy.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Feature {
+    TtlMs(i32),
+    /// Dead letters go to this queue through the default exchange. It need not exist.
+    DeadLetterTo(QueueId),
+    AtLeastOnce,
+    MaxLength(i32),
+    RejectPublish,
+    RejectPublishDlx,
+    DeliveryLimit(i32),
+    RetryDelayMs(i32),
+    Priorities,
+    SingleActiveConsumer,
+    /// With `x-cache-size`, so that IDs outlive their messages.
+    Deduplication,
+    DeduplicationWhileQueued,
+    Sequences,
+    Groups,
+    Tenants,
+    /// Only in a policy: migrates a classic queue to a replicated one.
+    Replicated,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ClientSpec {
+    pub(crate) node: NodeId,
+    /// Uses `tx` instead of confirms.
+    pub(crate) is_transactional: bool,
+    pub(crate) prefetch: u16,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Target {
+    Queue(QueueId),
+    Exchange(Exchange),
+}
+
+/// Messages that a client publishes in one go.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Publish {
+    pub(crate) client: ClientId,
+    pub(crate) to: Target,
+    pub(crate) count: u32,
+    pub(crate) body_bytes: usize,
+    pub(crate) is_transient: bool,
+    pub(crate) expiration_ms: Option<u64>,
+    /// Only for [`Exchange::Delayed`].
+    pub(crate) delay_ms: u64,
+    /// Stands for priority, group and tenant.
+    pub(crate) key: u8,
+    /// The ID for deduplication and the sequence number of the first message; the others count up.
+    pub(crate) identity: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Settlement {
+    Ack,
+    /// `basic.nack` with `requeue`.
+    Return,
+    /// `basic.reject` with `requeue`, which counts as a failed delivery.
+    Fail,
+    /// `basic.reject` without `requeue`.
+    Reject,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum JobAction {
+    Move,
+    Copy,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Op {
+    Wait {
+        ms: u64,
+    },
+
+    Publish(Publish),
+    /// Commits or rolls back the client's transaction.
+    EndTransaction {
+        client: ClientId,
+        commits: bool,
+    },
+    /// Commits or rolls back the oldest half messages that are confirmed and not resolved.
+    Resolve {
+        client: ClientId,
+        count: usize,
+        commits: bool,
+    },
+    /// Cancels the newest delayed messages that are confirmed.
+    CancelDelayed {
+        client: ClientId,
+        count: usize,
+    },
+    Consume {
+        client: ClientId,
+        queue: QueueId,
+        no_ack: bool,
+    },
+    Cancel {
+        client: ClientId,
+        queue: QueueId,
+    },
+    Get {
+        client: ClientId,
+        queue: QueueId,
+    },
+    /// Settles the oldest deliveries of the client, after leaving out some.
+    Settle {
+        client: ClientId,
+        skip: usize,
+        count: usize,
+        how: Settlement,
+    },
+    /// Closes the connection: with `connection.close`, or just its socket.
+    Disconnect {
+        client: ClientId,
+        is_orderly: bool,
+    },
+
+    /// Declares a queue and its bindings again.
+    Declare {
+        queue: QueueId,
+    },
+    Delete {
+        node: NodeId,
+        queue: QueueId,
+    },
+    Purge {
+        node: NodeId,
+        queue: QueueId,
+    },
+    Bind {
+        node: NodeId,
+        queue: QueueId,
+        exchange: Exchange,
+        is_bound: bool,
+    },
+    /// Replaces the queue's policy. An empty one is deleted.
+    Policy {
+        node: NodeId,
+        queue: QueueId,
+        features: Vec<Feature>,
+    },
+    Job {
+        node: NodeId,
+        action: JobAction,
+        from: QueueId,
+        to: QueueId,
+    },
+    RetryUndeliverable {
+        node: NodeId,
+    },
+    Shovel {
+        node: NodeId,
+        from: QueueId,
+        to: QueueId,
+        is_on: bool,
+    },
+    /// Reads a list of the HTTP API.
+    Look {
+        node: NodeId,
+        path: String,
+    },
+
+    Fault(Fault),
+    /// Starts a node that is not running.
+    Start {
+        node: NodeId,
+    },
+    /// Ends all faults, and starts all nodes.
+    Heal,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Fault {
+    Stop {
+        node: NodeId,
+    },
+    Crash {
+        node: NodeId,
+        loses_power: bool,
+    },
+    /// Crashes after this number of changes of the disk, or of marks in the code.
+    CrashLater {
+        node: NodeId,
+        loses_power: bool,
+        at_mark: bool,
+        after: u64,
+    },
+    /// All nodes crash, and stay off for this time.
+    Outage {
+        loses_power: bool,
+        ms: u64,
+    },
+    Pause {
+        node: NodeId,
+        is_paused: bool,
+    },
+    StallDisk {
+        node: NodeId,
+        ms: u64,
+    },
+    /// One change of the disk fails, after this number of others.
+    DiskError {
+        node: NodeId,
+        after: u64,
+    },
+    FillDisk {
+        node: NodeId,
+        free_bytes: u64,
+    },
+    MemoryAlarm {
+        node: NodeId,
+    },
+    Cut {
+        from: NodeId,
+        to: NodeId,
+    },
+    Isolate {
+        node: NodeId,
+    },
+    ResetLink {
+        from: NodeId,
+        to: NodeId,
+    },
+    MoveLeader {
+        group: u16,
+        to: NodeId,
+    },
+    /// Damages a log segment or a large chunk of the last node. The numbers choose the file and the place.
+    Damage {
+        file: u64,
+        place: u64,
+        is_unreadable: bool,
+    },
+    /// The last node loses its disk, is forgotten, and joins again.
+    ReplaceDisk,
+}
+
+impl QueueSpec {
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    pub(crate) fn drops_duplicates(&self) -> bool {
+        [Feature::Deduplication, Feature::DeduplicationWhileQueued, Feature::Sequences]
+            .into_iter()
+            .any(|feature| self.has(feature))
+    }
+
+    pub(crate) fn supports_get(&self) -> bool {
+        self.kind == QueueType::Classic
+            || self.kind == QueueType::Quorum && !self.has(Feature::SingleActiveConsumer)
+    }
+
+    pub(crate) fn dead_letter_target(&self) -> Option<QueueId> {
+        self.features.iter().find_map(|feature| match feature {
+            Feature::DeadLetterTo(target) => Some(*target),
+            _ => None,
+        })
+    }
+}
+
+impl Scenario {
+    pub(crate) fn to_text(&self) -> String {
+        let ops = self.ops.iter().map(|op| serde_json::to_string(op).unwrap() + "\n");
+        serde_json::to_string(&self.setup).unwrap() + "\n" + &ops.collect::<String>()
+    }
+
+    /// Lines that begin with `#` are comments.
+    pub(crate) fn from_text(text: &str) -> Self {
+        let mut lines = text.lines().filter(|line| !line.starts_with('#'));
+        let setup = serde_json::from_str(lines.next().unwrap()).unwrap();
+        Self { setup, ops: lines.map(|line| serde_json::from_str(line).unwrap()).collect() }
+    }
+}

@@ -1,0 +1,183 @@
+//! Names, arguments and messages as the clients send them.
+
+use serde_json::json;
+
+use crate::codec::{Encoder, Table, Value, table};
+use crate::model::{Message, MessageId};
+use crate::props::Props;
+use crate::scenario::{Exchange, Feature, QueueId, QueueSpec, QueueType, Target};
+
+const FRAME_BYTES_MAX: usize = 131_072;
+/// The routing key of all bindings.
+pub(crate) const KEY: &str = "a.b";
+/// The queue into which the undeliverable messages are moved at the end.
+pub(crate) const FOUND: &str = "found";
+pub(crate) const CHECKS: &str = "checks";
+
+pub(crate) fn queue_name(queue: QueueId) -> String {
+    format!("q{queue}")
+}
+
+pub(crate) fn exchange_name(exchange: Exchange) -> String {
+    format!("{exchange:?}").to_lowercase()
+}
+
+pub(crate) fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
+    Encoder::default().u8(kind).u16(channel).long(payload).u8(0xce).0
+}
+
+/// Methods of the class `connection` go to channel 0, all others to channel 1.
+pub(crate) fn method(method: &Encoder) -> Vec<u8> {
+    frame(1, u16::from(!method.0.starts_with(&[0, 10])), &method.0)
+}
+
+pub(crate) fn declare_exchange(exchange: Exchange) -> Encoder {
+    let (kind, arguments) = match exchange {
+        Exchange::Fanout => ("fanout", Table::new()),
+        Exchange::Topic => ("topic", Table::new()),
+        Exchange::Delayed => ("x-delayed-message", table([("x-delayed-type", "direct".into())])),
+        Exchange::Transactional => ("direct", table([("x-transaction-check-queue", CHECKS.into())])),
+        Exchange::Deduplicating => ("x-message-deduplication", table([("x-cache-size", 100_000.into())])),
+    };
+    Encoder::method(40, 10).u16(0).short(exchange_name(exchange)).short(kind).u8(0b10).table(&arguments)
+}
+
+pub(crate) fn declare_queue(name: &str, spec: &QueueSpec) -> Encoder {
+    let mut arguments = table([("x-queue-type", (&format!("{:?}", spec.kind).to_lowercase()).into())]);
+    let features = spec.features.iter().flat_map(|feature| settings(*feature));
+    arguments.extend(features.map(|(key, value)| (format!("x-{key}"), value)));
+    Encoder::method(50, 10).u16(0).short(name).u8(0b10).table(&arguments)
+}
+
+pub(crate) fn bind(queue: QueueId, exchange: Exchange, is_bound: bool) -> Encoder {
+    let method = Encoder::method(50, if is_bound { 20 } else { 50 });
+    let method = method.u16(0).short(queue_name(queue)).short(exchange_name(exchange)).short(KEY);
+    if is_bound { method.u8(0) } else { method }.table(&Table::new())
+}
+
+pub(crate) fn consume(name: &str, tag: &str, kind: QueueType, no_ack: bool) -> Encoder {
+    let arguments =
+        Vec::from_iter((kind == QueueType::Stream).then(|| ("x-stream-offset".to_owned(), "first".into())));
+    Encoder::method(60, 20).u16(0).short(name).short(tag).u8(u8::from(no_ack) << 1).table(&arguments)
+}
+
+pub(crate) fn policy(queue: QueueId, features: &[Feature]) -> serde_json::Value {
+    let keys = features.iter().flat_map(|feature| settings(*feature)).map(|(key, value)| match value {
+        Value::Str(text) => (key.to_owned(), json!(text)),
+        number => (key.to_owned(), json!(number.int())),
+    });
+    json!({"pattern": format!("^{}$", queue_name(queue)), "definition": serde_json::Map::from_iter(keys)})
+}
+
+fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
+    let one = |key, value: Value| vec![(key, value)];
+    match feature {
+        Feature::TtlMs(ms) => one("message-ttl", ms.into()),
+        Feature::DeadLetterTo(queue) => {
+            vec![
+                ("dead-letter-exchange", "".into()),
+                ("dead-letter-routing-key", (&queue_name(queue)).into()),
+            ]
+        }
+        Feature::AtLeastOnce => one("dead-letter-strategy", "at-least-once".into()),
+        Feature::MaxLength(length) => one("max-length", length.into()),
+        Feature::RejectPublish => one("overflow", "reject-publish".into()),
+        Feature::RejectPublishDlx => one("overflow", "reject-publish-dlx".into()),
+        Feature::DeliveryLimit(limit) => one("delivery-limit", limit.into()),
+        Feature::RetryDelayMs(ms) => {
+            vec![("delayed-retry-type", "all".into()), ("delayed-retry-min", ms.into())]
+        }
+        Feature::Priorities => one("max-priority", 5.into()),
+        Feature::SingleActiveConsumer => one("single-active-consumer", true.into()),
+        Feature::Deduplication => {
+            vec![("message-deduplication", true.into()), ("cache-size", 100_000.into())]
+        }
+        Feature::DeduplicationWhileQueued => one("message-deduplication", true.into()),
+        Feature::Sequences => one("producer-sequences", "deduplicate".into()),
+        Feature::Groups => one("message-group-header", "key".into()),
+        Feature::Tenants => one("tenant-header", "key".into()),
+        Feature::Replicated => one("ha-mode", "all".into()),
+    }
+}
+
+/// Each byte depends on the message and on its place, so that a mix-up is noticed. The pattern has a prime length.
+pub(crate) fn body(id: MessageId, bytes: usize) -> Vec<u8> {
+    let pattern: Vec<_> = (0..bytes.min(4099)).map(|at| (id + at + at / 251 * (id + 1)) as u8).collect();
+    let mut body = pattern.repeat(bytes.div_ceil(pattern.len().max(1)));
+    body.truncate(bytes);
+    body
+}
+
+/// Returns the properties that must arrive unchanged. The broker may add, change or remove other headers, whose names
+/// begin with `x-`, and removes `expiration` from dead letters.
+pub(crate) fn lasting_props(id: MessageId, message: &Message) -> Props {
+    let headers =
+        table([("key", i32::from(message.spec.key).into()), ("raw", Value::Bytes(vec![0xff, id as u8]))]);
+    Props {
+        message_id: Some(id.to_string()),
+        delivery_mode: Some(if message.spec.is_transient { 1 } else { 2 }),
+        priority: Some(message.spec.key),
+        headers: Some(headers),
+        ..Props::default()
+    }
+}
+
+pub(crate) fn publish(id: MessageId, message: &Message) -> Vec<u8> {
+    let (spec, mut props) = (message.spec, lasting_props(id, message));
+    props.expiration = spec.expiration_ms.map(|ms| ms.to_string());
+    let (name, headers) = (id.to_string(), props.headers.as_mut().unwrap());
+    if let Some(identity) = spec.identity {
+        headers.extend(table([
+            ("x-deduplication-header", (&identity.to_string()).into()),
+            ("x-producer-name", "producer".into()),
+            ("x-sequence-number", Value::I64(identity as i64)),
+        ]));
+    }
+    if spec.to == Target::Exchange(Exchange::Delayed) {
+        headers
+            .extend(table([("x-delay", Value::I64(spec.delay_ms as i64)), ("x-delay-id", (&name).into())]));
+    }
+    if spec.to == Target::Exchange(Exchange::Transactional) {
+        headers.extend(table([
+            ("x-transaction-id", (&name).into()),
+            ("x-transaction-action", "prepare".into()),
+        ]));
+    }
+    content(spec.to, false, &props, &body(id, spec.body_bytes))
+}
+
+pub(crate) fn resolution(id: MessageId, commits: bool) -> Vec<u8> {
+    let action = if commits { "commit" } else { "rollback" };
+    let headers =
+        table([("x-transaction-id", (&id.to_string()).into()), ("x-transaction-action", action.into())]);
+    content(
+        Target::Exchange(Exchange::Transactional),
+        false,
+        &Props { headers: Some(headers), ..Props::default() },
+        &[],
+    )
+}
+
+/// It is `mandatory`, so that a return says that it has come too late.
+pub(crate) fn cancellation(id: MessageId) -> Vec<u8> {
+    let headers = table([("x-delay-id", (&id.to_string()).into()), ("x-delay-cancel", true.into())]);
+    let props = Props { headers: Some(headers), message_id: Some(id.to_string()), ..Props::default() };
+    content(Target::Exchange(Exchange::Delayed), true, &props, &[])
+}
+
+fn content(to: Target, is_mandatory: bool, props: &Props, body: &[u8]) -> Vec<u8> {
+    let (exchange, key) = match to {
+        Target::Queue(queue) => (String::new(), queue_name(queue)),
+        Target::Exchange(exchange) => (exchange_name(exchange), KEY.to_owned()),
+    };
+    let mut frames =
+        method(&Encoder::method(60, 40).u16(0).short(exchange).short(key).u8(is_mandatory.into()));
+    frames.extend(frame(2, 1, &props.encode(60, body.len() as u64)));
+    frames.extend(body.chunks(FRAME_BYTES_MAX - 8).flat_map(|part| frame(3, 1, part)));
+    frames
+}
+
+pub(crate) fn tune_ok() -> Encoder {
+    // No heartbeats: a pause of a node or an outage must not look like a fault of the client.
+    Encoder::method(10, 31).u16(1).u32(FRAME_BYTES_MAX as u32).u16(0)
+}
