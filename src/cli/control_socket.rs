@@ -43,7 +43,12 @@ impl Transport for SocketTransport {
     }
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        self.0.write_all(&self.1.output()[..amount]).map_err(|error| to_error(error, timeout))
+        match self.0.write_all(&self.1.output()[..amount]) {
+            // A node answers a request whose body it does not need at once, and closes the connection. The command has
+            // been executed, and the response can still be read. If there is none, that read fails.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            result => result.map_err(|error| to_error(error, timeout)),
+        }
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
@@ -60,4 +65,24 @@ impl Transport for SocketTransport {
 
 fn to_error(error: io::Error, timeout: NextTimeout) -> Error {
     if error.kind() == io::ErrorKind::WouldBlock { Error::Timeout(timeout.reason) } else { error.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use ureq::Timeout;
+    use ureq::unversioned::transport::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_response_is_read_although_the_node_has_closed_before_the_end_of_the_request() {
+        let (client, mut node) = UnixStream::pair().unwrap();
+        node.write_all(b"response").unwrap();
+        drop(node);
+        let mut transport = SocketTransport(client, LazyBuffers::new(64, 64));
+        let timeout = NextTimeout { after: Duration::NotHappening, reason: Timeout::Global };
+        transport.transmit_output(2, timeout).unwrap();
+        assert!(transport.await_input(timeout).unwrap());
+        assert_eq!(transport.buffers().input(), b"response");
+    }
 }
