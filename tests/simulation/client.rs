@@ -426,7 +426,7 @@ impl Connection {
                     self.content = content(Some((fields.u64(), place, None, fields.u8() & 1 == 1)));
                 }
                 Some(Purpose::Commit(ids)) => {
-                    ids.into_iter().for_each(|id| model.confirmed(Sent::Message(id), true))
+                    ids.into_iter().for_each(|id| model.confirmed(Sent::Message(id), true));
                 }
                 Some(Purpose::Close) => self.abort(model),
                 Some(Purpose::None | Purpose::Get(_)) => {}

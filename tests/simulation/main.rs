@@ -17,11 +17,7 @@
 
 // Not `required-features`, with which `cargo test --test '*'` would be an error.
 #![cfg(feature = "simulation")]
-#![expect(
-    clippy::unwrap_used,
-    clippy::print_stdout,
-    reason = "a failed unwrap fails the test, which prints why"
-)]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test, which prints why")]
 #![expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

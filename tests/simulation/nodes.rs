@@ -149,6 +149,6 @@ fn config(node: NodeId, setup: &Setup) -> (Config, EffectiveConfig) {
     config.storage.segment_bytes = limits.segment_bytes;
     config.storage.log_bytes_max = limits.segment_bytes * limits.log_segments_max;
     config.memory.messages_bytes = limits.messages_bytes.try_into().unwrap();
-    config.limits.mailbox_bytes = limits.mailbox_bytes.try_into().unwrap();
+    config.limits.mailbox_bytes = limits.mailbox_bytes;
     (config, effective)
 }

@@ -255,7 +255,7 @@ impl Model {
         match (sent, is_ack) {
             (Sent::Message(id), true) if self.messages[id].is_half() => self.messages[id].stored = at,
             (Sent::Message(id) | Sent::Commit(id), true) => {
-                _ = self.messages[id].confirmed.get_or_insert(now())
+                self.messages[id].confirmed.get_or_insert_with(now);
             }
             (Sent::Withdrawal(id), true) if self.messages[id].withdrawal == Withdrawal::Sent => {
                 self.messages[id].withdrawal = Withdrawal::Confirmed;
