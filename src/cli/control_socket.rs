@@ -69,9 +69,6 @@ fn to_error(error: io::Error, timeout: NextTimeout) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use ureq::Timeout;
-    use ureq::unversioned::transport::time::Duration;
-
     use super::*;
 
     #[test]
@@ -80,7 +77,7 @@ mod tests {
         node.write_all(b"response").unwrap();
         drop(node);
         let mut transport = SocketTransport(client, LazyBuffers::new(64, 64));
-        let timeout = NextTimeout { after: Duration::NotHappening, reason: Timeout::Global };
+        let timeout = NextTimeout::default();
         transport.transmit_output(2, timeout).unwrap();
         assert!(transport.await_input(timeout).unwrap());
         assert_eq!(transport.buffers().input(), b"response");
