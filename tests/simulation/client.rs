@@ -14,7 +14,7 @@ use crate::codec::{Decoder, Encoder, table};
 use crate::model::{ChangeId, Delivery, MessageId, Model, Place, Sent};
 use crate::nodes::{AMQP_PORT, USER, address};
 use crate::props::Props;
-use crate::scenario::{ClientSpec, QueueType, Settlement};
+use crate::scenario::{ClientSpec, QueueType, Settlement, Violation};
 use crate::wire;
 
 enum Socket {
@@ -30,6 +30,8 @@ enum Purpose {
     Change(ChangeId),
     Get(Place),
     Commit(Vec<MessageId>),
+    /// The answer must be the end of the channel or connection.
+    Violation,
     Close,
 }
 
@@ -84,6 +86,7 @@ pub(crate) struct Connection {
     open_changes: Vec<ChangeId>,
     ending: Ending,
     acknowledges_everything: bool,
+    has_violated: bool,
 }
 
 impl Connection {
@@ -111,6 +114,7 @@ impl Connection {
             open_changes: Vec::new(),
             ending: Ending::None,
             acknowledges_everything: false,
+            has_violated: false,
         };
         let capabilities =
             table([("consumer_cancel_notify", true.into()), ("connection.blocked", true.into())]);
@@ -164,6 +168,17 @@ impl Connection {
         self.request(method, Purpose::Change(change));
     }
 
+    /// Notes a change that may happen at any time until the end of the connection.
+    pub(crate) fn may_cause(&mut self, change: ChangeId) {
+        self.open_changes.push(change);
+    }
+
+    pub(crate) fn violate(&mut self, how: Violation, model: &mut Model) {
+        model.releases(self.number);
+        self.has_violated = true;
+        self.script.push_back(Step { frames: wire::violation(how), request: Some(Purpose::Violation) });
+    }
+
     pub(crate) fn publish(&mut self, frames: Vec<u8>, sent: Sent) {
         self.send(frames);
         if let (true, Sent::Message(id)) = (self.spec.is_transactional, sent) {
@@ -180,15 +195,22 @@ impl Connection {
             return self.call(&Encoder::method(90, 30));
         }
         model.commit_sent(&messages);
-        settlements.into_iter().for_each(|(id, place, how)| model.settled(id, place, how, self.number));
+        settlements
+            .into_iter()
+            .for_each(|(id, place, how)| model.settled(id, place, how, self.number, self.consumes(place)));
         self.request(&Encoder::method(90, 20), Purpose::Commit(messages));
     }
 
     pub(crate) fn consume(&mut self, place: Place, kind: QueueType, no_ack: bool, model: &mut Model) {
         let no_ack = no_ack && kind != QueueType::Stream;
         self.call(&wire::consume(&place.name(), &self.consumers.len().to_string(), kind, no_ack));
+        model.reads(place, self.number);
         self.consumers.push(Consumer { place, no_ack, is_active: true });
         self.open_changes.extend(no_ack.then(|| model.consumes_without_ack(place)));
+    }
+
+    fn consumes(&self, place: Place) -> bool {
+        self.consumers.iter().any(|consumer| consumer.place == place && consumer.is_active)
     }
 
     pub(crate) fn cancel(&mut self, place: Place) {
@@ -200,7 +222,8 @@ impl Connection {
         self.call(&Encoder::method(60, 30).short(tag.to_string()).u8(0));
     }
 
-    pub(crate) fn get(&mut self, place: Place) {
+    pub(crate) fn get(&mut self, place: Place, model: &mut Model) {
+        model.reads(place, self.number);
         self.request(&Encoder::method(60, 70).u16(0).short(place.name()).u8(0), Purpose::Get(place));
     }
 
@@ -213,7 +236,7 @@ impl Connection {
             if self.spec.is_transactional {
                 self.transaction.1.push((id, place, how));
             } else {
-                model.settled(id, place, how, self.number);
+                model.settled(id, place, how, self.number, self.consumes(place));
             }
             let method = match how {
                 Settlement::Ack if is_multiple && Some(tag) != tags.last() => continue,
@@ -267,13 +290,18 @@ impl Connection {
         {
             match result {
                 Ok(socket) => self.socket = Socket::Open(socket),
-                Err(_) => return self.abort(model),
+                Err(reason) => {
+                    model.expect_fault_since(self.opened_ms, || format!("a connection is refused: {reason}"));
+                    return self.abort(model);
+                }
             }
         }
         if let Err(reason) = self.read(context, model).and_then(|()| self.write(context)) {
-            model.expect_fault_since(self.opened_ms, || {
-                format!("connection {} has ended: {reason}", self.number)
-            });
+            if !self.has_violated {
+                model.expect_fault_since(self.opened_ms, || {
+                    format!("connection {} has ended: {reason}", self.number)
+                });
+            }
             self.abort(model);
         }
     }
@@ -365,10 +393,10 @@ impl Connection {
             body,
         });
         if consumer.is_some_and(|consumer| self.consumers[consumer].no_ack) {
-            return model.settled(id, place, Settlement::Ack, self.number);
+            return model.settled(id, place, Settlement::Ack, self.number, true);
         }
         self.unsettled.insert(tag, (id, place, consumer));
-        if self.ending != Ending::None {
+        if self.ending != Ending::None || self.has_violated {
             model.releases(self.number);
         } else if self.acknowledges_everything {
             self.settle(0, 1, Settlement::Ack, model);
@@ -382,21 +410,26 @@ impl Connection {
         }
     }
 
+    fn on_refusal(&self, mut fields: Decoder<'_>, model: &mut Model) {
+        let (code, text) = (fields.u16(), fields.short());
+        if !matches!(self.awaited, Some(Purpose::Violation)) {
+            model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(_))));
+        }
+    }
+
     fn on_method(&mut self, mut fields: Decoder<'_>, model: &mut Model) {
         let content = |delivery| Some(Content { delivery, header: None, body: Vec::new() });
         match (fields.u16(), fields.u16()) {
             (10, 60 | 61) => {}
             (10, 50) if self.ending == Ending::None => {
-                let (code, text) = (fields.u16(), fields.short());
-                model.refused(code, &text, false);
+                self.on_refusal(fields, model);
                 model.releases(self.number);
                 // The connection is read to its end, because nothing may follow.
                 self.ending = Ending::ByBroker;
                 self.output.extend(wire::method(&Encoder::method(10, 51)));
             }
             (10, 50) | (20, 40) => {
-                let (code, text) = (fields.u16(), fields.short());
-                model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(_))));
+                self.on_refusal(fields, model);
                 self.abort(model);
             }
             (60, 30) => self.consumers[fields.short().parse::<usize>().unwrap()].is_active = false,
@@ -428,6 +461,7 @@ impl Connection {
                 Some(Purpose::Commit(ids)) => {
                     ids.into_iter().for_each(|id| model.confirmed(Sent::Message(id), true));
                 }
+                Some(Purpose::Violation) => model.fail(format!("a violation has the answer {method:?}")),
                 Some(Purpose::Close) => self.abort(model),
                 Some(Purpose::None | Purpose::Get(_)) => {}
             },

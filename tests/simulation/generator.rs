@@ -1,15 +1,18 @@
 //! Makes a scenario from a seed.
 //!
 //! Each seed turns most features, operations and faults off (swarm testing). With all of them on, they would hide each
-//! other: purges keep queues short, and crashes leave no time for a checkpoint.
+//! other: purges keep queues short, and crashes leave no time for a checkpoint. But if all were drawn independently, four
+//! features that meet in the same code would rarely meet in a seed. So most seeds have a subject, whose features are
+//! likely and frequent.
 
 use std::collections::BTreeMap;
 
 use warren_machine::random::Random;
 
+use crate::edges;
 use crate::scenario::{
-    ClientSpec, Exchange, Fault, Feature, Hardware, JobAction, Limits, Op, Publish, QueueSpec, QueueType,
-    Scenario, Settlement, Setup, Target,
+    ClientId, ClientSpec, Exchange, Fault, Feature, Hardware, JobAction, Limits, Op, Publish, QueueId,
+    QueueSpec, QueueType, Scenario, Settlement, Setup, Target, Violation,
 };
 
 const DAY_MS: u64 = 86_400_000;
@@ -18,13 +21,32 @@ const PUBLISH_BYTES_MAX: usize = 300_000;
 const LISTS: [&str; 7] =
     ["overview", "queues", "exchanges", "connections", "consumers", "nodes", "definitions"];
 
+/// Switches that belong together. A seed has at most one subject of each list.
+const FEATURE_SUBJECTS: [&[&str]; 6] = [
+    &["groups", "tenants", "policies", "requeue", "disconnect", "bursts"],
+    &["ttl", "at least once", "delivery limit", "requeue", "jobs", "retry undeliverable"],
+    &["auto-delete", "consumers leave", "delete", "at least once", "purge"],
+    &["deduplication", "sequences", "deduplicating exchange", "purge", "migration"],
+    &["delays", "half messages", "retry delay", "large bodies", "fanout", "tx"],
+    &["jobs", "shovels", "delete", "policies", "migration", "edges", "priorities"],
+];
+const FAULT_SUBJECTS: [&[&str]; 3] = [
+    &["cut", "reset", "move leader", "no crashes", "no traps"],
+    &["stall", "outage", "crash after an answer", "no consumers"],
+    &["stop", "pause", "move leader"],
+];
+
 struct Generator {
     random: Random,
+    /// The switches of this seed's subjects.
+    focus: Vec<&'static str>,
     switches: BTreeMap<&'static str, bool>,
     setup: Setup,
     /// All data has replicas, so the last node's disk may be damaged or lost.
     has_weak_disk: bool,
     last_identity: u64,
+    /// The last consumer that was started.
+    consumer: Option<(ClientId, QueueId)>,
 }
 
 pub(crate) fn generate(seed: u64) -> Scenario {
@@ -54,10 +76,24 @@ pub(crate) fn generate(seed: u64) -> Scenario {
         queues: Vec::new(),
         clients: Vec::new(),
         restarts_at_end: random.one_in(2),
+        has_inlets: random.one_in(3),
     };
     let has_weak_disk = setup.nodes > 1 && random.one_in(4);
-    let mut generator =
-        Generator { random, switches: BTreeMap::new(), setup, has_weak_disk, last_identity: 0 };
+    let mut focus = Vec::new();
+    for subjects in [FEATURE_SUBJECTS.as_slice(), &FAULT_SUBJECTS] {
+        if !random.one_in(4) {
+            focus.extend(random.pick(subjects));
+        }
+    }
+    let mut generator = Generator {
+        random,
+        focus,
+        switches: BTreeMap::new(),
+        setup,
+        has_weak_disk,
+        last_identity: 0,
+        consumer: None,
+    };
     generator.set_up();
     let count = generator.random.pick(&[15, 40, 80, 160]);
     let ops = (0..count).flat_map(|_| generator.ops()).collect();
@@ -67,11 +103,16 @@ pub(crate) fn generate(seed: u64) -> Scenario {
 impl Generator {
     /// Whether this seed uses something at all.
     fn is_on(&mut self, name: &'static str) -> bool {
-        *self.switches.entry(name).or_insert_with(|| self.random.one_in(3))
+        let draw = || match self.focus.contains(&name) {
+            true => !self.random.one_in(4),
+            false => self.random.one_in(if self.focus.is_empty() { 3 } else { 5 }),
+        };
+        *self.switches.entry(name).or_insert_with(draw)
     }
 
     fn sometimes(&mut self, name: &'static str, one_in: u64) -> bool {
-        self.is_on(name) && self.random.one_in(one_in)
+        let chances = if self.focus.contains(&name) { 3 } else { 2 };
+        self.is_on(name) && self.random.below(2 * one_in) < chances
     }
 
     fn index(&mut self, len: usize) -> usize {
@@ -88,7 +129,7 @@ impl Generator {
         ];
         self.setup.exchanges =
             exchanges.into_iter().filter(|(name, _)| self.is_on(name)).map(|on| on.1).collect();
-        let queues = 1 + self.index(4);
+        let queues = self.random.pick(&[1, 1, 2, 2, 2, 3, 4]);
         self.setup.queues = (0..queues).map(|_| self.queue(queues)).collect();
         for _ in 0..=self.index(4) {
             let client = ClientSpec {
@@ -117,7 +158,7 @@ impl Generator {
             features.extend(self.changeable_features());
             // The last number is a queue that does not exist.
             let target = Feature::DeadLetterTo(self.index(queues + 1));
-            let has_target = self.random.one_in(2);
+            let has_target = self.random.one_in(2) || self.focus.contains(&"at least once");
             features.extend(has_target.then_some(target));
             features.extend(self.sometimes("single active", 2).then_some(Feature::SingleActiveConsumer));
             if kind == QueueType::Quorum && has_target && self.sometimes("at least once", 2) {
@@ -132,6 +173,9 @@ impl Generator {
                 && self.sometimes("priorities", 2)
             {
                 features.push(Feature::Priorities);
+            }
+            if kind == QueueType::Classic && self.sometimes("auto-delete", 3) {
+                features.push(Feature::AutoDelete);
             }
         }
         let bound_to = self.setup.exchanges.clone().into_iter().filter(|_| !self.random.one_in(3)).collect();
@@ -155,14 +199,22 @@ impl Generator {
         let mut ops = loop {
             let ops = match self.random.below(20) {
                 0..=5 => vec![Op::Publish(self.publish())],
-                6..=14 => Vec::from_iter(self.client_op()),
-                15..=16 => self.admin_ops(),
+                6..=13 => Vec::from_iter(self.client_op()),
+                14 => self.consumer_leaves(),
+                15..=16 => (0..4).map(|_| self.admin_ops()).find(|ops| !ops.is_empty()).unwrap_or_default(),
                 _ => self.fault_ops(),
             };
             if !ops.is_empty() {
                 break ops;
             }
         };
+        // An answer is a promise, and the moment after it is the hardest one in which to keep it.
+        let is_change = matches!(ops[0], Op::Job { .. } | Op::Purge { .. } | Op::Put { .. } | Op::Publish(_));
+        if is_change
+            && self.sometimes("crash after an answer", if let Op::Publish(_) = ops[0] { 30 } else { 2 })
+        {
+            ops.extend([Op::AwaitAnswers, Op::Fault(Fault::Outage { loses_power: true, ms: 1 }), Op::Heal]);
+        }
         if !self.random.one_in(4) {
             ops.push(self.wait());
         }
@@ -220,7 +272,10 @@ impl Generator {
         // Without consumers, queues grow until they spill and outlive their log segments.
         let consumes = !self.is_on("no consumers");
         match self.random.below(14) {
-            0..=1 => consumes.then(|| Op::Consume { client, queue, no_ack: self.sometimes("no_ack", 4) }),
+            0..=1 => consumes.then(|| {
+                self.consumer = Some((client, queue));
+                Op::Consume { client, queue, no_ack: self.sometimes("no_ack", 4) }
+            }),
             2..=4 => consumes.then(|| settle(Settlement::Ack)),
             5 => self
                 .is_on("requeue")
@@ -228,6 +283,11 @@ impl Generator {
             6 => (!self.is_on("no rejections")).then(|| settle(Settlement::Reject)),
             7 => self.is_on("get").then_some(Op::Get { client, queue }),
             8 => self.is_on("cancel").then_some(Op::Cancel { client, queue }),
+            9 if self.sometimes("violations", 2) => {
+                use Violation::{BodyWithoutHeader, UnknownMethod, UnknownTag, UnopenedChannel};
+                let how = self.random.pick(&[UnknownTag, UnopenedChannel, BodyWithoutHeader, UnknownMethod]);
+                Some(Op::Violate { client, how })
+            }
             9 => self.is_on("disconnect").then_some(Op::Disconnect { client, is_orderly: commits }),
             10..=11 => {
                 self.setup.clients[client].is_transactional.then_some(Op::EndTransaction { client, commits })
@@ -237,11 +297,25 @@ impl Generator {
         }
     }
 
+    /// A consumer settles all that it has, and leaves without waiting for the effect.
+    fn consumer_leaves(&mut self) -> Vec<Op> {
+        let leaves = self.is_on("consumers leave");
+        let Some((client, queue)) = self.consumer.take_if(|_| leaves) else { return Vec::new() };
+        let how = self.random.pick(&[Settlement::Ack, Settlement::Reject, Settlement::Reject]);
+        let last = match self.random.below(3) {
+            0 => Op::DeleteOwn { client, queue },
+            1 => Op::Cancel { client, queue },
+            _ => Op::Disconnect { client, is_orderly: true },
+        };
+        let settle = Op::Settle { client, skip: 0, count: usize::MAX, how };
+        vec![settle, Op::EndTransaction { client, commits: true }, last, self.wait(), Op::Declare { queue }]
+    }
+
     fn admin_ops(&mut self) -> Vec<Op> {
         let (node, queues) = (self.index(self.setup.nodes), self.setup.queues.len());
         let (queue, to, is_on) = (self.index(queues), self.index(queues), !self.random.one_in(3));
         let is_stream = self.setup.queues[queue].kind == QueueType::Stream;
-        let op = match self.random.below(9) {
+        let op = match self.random.below(10) {
             0 if self.is_on("delete") => {
                 return vec![Op::Delete { node, queue }, self.wait(), Op::Declare { queue }];
             }
@@ -250,14 +324,18 @@ impl Generator {
                 Op::Bind { node, queue, exchange: self.random.pick(&self.setup.exchanges), is_bound: is_on }
             }
             3 if self.is_on("policies") && !is_stream => {
-                Op::Policy { node, queue, features: self.changeable_features() }
+                let mut features = self.changeable_features();
+                if self.setup.has_inlets && self.random.one_in(2) {
+                    features.push(Feature::DeadLetterKeyBytes(self.random.pick(&edges::NAME_BYTES)));
+                }
+                Op::Policy { node, queue, features }
             }
             4 if self.is_on("migration") && self.setup.nodes > 1 => {
                 Op::Policy { node, queue, features: vec![Feature::Replicated] }
             }
             5 if self.is_on("jobs") && queue != to => {
                 let action = if is_stream || !is_on { JobAction::Copy } else { JobAction::Move };
-                Op::Job { node, action, from: queue, to }
+                Op::Job { node, action, from: queue, to, key_bytes: self.random.pick(&edges::NAME_BYTES) }
             }
             6 if self.is_on("retry undeliverable") => Op::RetryUndeliverable { node },
             // Shovels in a circle would never rest.
@@ -265,6 +343,7 @@ impl Generator {
                 Op::Shovel { node, from: queue, to, is_on }
             }
             8 if self.is_on("lists") => Op::Look { node, path: self.random.pick(&LISTS).to_owned() },
+            9 if self.is_on("edges") => return edges::requests(&mut self.random, node),
             _ => return Vec::new(),
         };
         vec![op]

@@ -1,7 +1,7 @@
 //! The simulation of the whole broker: real nodes on simulated machines, clients that speak AMQP and HTTP, and a model
 //! written from the documents. `docs/internals/testing.md` explains it, and `scripts/simulate` runs it.
 //!
-//! - `scenario`: a run as data; `generator`: makes one from a seed; `shrink`: shortens one that fails
+//! - `scenario`: a run as data; `generator`, `edges`: make one from a seed; `shrink`: shortens one that fails
 //! - `phases`: start, operations and end of a run; `run`: executes operations and faults
 //! - `nodes`: starts nodes; `client`, `http`, `wire`: talk to them
 //! - `model`: decides whether what the clients observe is allowed
@@ -28,6 +28,7 @@ mod client;
 #[expect(dead_code, reason = "shared with the tests of the real program")]
 #[path = "../../amqp-tests/support/codec.rs"]
 mod codec;
+mod edges;
 mod generator;
 mod http;
 mod model;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
@@ -26,11 +27,17 @@ const MEMORY_LIMIT_BYTES: u64 = 1 << 30;
 pub(crate) struct SimulatedNode {
     pub(crate) host: Host,
     config: (Config, EffectiveConfig),
-    stop: Arc<Notify>,
+    stop: Arc<Stop>,
     /// Why the process has ended by itself.
     failure: Arc<Mutex<Option<String>>>,
     /// The first start of the first node creates the user.
     is_user_missing: bool,
+}
+
+#[derive(Default)]
+struct Stop {
+    signal: Notify,
+    has_begun: AtomicBool,
 }
 
 pub(crate) fn address(node: NodeId) -> IpAddr {
@@ -72,7 +79,12 @@ impl SimulatedNode {
 
     /// Like `SIGTERM`.
     pub(crate) fn stop(&self) {
-        self.stop.notify_one();
+        self.stop.signal.notify_one();
+    }
+
+    /// Whether the process has ended, or is waiting for its clients in order to end.
+    pub(crate) fn is_ending(&self) -> bool {
+        !self.host.is_running() || self.stop.has_begun.load(Ordering::Relaxed)
     }
 
     pub(crate) fn take_failure(&self) -> Option<String> {
@@ -87,7 +99,7 @@ impl SimulatedNode {
 
 async fn serve(
     (config, effective): (Config, EffectiveConfig),
-    stop: &Notify,
+    stop: &Stop,
     creates_user: bool,
 ) -> Result<(), String> {
     let limits = FileLimits::acquire();
@@ -108,9 +120,10 @@ async fn serve(
         management::start(node.control(), &config, effective, listeners.management, &Handle::current());
     let is_asked = tokio::select! {
         biased;
-        () = stop.notified() => true,
+        () = stop.signal.notified() => true,
         () = node.stopped() => false,
     };
+    stop.has_begun.store(true, Ordering::Relaxed);
     http.stop().await;
     node.stop().await?;
     if is_asked { Ok(()) } else { Err("it has stopped by itself".to_owned()) }

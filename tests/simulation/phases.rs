@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 use warren_machine::control::{self, Conditions, Report};
 
 use crate::http::Request;
-use crate::model::Place;
+use crate::model::{Place, WORK_MS};
 use crate::run::{Run, resolve};
-use crate::scenario::{ClientSpec, Fault, Op, QueueSpec, QueueType, Scenario};
+use crate::scenario::{ClientSpec, Fault, Feature, Op, QueueSpec, QueueType, Scenario};
 use crate::wire::{self, CHECKS, FOUND};
 
 /// A healthy broker that does not finish something in this time is stuck.
@@ -85,7 +85,7 @@ impl Run {
         self.recover().await?;
         let kind = if self.setup.nodes > 1 { QueueType::Quorum } else { QueueType::Classic };
         let own = [CHECKS, FOUND]
-            .map(|name| wire::declare_queue(name, &QueueSpec { kind, ..QueueSpec::default() }));
+            .map(|name| wire::declare_queue(name, &QueueSpec { kind, ..QueueSpec::default() }, false));
         let exchanges = self.setup.exchanges.iter().map(|exchange| wire::declare_exchange(*exchange));
         self.administer(0, own.into_iter().chain(exchanges).map(|method| (method, None)).collect());
         self.await_answers().await?;
@@ -138,6 +138,9 @@ impl Run {
         }
         self.await_answers().await?;
         self.close_all().await?;
+        if self.setup.queues.iter().any(|spec| spec.has(Feature::AutoDelete)) {
+            self.wait(WORK_MS + 1).await;
+        }
         self.declare_all().await
     }
 
@@ -183,6 +186,9 @@ impl Run {
     /// Describes messages that the broker still has, and moves the undeliverable ones to a queue.
     async fn leftovers(&mut self) -> Option<String> {
         let groups = self.get("undeliverable/%2F").await?;
+        for group in groups.as_array()? {
+            self.model.check_undeliverable(group["source"].as_str()?, group["reason"].as_str()?);
+        }
         if let Some(group) = groups.as_array()?.first() {
             let store = if group["at_least_once"] == true { "at-least-once" } else { "messages" };
             let body = json!({"filter": {}, "destination_queue": FOUND});

@@ -14,14 +14,17 @@ use warren_machine::control::{self, Crash, CrashPoint};
 use crate::client::Connection;
 use crate::codec::Encoder;
 use crate::http::{self, Request};
-use crate::model::{ChangeId, Fact, Model, Place, Sent};
+use crate::model::{ChangeId, Fact, Model, Origin, Place, Sent};
 use crate::nodes::{self, DATA_DIR, SimulatedNode, address};
 use crate::scenario::{
-    ClientId, ClientSpec, Exchange, Fault, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
+    ClientId, ClientSpec, Exchange, Fault, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
 };
 use crate::wire::{self, queue_name};
 
 type Response = Option<(u16, Value)>;
+
+/// Limit for `Op::AwaitAnswers`, and for watching a job.
+const WATCH_MS: u64 = 3_000;
 
 pub(crate) struct Run {
     pub(crate) setup: Setup,
@@ -38,11 +41,12 @@ pub(crate) struct Run {
     pub(crate) is_disk_lost: bool,
 }
 
-struct Call {
+pub(crate) struct Call {
     request: Request,
     response: Pin<Box<dyn Future<Output = Response>>>,
     change: Option<ChangeId>,
     sent_ms: u64,
+    may_be_invalid: bool,
 }
 
 impl Run {
@@ -70,7 +74,7 @@ impl Run {
         let result = poll_fn(|context| {
             let Self { connections, calls, model, nodes, .. } = self;
             // A node may still have been stopping when the faults ended.
-            if nodes.iter().any(|node| !node.host.is_running()) {
+            if nodes.iter().any(SimulatedNode::is_ending) {
                 model.fault_begins();
             }
             connections.iter_mut().for_each(|connection| connection.poll(context, model));
@@ -140,23 +144,31 @@ impl Run {
         path: String,
         body: Value,
         fact: Option<Fact>,
-    ) {
+    ) -> &mut Call {
         let request = Request { node, method, path, body };
         let change = fact.map(|fact| self.model.asks(fact, true));
         // A host that has lost its power does not close connections.
-        let response = tokio::time::timeout(Duration::from_secs(60), http::send(request.clone()));
+        let response = tokio::time::timeout(Duration::from_secs(60), send_and_watch(request.clone()));
         self.calls.push(Call {
             response: Box::pin(async { response.await.ok().flatten() }),
             request,
             change,
             sent_ms: crate::model::now(),
+            may_be_invalid: false,
         });
+        self.calls.last_mut().unwrap()
     }
 
     pub(crate) async fn execute(&mut self, op: &Op) {
         tracing::info!(target: "client", "{op:?}");
         match *op {
             Op::Wait { ms } => self.wait(ms).await,
+            Op::AwaitAnswers => {
+                let end = crate::model::now() + WATCH_MS;
+                while self.pending().is_some() && crate::model::now() < end {
+                    self.wait(1).await;
+                }
+            }
             Op::Fault(fault) => self.inject(fault).await,
             Op::Start { node } if self.is_disk_lost && node == self.setup.nodes - 1 => {}
             Op::Start { node } => self.nodes[node].start(),
@@ -194,13 +206,28 @@ impl Run {
                 }
             }
             Op::Consume { client, queue, no_ack } => {
-                let kind = self.setup.queues[queue].kind;
+                let spec = &self.setup.queues[queue];
+                let (kind, is_auto_delete) = (spec.kind, spec.has(Feature::AutoDelete));
                 let (connection, model) = self.client(client);
                 connection.consume(Place::Queue(queue), kind, no_ack, model);
+                if is_auto_delete {
+                    connection.may_cause(model.deletes(queue, Origin::LastConsumer));
+                }
+            }
+            Op::DeleteOwn { client, queue } => {
+                let (connection, model) = self.client(client);
+                let change = model.deletes(queue, Origin::Connection(connection.number()));
+                connection.change(&wire::delete_queue(queue), change);
+            }
+            Op::Violate { client, how } => {
+                let (connection, model) = self.client(client);
+                connection.violate(how, model);
+                self.clients[client] = None;
             }
             Op::Cancel { client, queue } => self.client(client).0.cancel(Place::Queue(queue)),
             Op::Get { client, queue } if self.setup.queues[queue].supports_get() => {
-                self.client(client).0.get(Place::Queue(queue));
+                let (connection, model) = self.client(client);
+                connection.get(Place::Queue(queue), model);
             }
             Op::Settle { client, skip, count, how } => {
                 let (connection, model) = self.client(client);
@@ -219,19 +246,25 @@ impl Run {
         match *op {
             Op::Declare { queue } => {
                 let spec = &self.setup.queues[queue];
-                let declare =
-                    (wire::declare_queue(&queue_name(queue), spec), Some((Fact::Exists(queue), true)));
+                let declare = (
+                    wire::declare_queue(&queue_name(queue), spec, self.setup.has_inlets),
+                    Some((Fact::Exists(queue), true)),
+                );
+                let inlet = wire::declare_inlet(queue).into_iter().filter(|_| self.setup.has_inlets);
                 let bind = |exchange| {
                     (wire::bind(queue, exchange, true), Some((Fact::Bound(queue, exchange), true)))
                 };
                 self.administer(
                     spec.node,
-                    [declare].into_iter().chain(spec.bound_to.iter().copied().map(bind)).collect(),
+                    [declare]
+                        .into_iter()
+                        .chain(inlet.map(|method| (method, None)))
+                        .chain(spec.bound_to.iter().copied().map(bind))
+                        .collect(),
                 );
             }
             Op::Delete { node, queue } => {
-                let delete = Encoder::method(50, 40).u16(0).short(queue_name(queue)).u8(0);
-                self.administer(node, vec![(delete, Some((Fact::Exists(queue), false)))]);
+                self.administer(node, vec![(wire::delete_queue(queue), Some((Fact::Exists(queue), false)))]);
             }
             Op::Purge { node, queue } => {
                 let purge = Encoder::method(50, 30).u16(0).short(queue_name(queue)).u8(0);
@@ -241,6 +274,12 @@ impl Run {
                 let change = Some((Fact::Bound(queue, exchange), is_bound));
                 self.administer(node, vec![(wire::bind(queue, exchange, is_bound), change)]);
             }
+            _ => self.execute_over_http(op),
+        }
+    }
+
+    fn execute_over_http(&mut self, op: &Op) {
+        match *op {
             Op::Policy { node, queue, ref features } => {
                 let (method, body) = if features.is_empty() {
                     ("DELETE", Value::Null)
@@ -253,14 +292,22 @@ impl Run {
                     format!("policies/%2F/p{queue}"),
                     body,
                     Some(Fact::Policy(queue, features.clone())),
-                );
+                )
+                .may_be_invalid =
+                    features.iter().any(|feature| matches!(feature, Feature::DeadLetterKeyBytes(256..)));
             }
-            Op::Job { node, action, from, to } => {
-                let path = format!("queues/%2F/q{from}/messages/{action:?}")
-                    .replace("Move", "move")
-                    .replace("Copy", "copy");
-                let body = json!({"filter": {}, "destination_queue": queue_name(to)});
-                self.call(node, "POST", path, body, Some(Fact::Transfer(action, from, to)));
+            Op::Job { node, action, from, to, key_bytes } => {
+                let is_move = action == JobAction::Move;
+                let path = format!("queues/%2F/q{from}/messages/{}", if is_move { "move" } else { "copy" });
+                let body = match self.setup.has_inlets {
+                    true => {
+                        json!({"filter": {}, "destination_exchange": wire::inlet_name(to), "routing_key": "k".repeat(key_bytes)})
+                    }
+                    false => json!({"filter": {}, "destination_queue": queue_name(to)}),
+                };
+                self.model.asks(Fact::Transfer(action, from, to), true);
+                self.call(node, "POST", path, body, is_move.then_some(Fact::Emptied(from))).may_be_invalid =
+                    key_bytes > 255;
             }
             Op::RetryUndeliverable { node } => {
                 self.call(
@@ -282,7 +329,10 @@ impl Run {
                 self.shovels.insert((from, to));
                 self.call(node, method, format!("parameters/shovel/%2F/s{from}-{to}"), body, fact);
             }
-            Op::Look { node, ref path } => self.call(node, "GET", path.clone(), Value::Null, None),
+            Op::Look { node, ref path } => _ = self.call(node, "GET", path.clone(), Value::Null, None),
+            Op::Put { node, ref path, ref body } => {
+                self.call(node, "PUT", path.clone(), body.clone(), None).may_be_invalid = true;
+            }
             // A request that does not fit its client or queue.
             _ => {}
         }
@@ -294,6 +344,12 @@ impl Run {
 
     pub(crate) async fn inject(&mut self, fault: Fault) {
         self.model.fault_begins();
+        if !matches!(
+            fault,
+            Fault::Cut { .. } | Fault::Isolate { .. } | Fault::ResetLink { .. } | Fault::MoveLeader { .. }
+        ) {
+            self.model.nodes_may_end();
+        }
         let last = self.setup.nodes - 1;
         match fault {
             Fault::Stop { node } => self.nodes[node].stop(),
@@ -307,7 +363,10 @@ impl Run {
                 self.wait(ms).await;
             }
             Fault::Pause { node, is_paused } => self.nodes[node].host.set_paused(is_paused),
-            Fault::StallDisk { node, ms } => self.nodes[node].host.stall_disk(Duration::from_millis(ms)),
+            Fault::StallDisk { node, ms } => {
+                self.model.fault_lasts(ms);
+                self.nodes[node].host.stall_disk(Duration::from_millis(ms));
+            }
             Fault::DiskError { node, after } => {
                 self.bad_disks.insert(node);
                 self.nodes[node].host.fail_disk_after(after);
@@ -416,17 +475,40 @@ pub(crate) fn resolve(connection: &mut Connection, model: &mut Model, count: usi
     }
 }
 
+/// Returns the response to a request. For a job, it waits a while, and returns the last state as the body.
+async fn send_and_watch(request: Request) -> Response {
+    let (node, is_job) = (request.node, request.path.contains("/messages/"));
+    let (status, mut body) = http::send(request).await?;
+    let end = crate::model::now() + WATCH_MS;
+    for pause_ms in 0.. {
+        if !is_job || body["state"] != "running" || crate::model::now() > end {
+            break;
+        }
+        sleep(Duration::from_millis(pause_ms)).await;
+        let path = format!("jobs/{}", body["id"].to_string().trim_matches('"'));
+        let Some((200, job)) = http::send(Request { node, method: "GET", path, body: Value::Null }).await
+        else {
+            break;
+        };
+        body = job;
+    }
+    Some((status, body))
+}
+
 impl Call {
     fn finish(&self, response: Response, model: &mut Model) {
         let status = response.as_ref().map_or(0, |(status, _)| *status);
         tracing::debug!(target: "client", status, "{} {}", self.request.method, self.request.path);
+        let is_incomplete =
+            |job: &Value| !job["state"].is_null() && (job["state"] != "finished" || job["failed"] != 0);
+        let is_done = response.as_ref().is_some_and(|(status, body)| *status < 300 && !is_incomplete(body));
         match self.change {
-            Some(change) if (200..300).contains(&status) => model.answered(change),
+            Some(change) if is_done => model.answered(change),
             Some(change) => model.unanswered(change),
             None => {}
         }
         // 404 is for objects that an earlier operation has removed, 409 and 429 for too many jobs.
-        if !matches!(status, 200..300 | 404 | 409 | 429) {
+        if !(matches!(status, 200..300 | 404 | 409 | 429) || status == 400 && self.may_be_invalid) {
             model.expect_fault_since(self.sent_ms, || {
                 format!("a request has failed: {response:?} for {:?}", self.request)
             });

@@ -28,6 +28,9 @@ pub(crate) struct Setup {
     pub(crate) clients: Vec<ClientSpec>,
     /// All nodes crash before the queues are emptied.
     pub(crate) restarts_at_end: bool,
+    /// Dead letters and jobs reach a queue through a fanout exchange of its own, so that any routing key works.
+    #[serde(default)]
+    pub(crate) has_inlets: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,8 +87,12 @@ pub(crate) struct QueueSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Feature {
     TtlMs(i32),
-    /// Dead letters go to this queue through the default exchange. It need not exist.
+    /// Dead letters go to this queue. It need not exist.
     DeadLetterTo(QueueId),
+    /// Only in a policy: the length of the routing key of dead letters, which may be invalid.
+    DeadLetterKeyBytes(usize),
+    /// Only in a declaration.
+    AutoDelete,
     AtLeastOnce,
     MaxLength(i32),
     RejectPublish,
@@ -146,6 +153,15 @@ pub(crate) enum Settlement {
     Reject,
 }
 
+/// A violation of the protocol, for which the broker must close the channel or connection.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Violation {
+    UnknownTag,
+    UnopenedChannel,
+    BodyWithoutHeader,
+    UnknownMethod,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum JobAction {
     Move,
@@ -157,6 +173,8 @@ pub(crate) enum Op {
     Wait {
         ms: u64,
     },
+    /// Waits until all requests have their answers and all jobs have ended, for at most a few seconds.
+    AwaitAnswers,
 
     Publish(Publish),
     /// Commits or rolls back the client's transaction.
@@ -200,6 +218,15 @@ pub(crate) enum Op {
         client: ClientId,
         is_orderly: bool,
     },
+    Violate {
+        client: ClientId,
+        how: Violation,
+    },
+    /// Deletes a queue on the channel of a client, after its earlier operations.
+    DeleteOwn {
+        client: ClientId,
+        queue: QueueId,
+    },
 
     /// Declares a queue and its bindings again.
     Declare {
@@ -230,6 +257,9 @@ pub(crate) enum Op {
         action: JobAction,
         from: QueueId,
         to: QueueId,
+        /// The length of the routing key for an inlet, which may be invalid.
+        #[serde(default)]
+        key_bytes: usize,
     },
     RetryUndeliverable {
         node: NodeId,
@@ -244,6 +274,12 @@ pub(crate) enum Op {
     Look {
         node: NodeId,
         path: String,
+    },
+    /// Creates or changes an object that no message uses, with values that may be invalid.
+    Put {
+        node: NodeId,
+        path: String,
+        body: serde_json::Value,
     },
 
     Fault(Fault),

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::codec::{Encoder, Table, Value, table};
 use crate::model::{Message, MessageId};
 use crate::props::Props;
-use crate::scenario::{Exchange, Feature, QueueId, QueueSpec, QueueType, Target};
+use crate::scenario::{Exchange, Feature, QueueId, QueueSpec, QueueType, Target, Violation};
 
 const FRAME_BYTES_MAX: usize = 131_072;
 /// The routing key of all bindings.
@@ -16,6 +16,10 @@ pub(crate) const CHECKS: &str = "checks";
 
 pub(crate) fn queue_name(queue: QueueId) -> String {
     format!("q{queue}")
+}
+
+pub(crate) fn inlet_name(queue: QueueId) -> String {
+    format!("into-q{queue}")
 }
 
 pub(crate) fn exchange_name(exchange: Exchange) -> String {
@@ -42,11 +46,38 @@ pub(crate) fn declare_exchange(exchange: Exchange) -> Encoder {
     Encoder::method(40, 10).u16(0).short(exchange_name(exchange)).short(kind).u8(0b10).table(&arguments)
 }
 
-pub(crate) fn declare_queue(name: &str, spec: &QueueSpec) -> Encoder {
+/// Returns the declaration of a queue's inlet, and its binding.
+pub(crate) fn declare_inlet(queue: QueueId) -> [Encoder; 2] {
+    let exchange = Encoder::method(40, 10).u16(0).short(inlet_name(queue)).short("fanout").u8(0b10);
+    let binding =
+        Encoder::method(50, 20).u16(0).short(queue_name(queue)).short(inlet_name(queue)).short("").u8(0);
+    [exchange, binding].map(|method| method.table(&Table::new()))
+}
+
+pub(crate) fn delete_queue(queue: QueueId) -> Encoder {
+    Encoder::method(50, 40).u16(0).short(queue_name(queue)).u8(0)
+}
+
+pub(crate) fn violation(how: Violation) -> Vec<u8> {
+    match how {
+        Violation::UnknownTag => method(&Encoder::method(60, 80).u64(1 << 40).u8(0)),
+        Violation::UnopenedChannel => frame(1, 2, &Encoder::method(90, 10).0),
+        Violation::BodyWithoutHeader => frame(3, 1, b"body"),
+        Violation::UnknownMethod => method(&Encoder::method(60, 999)),
+    }
+}
+
+pub(crate) fn declare_queue(name: &str, spec: &QueueSpec, has_inlets: bool) -> Encoder {
     let mut arguments = table([("x-queue-type", (&format!("{:?}", spec.kind).to_lowercase()).into())]);
-    let features = spec.features.iter().flat_map(|feature| settings(*feature));
+    let features = spec.features.iter().flat_map(|feature| match *feature {
+        Feature::DeadLetterTo(queue) if has_inlets => {
+            vec![("dead-letter-exchange", (&inlet_name(queue)).into())]
+        }
+        feature => settings(feature),
+    });
     arguments.extend(features.map(|(key, value)| (format!("x-{key}"), value)));
-    Encoder::method(50, 10).u16(0).short(name).u8(0b10).table(&arguments)
+    let flags = if spec.has(Feature::AutoDelete) { 0b1010 } else { 0b10 };
+    Encoder::method(50, 10).u16(0).short(name).u8(flags).table(&arguments)
 }
 
 pub(crate) fn bind(queue: QueueId, exchange: Exchange, is_bound: bool) -> Encoder {
@@ -79,6 +110,8 @@ fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
                 ("dead-letter-routing-key", (&queue_name(queue)).into()),
             ]
         }
+        Feature::DeadLetterKeyBytes(bytes) => one("dead-letter-routing-key", (&"k".repeat(bytes)).into()),
+        Feature::AutoDelete => Vec::new(),
         Feature::AtLeastOnce => one("dead-letter-strategy", "at-least-once".into()),
         Feature::MaxLength(length) => one("max-length", length.into()),
         Feature::RejectPublish => one("overflow", "reject-publish".into()),

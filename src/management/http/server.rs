@@ -118,6 +118,8 @@ fn serve_connection(
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
+    // hyper takes the date from the real clock, which would make two runs of a simulation differ.
+    builder.auto_date_header(!cfg!(feature = "simulation"));
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_TIMEOUT));
     let connection = builder.serve_connection(TokioIo::new(Box::pin(stream)), service).with_upgrades();

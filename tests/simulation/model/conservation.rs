@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Fact, MessageId, Model, Place, Time, Withdrawal};
+use super::{Fact, MessageId, Model, Place, Time, WORK_MS, Withdrawal};
 use crate::scenario::{Exchange, Feature, JobAction, QueueId, QueueType, Target};
 
 impl Model {
@@ -61,7 +61,7 @@ impl Model {
             .any(|other| other.transaction == message.transaction && is_plain(other) && is_seen(other))
     }
 
-    fn may_get_moved_messages(&self, queue: QueueId) -> bool {
+    pub(super) fn may_get_moved_messages(&self, queue: QueueId) -> bool {
         self.has_transfers(queue)
             || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue))
     }
@@ -88,6 +88,7 @@ impl Model {
             spec.dead_letter_target().is_none() && reasons.iter().any(|reason| *reason != "delivery_limit");
         let is_removed = self.history.may_have_happened(Fact::Removal(queue), true, message.sent)
             || self.history.may_have_happened(Fact::Exists(queue), false, message.sent);
+        let is_removed = is_removed && !self.is_certainly_rejected(id, queue);
         // A message that is moved from the undeliverable ones to be counted may expire on the way.
         let expires_when_found = may_be_undeliverable && message.spec.expiration_ms.is_some() && waits;
         if is_dropped || is_removed || expires_when_found || self.may_lose_transient(id, queue) {
@@ -104,6 +105,18 @@ impl Model {
         next.extend(self.twins(id, queue).map(|twin| (twin, queue)));
         self.has_twin_in_exchange(id)
             || next.into_iter().any(|(id, queue)| self.is_accounted_for(id, queue, visited))
+    }
+
+    /// Whether a message has left its queue by a rejection, so that no later deletion of that queue excuses its loss.
+    fn is_certainly_rejected(&self, id: MessageId, queue: QueueId) -> bool {
+        let message = &self.messages[id];
+        let Some(copy) = message.copies.get(&Place::Queue(queue)) else { return false };
+        copy.rejection.is_some_and(|rejection| {
+            self.ended.get(&rejection.connection) == Some(&true)
+                && !self.history.is_disturbed(message.sent, rejection.sent + WORK_MS)
+                && !self.may_get_moved_messages(queue)
+                && self.history.is_deleted_only_after(queue, message.sent, rejection)
+        })
     }
 
     /// ARCHITECTURE.md: "A confirmed persistent message in a durable queue survives"
@@ -130,7 +143,14 @@ impl Model {
             let stores_all = spec.kind != QueueType::Classic || spec.has(Feature::Sequences);
             let is_as_safe = !other.spec.is_transient || this.is_transient || stores_all;
             let may_be_there = other.released.is_some() && self.reachable_queues(*twin).contains(&queue);
-            is_checked && other.spec.identity == this.identity && is_as_safe && may_be_there
+            // docs/reference/queues-and-exchanges.md: "Purging a queue forgets all IDs."
+            let is_purged = |at| self.history.is_purged_between(queue, at, self.messages[id].sent);
+            let is_forgotten = other.confirmed.is_some_and(is_purged)
+                && other.copies.is_empty()
+                && other.is_routed_at_once()
+                && !spec.has(Feature::Sequences)
+                && !self.may_get_moved_messages(queue);
+            is_as_safe && may_be_there && !is_forgotten
         };
         (0..self.messages.len())
             .filter(move |twin| is_checked && self.messages[*twin].spec.identity == this.identity)

@@ -55,6 +55,7 @@ impl Model {
         }
         let copy = self.messages[id].copies.entry(place).or_default();
         copy.deliveries += 1;
+        copy.last_delivered = now();
         copy.holder = Some(connection);
     }
 
@@ -76,12 +77,14 @@ impl Model {
         if is_stream {
             self.check_offset(delivery, queue)?;
         }
+        self.check_removal(delivery, queue)?;
         // The other rules need to know which copy this is.
         if is_dead_letter || self.has_transfers(queue) {
             return Ok(());
         }
         if !is_stream {
             self.check_repetition(delivery, queue)?;
+            self.check_delivery_count(delivery, queue)?;
             self.check_group(delivery, queue)?;
             self.check_group_order(delivery, queue)?;
         }
@@ -150,6 +153,35 @@ impl Model {
         let last = self.deliveries.last_offsets.insert((delivery.connection, delivery.consumer), offset);
         let is_increasing = last.is_none_or(|last| last < offset) || self.history.is_disturbed(now(), now());
         require(is_increasing, || format!("the offset {offset} follows {last:?}"))
+    }
+
+    /// A message is gone after a purge, a deletion or a move, unless a consumer or another job could hold it then.
+    ///
+    /// docs/reference/http-api.md: "`finished` only when its removals are on disk."
+    fn check_removal(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let message = &self.messages[delivery.id];
+        let emptied = message.confirmed.and_then(|confirmed| self.history.emptied_after(queue, confirmed));
+        let Some(emptied) = emptied.filter(|_| message.is_routed_at_once()) else { return Ok(()) };
+        let may_be_held =
+            self.readers.iter().any(|((place, _), since)| *place == delivery.place && *since <= emptied)
+                || self.history.transfers().filter(|(_, from, _)| *from == queue).count()
+                    > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
+        let may_have_returned = self.history.transfers().any(|(.., to)| to == queue)
+            || self.history.may_have_happened(Fact::Retry, true, 0)
+            || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
+        // docs/reference/clusters.md: "`queue.declare` does not count these messages, and a purge does not delete them."
+        require(may_be_held || may_have_returned || self.is_migrated(queue), || {
+            "it is back after its queue was emptied".to_owned()
+        })
+    }
+
+    fn check_delivery_count(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let headers = delivery.props.headers.as_ref().unwrap();
+        let count = lookup(headers, "x-delivery-count").map_or(0, Value::int) as usize;
+        let count_max = self.failed_deliveries_max(delivery.id, queue);
+        require(count <= count_max, || {
+            format!("{count} deliveries count as failed, but at most {count_max} have")
+        })
     }
 
     /// A message has one consumer at a time, is marked when it is repeated, and is gone after its acknowledgement.
@@ -257,8 +289,10 @@ impl Model {
         let is_twin = |(id, other): &(MessageId, &super::Message)| {
             let is_same = other.spec.identity == this.spec.identity && *id != delivery.id;
             // A delivery does not wait for the sync, so a crash can undo the first copy after it was seen.
-            let is_safe = other.confirmed.is_some_and(|at| at < this.sent)
-                || !self.history.is_disturbed(other.sent, now());
+            let is_safe = |copy: &super::Copy| {
+                other.confirmed.is_some_and(|at| at < this.sent)
+                    || !self.history.is_disturbed(copy.last_delivered, now())
+            };
             // docs/reference/queues-and-exchanges.md: "remembers an ID while the message is in the queue"
             let is_remembered = |copy: &super::Copy| {
                 let was_queued = |at| {
@@ -273,8 +307,7 @@ impl Model {
             };
             is_same
                 && is_checked(other)
-                && is_safe
-                && other.copies.get(&delivery.place).is_some_and(is_remembered)
+                && other.copies.get(&delivery.place).is_some_and(|copy| is_safe(copy) && is_remembered(copy))
         };
         let twin =
             self.messages.iter().enumerate().find(is_twin).filter(|_| is_checked(this)).map(|(id, _)| id);

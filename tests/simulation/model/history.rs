@@ -11,7 +11,7 @@ use crate::scenario::{Exchange, Feature, JobAction, QueueId};
 const RECOVERY_MS: u64 = 3_000;
 const CLUSTER_RECOVERY_MS: u64 = 15_000;
 /// Time in which a healthy broker finishes what it has received.
-pub(super) const WORK_MS: u64 = 2_000;
+pub(crate) const WORK_MS: u64 = 2_000;
 
 pub(crate) type ChangeId = usize;
 
@@ -24,11 +24,34 @@ pub(crate) enum Fact {
     Removal(QueueId),
     /// A job or a shovel. When it ends is unknown.
     Transfer(JobAction, QueueId, QueueId),
+    /// A job has moved all messages out of the queue.
+    Emptied(QueueId),
     /// A job that retries undeliverable messages.
     Retry,
 }
 
+/// The cause of a change, as far as it tells which operations of a client come before it.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Origin {
+    Other,
+    Connection(usize),
+    /// An auto-delete queue has lost its last consumer.
+    LastConsumer,
+}
+
+/// The moment at which a client has sent a rejection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rejection {
+    pub(super) sent: Time,
+    pub(super) connection: usize,
+    /// The first change that was asked for afterwards.
+    pub(super) next_change: ChangeId,
+    /// The client still had a consumer on the queue.
+    pub(super) was_consuming: bool,
+}
+
 struct Change {
+    origin: Origin,
     fact: Fact,
     is_true: bool,
     sent: Time,
@@ -42,6 +65,8 @@ pub(super) struct History {
     changes: Vec<Change>,
     /// From the first fault until the recovery from the last one.
     disturbances: Vec<(Time, Time)>,
+    /// The end of the last fault that cannot be ended earlier.
+    lasting_until: Time,
 }
 
 pub(crate) fn now() -> Time {
@@ -50,7 +75,7 @@ pub(crate) fn now() -> Time {
 
 impl History {
     pub(super) fn new(is_cluster: bool) -> Self {
-        Self { is_cluster, changes: Vec::new(), disturbances: Vec::new() }
+        Self { is_cluster, changes: Vec::new(), disturbances: Vec::new(), lasting_until: 0 }
     }
 
     /// Returns by how much the times of the nodes may differ.
@@ -65,9 +90,14 @@ impl History {
         }
     }
 
+    pub(super) fn disturb_for(&mut self, ms: u64) {
+        self.lasting_until = self.lasting_until.max(now() + ms);
+    }
+
     pub(super) fn heal(&mut self) {
         if let Some((_, end @ Time::MAX)) = self.disturbances.last_mut() {
-            *end = now() + if self.is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS };
+            *end = now().max(self.lasting_until)
+                + if self.is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS };
         }
     }
 
@@ -75,8 +105,8 @@ impl History {
         self.disturbances.iter().any(|(start, end)| *start <= to && from <= *end)
     }
 
-    pub(super) fn begin(&mut self, fact: Fact, is_true: bool) -> ChangeId {
-        self.changes.push(Change { fact, is_true, sent: now(), ended: None, is_answered: false });
+    pub(super) fn begin(&mut self, fact: Fact, is_true: bool, origin: Origin) -> ChangeId {
+        self.changes.push(Change { origin, fact, is_true, sent: now(), ended: None, is_answered: false });
         self.changes.len() - 1
     }
 
@@ -131,6 +161,40 @@ impl History {
     /// Whether a request for this may have taken effect at some time since `from`.
     pub(super) fn may_have_happened(&self, fact: Fact, is_true: bool, from: Time) -> bool {
         self.changes_of(&fact, is_true).any(|change| self.latest(change) >= from)
+    }
+
+    pub(super) fn next_change(&self) -> ChangeId {
+        self.changes.len()
+    }
+
+    /// Whether no deletion of a queue can have taken effect between `from` and a rejection.
+    pub(super) fn is_deleted_only_after(&self, queue: QueueId, from: Time, rejection: Rejection) -> bool {
+        self.changes.iter().enumerate().all(|(id, change)| {
+            let is_after = match change.origin {
+                Origin::LastConsumer => rejection.was_consuming,
+                origin => origin == Origin::Connection(rejection.connection) && id >= rejection.next_change,
+            };
+            let is_deletion = change.fact == Fact::Exists(queue) && !change.is_true;
+            !is_deletion || self.latest(change) < from || is_after || change.sent > rejection.sent + WORK_MS
+        })
+    }
+
+    /// Returns the answer to the first purge, deletion or move of all messages that was sent after a time.
+    pub(super) fn emptied_after(&self, queue: QueueId, after: Time) -> Option<Time> {
+        let empties = |change: &&Change| match change.fact {
+            Fact::Removal(of) | Fact::Emptied(of) => of == queue,
+            Fact::Exists(of) => of == queue && !change.is_true,
+            _ => false,
+        };
+        let answered =
+            self.changes.iter().filter(empties).filter(|change| change.is_answered && change.sent > after);
+        answered.filter_map(|change| change.ended).min()
+    }
+
+    /// Whether a queue was certainly purged between two times.
+    pub(super) fn is_purged_between(&self, queue: QueueId, after: Time, before: Time) -> bool {
+        self.changes_of(&Fact::Removal(queue), true)
+            .any(|purge| purge.is_answered && purge.sent > after && self.latest(purge) < before)
     }
 
     pub(super) fn transfers(&self) -> impl Iterator<Item = (JobAction, QueueId, QueueId)> {

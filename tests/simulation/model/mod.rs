@@ -13,11 +13,11 @@ mod deliveries;
 mod history;
 mod routes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use deliveries::Delivery;
-use history::History;
-pub(crate) use history::{ChangeId, Fact, now};
+pub(crate) use history::{ChangeId, Fact, Origin, WORK_MS, now};
+use history::{History, Rejection};
 
 use crate::scenario::{Exchange, Feature, Publish, QueueId, Settlement, Setup, Target};
 use crate::wire;
@@ -70,11 +70,14 @@ enum Withdrawal {
 #[derive(Debug, Default)]
 struct Copy {
     deliveries: u32,
+    last_delivered: Time,
+    /// Number of times that a consumer has given it back.
+    returns: usize,
     /// The connection that has not settled it.
     holder: Option<usize>,
     /// When which connection has sent an acknowledgement.
     acknowledged: Option<(Time, usize)>,
-    is_rejected: bool,
+    rejection: Option<Rejection>,
 }
 
 pub(crate) struct Model {
@@ -84,6 +87,12 @@ pub(crate) struct Model {
     deliveries: deliveries::Seen,
     /// Whether connections have ended in order, so that the broker has read all that they have sent.
     ended: BTreeMap<usize, bool>,
+    /// When a connection has first asked for messages of a queue.
+    readers: BTreeMap<(Place, usize), Time>,
+    /// Connections that have ended or are ending.
+    leaving: BTreeSet<usize>,
+    /// There was a fault that can end a node, and so connections whose clients do not know that yet.
+    may_nodes_have_ended: bool,
     problem: Option<String>,
 }
 
@@ -101,6 +110,10 @@ impl Message {
         self.spec.to == Target::Exchange(Exchange::Transactional)
     }
 
+    fn is_routed_at_once(&self) -> bool {
+        !self.is_half() && self.delay_ms() == 0
+    }
+
     fn delay_ms(&self) -> u64 {
         if self.spec.to == Target::Exchange(Exchange::Delayed) { self.spec.delay_ms } else { 0 }
     }
@@ -108,13 +121,16 @@ impl Message {
 
 impl Model {
     pub(crate) fn new(setup: &Setup) -> Self {
-        let (messages, deliveries, ended, problem) = Default::default();
+        let (messages, deliveries, ended, readers, leaving, problem) = Default::default();
         Self {
             setup: setup.clone(),
             history: History::new(setup.nodes > 1),
             messages,
             deliveries,
             ended,
+            readers,
+            leaving,
+            may_nodes_have_ended: false,
             problem,
         }
     }
@@ -148,6 +164,11 @@ impl Model {
         self.history.disturb();
     }
 
+    /// For a stalled disk: a sync that has begun does not return when the faults end.
+    pub(crate) fn fault_lasts(&mut self, ms: u64) {
+        self.history.disturb_for(ms);
+    }
+
     /// All faults have ended, and all nodes are starting.
     pub(crate) fn healed(&mut self) {
         self.history.heal();
@@ -158,7 +179,19 @@ impl Model {
     }
 
     pub(crate) fn asks(&mut self, fact: Fact, is_true: bool) -> ChangeId {
-        self.history.begin(fact, is_true)
+        self.history.begin(fact, is_true, Origin::Other)
+    }
+
+    pub(crate) fn deletes(&mut self, queue: QueueId, origin: Origin) -> ChangeId {
+        self.history.begin(Fact::Exists(queue), false, origin)
+    }
+
+    pub(crate) fn reads(&mut self, place: Place, connection: usize) {
+        self.readers.entry((place, connection)).or_insert_with(now);
+    }
+
+    pub(crate) fn nodes_may_end(&mut self) {
+        self.may_nodes_have_ended = true;
     }
 
     pub(crate) fn answered(&mut self, change: ChangeId) {
@@ -171,7 +204,7 @@ impl Model {
 
     pub(crate) fn consumes_without_ack(&mut self, place: Place) -> ChangeId {
         let Place::Queue(queue) = place else { unreachable!("undeliverable messages are acknowledged") };
-        self.history.begin(Fact::Removal(queue), true)
+        self.asks(Fact::Removal(queue), true)
     }
 
     /// The broker has closed a channel or connection.
@@ -270,19 +303,31 @@ impl Model {
         }
     }
 
-    pub(crate) fn settled(&mut self, id: MessageId, place: Place, how: Settlement, connection: usize) {
+    pub(crate) fn settled(
+        &mut self,
+        id: MessageId,
+        place: Place,
+        how: Settlement,
+        connection: usize,
+        was_consuming: bool,
+    ) {
         let Some(copy) = self.messages.get_mut(id).and_then(|message| message.copies.get_mut(&place)) else {
             return;
         };
         copy.holder = None;
-        copy.is_rejected |= how == Settlement::Reject;
-        if how == Settlement::Ack {
-            copy.acknowledged = Some((now(), connection));
+        match how {
+            Settlement::Ack => copy.acknowledged = Some((now(), connection)),
+            Settlement::Return | Settlement::Fail => copy.returns += 1,
+            Settlement::Reject => {
+                let next_change = self.history.next_change();
+                copy.rejection = Some(Rejection { sent: now(), connection, next_change, was_consuming });
+            }
         }
     }
 
     /// A connection is about to end, so its messages may go to others.
     pub(crate) fn releases(&mut self, connection: usize) {
+        self.leaving.insert(connection);
         let copies = self.messages.iter_mut().flat_map(|message| message.copies.values_mut());
         copies.filter(|copy| copy.holder == Some(connection)).for_each(|copy| copy.holder = None);
     }

@@ -36,21 +36,59 @@ impl Model {
         if spec.kind == QueueType::Stream {
             return Vec::new();
         }
+        let failures = self.failed_deliveries_max(id, queue);
         let mut reasons: Reasons =
             Vec::from_iter(self.features(queue, message.sent).filter_map(|feature| match feature {
                 Feature::TtlMs(_) => Some("expired"),
                 Feature::MaxLength(_) if !spec.has(Feature::RejectPublish) => Some("maxlen"),
-                Feature::DeliveryLimit(_) => Some("delivery_limit"),
+                Feature::DeliveryLimit(limit) if failures >= (limit as usize).max(1) => {
+                    Some("delivery_limit")
+                }
                 _ => None,
             }));
         reasons.extend(message.spec.expiration_ms.map(|_| "expired"));
         reasons.extend(
-            message.copies.get(&Place::Queue(queue)).filter(|copy| copy.is_rejected).map(|_| "rejected"),
+            message
+                .copies
+                .get(&Place::Queue(queue))
+                .filter(|copy| copy.rejection.is_some())
+                .map(|_| "rejected"),
         );
         // docs/reference/queues-and-exchanges.md: "20 on quorum queues"
+        reasons.extend(
+            (failures >= 20 && (spec.kind == QueueType::Quorum || self.is_migrated(queue)))
+                .then_some("delivery_limit"),
+        );
         reasons
-            .extend((spec.kind == QueueType::Quorum || self.is_migrated(queue)).then_some("delivery_limit"));
-        reasons
+    }
+
+    /// Returns how many deliveries of a message may have failed: those that a consumer has given back, and one for each
+    /// reader that has left, because it need not have seen the message.
+    ///
+    /// docs/reference/clusters.md: "This does not count towards `x-delivery-limit`."
+    pub(super) fn failed_deliveries_max(&self, id: MessageId, queue: QueueId) -> usize {
+        if self.may_get_moved_messages(queue) {
+            return usize::MAX;
+        }
+        let place = Place::Queue(queue);
+        let has_left = |(from, connection): &&(Place, usize)| {
+            *from == place && (self.may_nodes_have_ended || self.leaving.contains(connection))
+        };
+        let returns = self.messages[id].copies.get(&place).map_or(0, |copy| copy.returns);
+        returns + self.readers.keys().filter(has_left).count()
+    }
+
+    /// Checks the reason for which the broker keeps undeliverable messages of a queue.
+    ///
+    /// docs/reference/http-api.md: "A dead letter that is moved or copied may pass its former queues again; this does not count as a cycle."
+    pub(crate) fn check_undeliverable(&mut self, source: &str, reason: &str) {
+        let queues = &self.setup.queues;
+        let Some(source) = (0..queues.len()).find(|queue| crate::wire::queue_name(*queue) == source) else {
+            return;
+        };
+        let targets = std::iter::successors(Some(source), |queue| queues.get(*queue)?.dead_letter_target());
+        let is_on_cycle = targets.skip(1).take(queues.len()).any(|queue| queue == source);
+        self.check(reason != "cycle" || is_on_cycle, || format!("q{source} reports a cycle, but is on none"));
     }
 
     /// Returns the queue that a message reaches if it is dead-lettered, if that is possible.

@@ -188,7 +188,7 @@ impl Host {
         locked(&self.disk().faults).changes_until_error = Some(count);
     }
 
-    /// Changes the size of the disk so that this number of bytes is free.
+    /// Fills the disk as another program would, so that this number of bytes is free.
     pub fn set_free_bytes(&self, bytes: u64) {
         locked(&self.disk().faults).capacity_bytes = self.disk().root.bytes() + bytes;
     }

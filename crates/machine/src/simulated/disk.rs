@@ -18,7 +18,7 @@ use super::random::Random;
 use super::{Process, locked};
 
 pub(super) const SECTOR_BYTES: u64 = 512;
-const CAPACITY_BYTES: u64 = 1 << 40;
+pub(super) const CAPACITY_BYTES: u64 = 1 << 40;
 
 pub(super) struct Disk {
     pub(super) root: Node,
@@ -26,6 +26,7 @@ pub(super) struct Disk {
 }
 
 pub(super) struct DiskFaults {
+    /// The part of the disk that other programs leave.
     pub(super) capacity_bytes: u64,
     /// Syncs do not return before this time.
     pub(super) stalled_until: Option<Instant>,

@@ -134,9 +134,7 @@ pub fn allocate(file: &File, bytes: u64) -> rustix::io::Result<()> {
 }
 
 pub fn space(_: &Path) -> io::Result<(u64, u64)> {
-    let disk = &current().host.disk;
-    let free_bytes = disk.free_bytes();
-    Ok((free_bytes, locked(&disk.faults).capacity_bytes))
+    Ok((current().host.disk.free_bytes(), super::disk::CAPACITY_BYTES))
 }
 
 pub fn set_direct(file: &File, _: bool) -> bool {

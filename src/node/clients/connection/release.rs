@@ -99,6 +99,7 @@ impl Session {
         for number in numbers {
             self.end_channel(number).await;
         }
+        debug_assert_eq!(self.publisher.transaction_bytes(), 0, "transactions end with their channels");
         self.report_counters();
         self.context.unregister_connection();
         let Context { shared, link, access, .. } = &self.context;

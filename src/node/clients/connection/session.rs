@@ -345,7 +345,12 @@ impl Session {
         self.publisher.clear_cache();
         self.refresh_time();
         self.connection.fail(error, cause, &mut self.context.output.frames, self.context.steady_ms);
-        // During a stop the channels remain for a while. Results of their publishes must not be written any more.
+        self.stop_confirms();
+    }
+
+    /// No frame may follow `connection.close`, but the channels remain until their consumers have ended, and results of
+    /// their publishes can arrive meanwhile. With a new epoch, these count as results for an earlier channel.
+    fn stop_confirms(&mut self) {
         for number in self.context.channels.numbers().collect::<Vec<_>>() {
             if let Some(channel) = self.context.channels.get_mut(number) {
                 channel.epoch = channel.epoch.wrapping_add(1);
@@ -387,6 +392,7 @@ impl Session {
     /// Cleans up after the protocol machine has closed the connection itself.
     pub(super) async fn release_if_failed(&mut self) {
         if self.was_open && !self.connection.is_running() {
+            self.stop_confirms();
             self.release().await;
         }
     }

@@ -129,7 +129,8 @@ fn many_small_queues_are_spilled_under_memory_pressure() {
     test.shard.set_lease(LEADERSHIP, u64::MAX);
     for number in 0..1000 {
         let id = test.add_source(&number.to_string());
-        test.enqueue(id, 8 * 1024, NOW_MS + 1000);
+        // A queue's first due message stays in memory shortly before its time, because it would be loaded again at once.
+        test.enqueue(id, 8 * 1024, NOW_MS + 3_600_000);
     }
     assert!(test.hot_bytes() > 7 * MIB);
     for _ in 0..50 {
