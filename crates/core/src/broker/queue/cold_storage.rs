@@ -116,13 +116,20 @@ impl ColdStorage<'_> {
             }
             let Some(segment) = self.states.messages.get(at) else { break };
             timed += if segment.has_due_times { segment.alive } else { 0 };
-            match segment.store_state {
+            // Out of memory, the oldest message counts as having arrived with the first one of its segment.
+            let seems_expired = self
+                .options
+                .message_ttl_ms
+                .is_some_and(|ttl_ms| segment.first_enqueued_ms.saturating_add(ttl_ms) <= now_ms);
+            let (store_state, hot_bytes) = (segment.store_state, segment.hot_bytes());
+            match store_state {
+                StoreState::Stored if seems_expired && self.holds_oldest(at) => {}
                 StoreState::Stored => self.due_loading.unload(self.states, self.memory_pressure, at, now_ms),
                 StoreState::Absent => {
-                    writing += segment.hot_bytes();
+                    writing += hot_bytes;
                     writes.push(self.prepare_write(at));
                 }
-                StoreState::Writing => writing += segment.hot_bytes(),
+                StoreState::Writing => writing += hot_bytes,
             }
         }
         if self.states.messages.hot_bytes().saturating_sub(writing) > bytes_to_keep {
