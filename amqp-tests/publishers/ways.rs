@@ -173,8 +173,9 @@ macro_rules! cells {
 cells!(publish: "publish", transaction: "transaction", shovel: "shovel", job: "job", restore: "restore", delay: "delay", dead_lettering: "dead-lettering", commit: "commit");
 
 #[test]
-fn a_dead_letter_that_returns_is_no_duplicate() {
-    for check in [Some(Check::Deduplication), Some(Check::Sequences), None] {
+fn a_dead_letter_or_moved_message_that_returns_is_no_duplicate() {
+    let checks = [Some(Check::Deduplication), Some(Check::Sequences), None];
+    for (check, is_moved) in checks.into_iter().flat_map(|check| [(check, false), (check, true)]) {
         let Some(broker) = Broker::own() else { return };
         let (conn, api) = (broker.connect(), HttpApi::of(&broker));
         let ch = conn.channel(1);
@@ -184,7 +185,12 @@ fn a_dead_letter_that_returns_is_no_duplicate() {
         ch.exchange_declare("in", "fanout").arg("x-message-deduplication", check.is_none()).ok();
         ch.queue_bind("q", "in", "").ok();
         send(ch, "in", "", "job", Table::new());
-        ch.reject(ch.get_soon("q").tag).send();
+        if is_moved {
+            ch.await_ready("q", 1);
+            api.job("/queues/%2F/q/messages/move", &json!({"filter": {}, "destination_queue": "dead"}));
+        } else {
+            ch.reject(ch.get_soon("q").tag).send();
+        }
         start_shovel(&api, "dead", json!({"dest-exchange": "in"}));
         assert_eq!(ch.pull_soon("q").text(), "job");
     }

@@ -9,7 +9,7 @@ use crate::protocol::properties::{self, Edit, Properties};
 use crate::protocol::table::{self, Field};
 use crate::protocol::wire::put_long_str;
 
-const X_DEATH: &[u8] = b"x-death";
+pub(super) const X_DEATH: &[u8] = b"x-death";
 const FIRST_DEATH_HEADERS: [&str; 3] =
     ["x-first-death-queue", "x-first-death-reason", "x-first-death-exchange"];
 const LAST_DEATH_HEADERS: [&str; 3] = ["x-last-death-queue", "x-last-death-reason", "x-last-death-exchange"];
@@ -153,18 +153,13 @@ pub fn former_queues(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
     events(headers).filter_map(|event| table::find(event, b"queue")?.as_bytes())
 }
 
-/// Whether a message with these headers has come through this exchange before it was dead-lettered.
-#[must_use]
-pub fn has_passed_exchange(headers: &[u8], exchange: &[u8]) -> bool {
-    // An event that is counted again keeps its first exchange.
-    let last = table::find(headers, b"x-last-death-exchange");
-    let of_events = events(headers).filter_map(|event| table::find(event, b"exchange"));
-    of_events.chain(last).any(|field| field.as_bytes() == Some(exchange))
-}
-
 /// Iterates over the events in `x-death`, which are raw tables.
 fn events(headers: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let items = table::find(headers, X_DEATH).map(|field| field.items());
+    events_in(headers, X_DEATH)
+}
+
+pub(super) fn events_in<'h>(headers: &'h [u8], name: &[u8]) -> impl Iterator<Item = &'h [u8]> + use<'h> {
+    let items = table::find(headers, name).map(|field| field.items());
     items.into_iter().flatten().filter_map(|(kind, event)| event.get(4..).filter(|_| kind == b'F'))
 }
 

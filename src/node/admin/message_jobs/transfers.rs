@@ -3,6 +3,7 @@
 use amq_protocol::types::AMQPValue;
 
 use crate::broker::batch::Message;
+use crate::broker::deduplication::with_former_place;
 use crate::broker::delay;
 use crate::broker::ids::TargetQueue;
 use crate::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery};
@@ -81,7 +82,11 @@ pub(super) fn prepare_transfer(
     // A client can forge `x-death` with names of any length.
     check_name_lengths(&exchange, &key)?;
     let time_to_live_ms = original.due_at_ms.map(|due_at_ms| due_at_ms.saturating_sub(original.enqueued_ms));
+    let marked = is_remembered(shared, source, original)
+        .then(|| with_former_place(original.header, &source.name, original.exchange))
+        .flatten();
     let message = Message {
+        header: marked.as_deref().unwrap_or(original.header),
         // The message may pass its former queues again.
         automatic_deaths: 0,
         exchange: exchange.as_bytes(),
@@ -92,6 +97,13 @@ pub(super) fn prepare_transfer(
     };
     transfers.add(&targets, &message, 0);
     Ok(())
+}
+
+/// Whether the message's queue or exchange may take it for a duplicate if it comes back.
+fn is_remembered(shared: &Shared, source: &QueueEntry, message: &Message<'_>) -> bool {
+    let topology = shared.topology();
+    let exchange = topology.exchange(&source.vhost, &text(message.exchange));
+    source.drops_duplicates() || exchange.is_some_and(|exchange| exchange.deduplication.is_some())
 }
 
 fn internal_exchange(vhost: &str, name: &str) -> String {

@@ -1,5 +1,6 @@
 //! Deduplication: drops messages whose ID header repeats that of an earlier message.
 
+mod former_places;
 mod id_cache;
 
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use ring::digest;
 
 use crate::protocol::table;
 
+pub use former_places::{former_queues, has_passed_exchange, with_former_place};
 pub use id_cache::{IdCache, Lifetime, NEVER_MS};
 
 /// Default header that contains the message ID.

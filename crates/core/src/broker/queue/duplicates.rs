@@ -57,7 +57,7 @@ impl MessageIds {
         let is_first_durable = || self.cache.as_ref().is_some_and(|id_cache| id_cache.is_durable(id));
         self.contains(states, id, now_ms)
             && (!(options.durable && message.persistent) || is_first_durable())
-            && !options.is_own_dead_letter(message)
+            && !options.is_returning(message)
     }
 
     /// Removes the longest run from the start of `rest` whose messages are either all new or all duplicates.

@@ -3,8 +3,8 @@
 use super::{MigrationState, Priorities};
 use crate::broker::arguments::{Features, Overflow, RetrySchedule, SequenceMode};
 use crate::broker::batch::Message;
-use crate::broker::dead_letter;
 use crate::broker::deduplication::Deduplication;
+use crate::broker::deduplication::former_queues;
 use crate::protocol::properties;
 
 /// Options from the declaration and policies of a queue.
@@ -82,11 +82,10 @@ impl Options {
         self.settings().producers.is_some_and(|settings| settings.mode == SequenceMode::DetectGaps)
     }
 
-    /// Whether the message is a dead letter of this queue. If a shovel or a client returns it, it has the ID and the
-    /// sequence number of its first arrival, but it is no duplicate: its sender removes the only other copy.
-    pub(super) fn is_own_dead_letter(&self, message: &Message<'_>) -> bool {
+    /// Whether the message has left this queue as a dead letter or through a job, so that it is no duplicate now.
+    pub(super) fn is_returning(&self, message: &Message<'_>) -> bool {
         let Some(own) = &self.settings().queue_name else { return false };
-        dead_letter::former_queues(properties::headers(message.header)).any(|name| name == own.as_bytes())
+        former_queues(properties::headers(message.header)).any(|name| name == own.as_bytes())
     }
 
     /// Returns the maximum number of requeues if they are counted. Retry delays depend on the count.

@@ -7,7 +7,7 @@ use super::{Publisher, RoutedPublish, text};
 use crate::broker::batch::Batch;
 use crate::broker::channel::ChannelId;
 use crate::broker::channel::outgoing::PendingConfirms;
-use crate::broker::dead_letter::has_passed_exchange;
+use crate::broker::deduplication::has_passed_exchange;
 use crate::broker::topology::DedupCheck;
 use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::queues::requests::{DedupRequest, QueueRequest};
@@ -48,7 +48,7 @@ impl Publisher {
         };
         let headers = properties::headers(message.header);
         let id = check.deduplication.message_id(Some(headers)).filter(|_| !route.waiting.is_only_request());
-        // A dead letter that returns has the ID of its first publish, but it may be the only copy that is left.
+        // A message that returns has the ID of its first publish, but it may be the only copy that is left.
         let id = id.filter(|_| !has_passed_exchange(headers, publish.exchange));
         let without_targets = (*message, &[][..]);
         let forms = [(*message, &*route.targets), (*delayed, &*route.info.delay_queues)];

@@ -18,7 +18,7 @@ use super::tables::{Change, QueueTables};
 use super::{Effect, Notice, Options, SeqRange};
 use crate::broker::arguments::SequenceMode;
 use crate::broker::batch::{self, Batch, Message};
-use crate::broker::dead_letter;
+use crate::broker::deduplication::former_queues;
 use crate::broker::exit::Exit;
 use crate::broker::maps::Set;
 use crate::broker::report_timer::ReportTimer;
@@ -142,7 +142,7 @@ fn is_duplicate(options: &Options, known: &Producer, number: u64, message: &Mess
     let only_rises =
         options.settings().producers.is_some_and(|settings| settings.mode == SequenceMode::Increasing);
     let is_repeated = if only_rises { known.has_passed(number) } else { known.has_received(number) };
-    is_repeated && !options.is_own_dead_letter(message)
+    is_repeated && !options.is_returning(message)
 }
 
 /// Removes the first message from `rest`, and those of the same producer that follow it with rising numbers from `end`
@@ -175,11 +175,10 @@ impl Producers {
         let at_ms = batch::read(&batch.records).map_or(0, |(message, _)| message.enqueued_ms);
         for (seq, message) in (first..).zip(batch::messages(&batch.records)) {
             let Ok((name, number)) = sequence_of(&message) else { continue };
-            // A replay does not know the name of the queue yet, so it keeps every dead letter.
-            let is_dead_letter =
-                || dead_letter::former_queues(properties::headers(message.header)).next().is_some();
+            // A replay does not know the name of the queue yet, so it keeps every message with a former queue.
+            let may_be_returning = || former_queues(properties::headers(message.header)).next().is_some();
             if is_unchecked
-                && !is_dead_letter()
+                && !may_be_returning()
                 && self.get(name).is_some_and(|known| known.has_received(number))
             {
                 states.replay_settle(seq, seq + 1);
