@@ -144,6 +144,16 @@ impl Entries {
         Self { shard, log, positions, recent: VecDeque::new(), recent_bytes: 0 }
     }
 
+    pub(super) fn check_invariants(&self) {
+        let EntryPositions { base_index, metas, member_changes, lost, .. } = &self.positions;
+        assert!(self.recent.len() <= metas.len(), "data in memory must belong to an entry");
+        assert_eq!(self.recent_bytes, self.recent.iter().map(Bytes::len).sum::<usize>());
+        assert!(metas.iter().is_sorted_by_key(|meta| meta.term), "terms must not decrease");
+        assert!(metas.iter().is_sorted_by_key(|meta| meta.log_index), "entries must be read back in order");
+        let exists = |index: &u64| (base_index + 1..=self.last_index()).contains(index);
+        assert!(member_changes.keys().chain(lost).all(exists), "a removed entry must leave nothing behind");
+    }
+
     pub(super) fn base(&self) -> (u64, u64) {
         (self.positions.base_index, self.positions.base_term)
     }

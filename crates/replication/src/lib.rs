@@ -11,6 +11,7 @@
 //! - `record`: the group's records in the node's log; `persistent_state`: recovery from them
 //! - `log_writer`: writes these records and waits for their sync
 //! - `emitter`: hands committed entries to the host
+//! - `invariants`: what must hold after each step
 //! - `wire`: messages between members
 //! - `lease`: leader leases
 //! - `members`: membership changes; `removal`: nodes that were removed; `snapshot`: log compaction and
@@ -34,6 +35,7 @@ mod entries;
 #[path = "../../../tests/golden.rs"]
 mod golden;
 mod group;
+mod invariants;
 mod lease;
 mod log_writer;
 mod members;

@@ -68,6 +68,14 @@ impl LogWriter {
         self.request_reset();
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert!(self.synced < self.next_index, "a record cannot be synced before it is written");
+        assert!(self.state_records.iter().is_sorted_by_key(|(index, _)| index));
+        assert!(self.unsynced_readies.iter().is_sorted_by_key(|(_, index)| index));
+        let is_written = |(due, ..): &(u64, NodeId, Bytes)| *due < self.next_index;
+        assert!(self.held_messages.iter().all(is_written), "no sync would ever release this message");
+    }
+
     pub(super) fn next_index(&self) -> u64 {
         self.next_index
     }

@@ -126,6 +126,9 @@ impl Group {
             (self.log_writer.synced(), self.emitted(), self.options.memory_bytes_max);
         self.raw.mut_store().entries.evict(memory_max, synced, emitted);
         out.failure = self.failure.take();
+        if cfg!(debug_assertions) && out.failure.is_none() {
+            out.check_invariants(self);
+        }
     }
 
     /// Returns the index of the last entry that may be emitted. A membership change takes effect only after its sync,

@@ -143,6 +143,14 @@ impl QueueMemory {
         }
     }
 
+    pub(crate) fn check_invariants<'q>(&self, queues: impl Iterator<Item = &'q TrackedQueue> + Clone) {
+        assert_eq!(self.hot_bytes, queues.clone().map(|queue| queue.counted_bytes).sum::<usize>());
+        let is_counted = |queue: &TrackedQueue| queue.is_broken || queue.counted_bytes == queue.hot_bytes();
+        assert!(queues.clone().all(is_counted), "the memory of each queue must be counted");
+        let candidates = self.classes.values().flatten().chain(&self.small).count();
+        assert_eq!(candidates, queues.filter(|queue| queue.counted_bytes >= SPILL_BYTES_MIN).count());
+    }
+
     pub(crate) fn take_panics(&mut self) -> Vec<(QueueId, Box<str>)> {
         std::mem::take(&mut self.panics)
     }

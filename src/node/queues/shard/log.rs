@@ -223,6 +223,7 @@ impl ShardLog {
     /// The records up to this index are durable.
     pub(crate) fn synced(&mut self, index: u64) {
         self.synced = self.synced.max(index);
+        debug_assert!(self.delayed.iter().all(|append| append.index > index), "this record was not written");
         debug_assert!(self.unsynced.iter().map(|(_, bytes)| bytes).sum::<usize>() == self.unsynced_bytes);
         debug_assert!(
             self.unconfirmed.iter().is_sorted_by_key(|(index, _)| index),
