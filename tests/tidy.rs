@@ -645,7 +645,7 @@ fn source_files() -> Vec<PathBuf> {
 }
 
 fn all_rust_files() -> Vec<PathBuf> {
-    ["src", "crates", "tests", "amqp-tests", "benches", "examples", "fuzz"]
+    ["src", "crates", "tests", "amqp-tests", "benches", "examples"]
         .iter()
         .flat_map(|folder| rust_files(folder))
         .collect()

@@ -70,7 +70,9 @@ pub use clients::auth::{
 pub use clients::connection_slots::ConnectionSlot;
 pub use clients::control_socket::control_socket_path;
 pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};
+pub use clients::proxy::read as read_proxy_header;
 pub use clients::tls::{PeerCertificate, ReloadOutcome, Tls, TlsSession};
+pub use cluster::decode_peer_bytes;
 pub(crate) use cluster::manager::admin_requests::AdminRequest;
 pub use cluster::manager::cluster_status::{
     ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,

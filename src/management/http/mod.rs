@@ -39,6 +39,7 @@ pub use server::HttpServer;
 use user_slots::MESSAGE_MEMORY_SLOTS;
 pub use user_slots::{CallerCell, UserSlots};
 pub(in crate::management) use websocket::amqp_over_websocket;
+pub use websocket_frames::{FrameDecoder, FrameError};
 
 use arc_swap::ArcSwap;
 use axum::extract::Path;

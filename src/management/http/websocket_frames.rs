@@ -24,14 +24,14 @@ const UNSUPPORTED_DATA: u16 = 1003;
 
 /// Reason to close the connection because of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FrameError {
+pub struct FrameError {
     pub(super) code: u16,
     pub(super) text: &'static str,
 }
 
 /// Extracts the payload of binary messages from received bytes.
 #[derive(Debug, Default)]
-pub(super) struct FrameDecoder {
+pub struct FrameDecoder {
     /// Header of the current frame, as far as it was received.
     header: Vec<u8>,
     opcode: u8,
@@ -54,7 +54,7 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// If a frame is invalid or contains text. Do not call it again afterwards.
-    pub(super) fn decode(&mut self, bytes: &mut [u8]) -> Result<usize, FrameError> {
+    pub fn decode(&mut self, bytes: &mut [u8]) -> Result<usize, FrameError> {
         let (mut read, mut written) = (0, 0);
         while let Some(received) = bytes.get_mut(read..).filter(|rest| !rest.is_empty() && !self.is_closed) {
             if self.missing_bytes == 0 {

@@ -18,7 +18,7 @@ pub(crate) mod connection_slots;
 pub(crate) mod control_socket;
 pub(crate) mod http_listeners;
 pub(crate) mod listener;
-mod proxy;
+pub(crate) mod proxy;
 pub(crate) mod replies;
 pub(crate) mod tls;
 

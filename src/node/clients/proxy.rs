@@ -20,9 +20,7 @@ type ForwardedAddresses = (SocketAddr, SocketAddr);
 
 /// Reads the header and nothing after it. Returns `None` if the proxy connects for itself, as in a health
 /// check. An error is a text for the log.
-pub(crate) async fn read(
-    socket: &mut (impl AsyncRead + Unpin),
-) -> Result<Option<ForwardedAddresses>, String> {
+pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> Result<Option<ForwardedAddresses>, String> {
     let mut header = vec![0; PREFIX_BYTES];
     socket.read_exact(&mut header).await.map_err(unreadable)?;
     if header == v2::PROTOCOL_PREFIX {

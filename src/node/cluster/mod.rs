@@ -34,3 +34,13 @@ pub(crate) mod repair;
 pub(crate) mod rescue;
 pub(crate) mod snapshots;
 pub(crate) mod transport;
+
+/// Decodes bytes in each format that another node can send, and drops the results. It exists for the fuzz targets, to
+/// which these types are not visible.
+pub fn decode_peer_bytes(bytes: &bytes::Bytes) {
+    let _ = transport::handshake::Hello::decode(bytes);
+    let _ = transport::handshake::Challenge::decode(bytes);
+    let _ = transport::wire::decode(bytes, bytes.len());
+    let _ = groups::row::GroupRow::decode(bytes);
+    let _ = super::metadata::replicated_state::MetadataEntry::decode_all(bytes);
+}

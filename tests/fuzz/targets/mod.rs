@@ -1,0 +1,42 @@
+//! The fuzz targets. None may panic, or allocate much more memory than its input has bytes.
+//!
+//! - `network`: bytes from clients, proxies, other brokers and other nodes
+//! - `values`: tables, JSON, shovels, patterns, and commands that change the topology
+//! - `stored`: bytes from the disk, with checksums that are correct although the content is not
+
+mod network;
+mod stored;
+mod values;
+
+use peak_alloc::PeakAlloc;
+
+pub(crate) type Target = fn(&[u8]);
+
+pub(crate) const ALL: [(&str, Target); 11] = [
+    ("connection", network::connection),
+    ("other-broker", network::other_broker),
+    ("envelopes", network::envelopes),
+    ("peer", network::peer),
+    ("properties", values::properties),
+    ("json", values::json),
+    ("pattern", values::pattern),
+    ("topology", values::topology),
+    ("log", stored::log),
+    ("records", stored::records),
+    ("queue", stored::queue),
+];
+
+/// Memory that a target may use for buffers of a fixed size, and for each byte of its input.
+const FIXED_BYTES_MAX: usize = 8 << 20;
+const BYTES_PER_BYTE_MAX: usize = 1024;
+
+#[global_allocator]
+static ALLOCATOR: PeakAlloc = PeakAlloc;
+
+pub(crate) fn run(target: Target, input: &[u8]) {
+    ALLOCATOR.reset_peak_usage();
+    let before = ALLOCATOR.current_usage();
+    target(input);
+    let used = ALLOCATOR.peak_usage().saturating_sub(before);
+    assert!(used <= FIXED_BYTES_MAX + BYTES_PER_BYTE_MAX * input.len(), "{used} bytes were allocated");
+}
