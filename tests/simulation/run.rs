@@ -499,6 +499,7 @@ impl Call {
     fn finish(&self, response: Response, model: &mut Model) {
         let status = response.as_ref().map_or(0, |(status, _)| *status);
         tracing::debug!(target: "client", status, "{} {}", self.request.method, self.request.path);
+        response.iter().for_each(|(_, body)| tracing::trace!(target: "client", "{body}"));
         let is_incomplete =
             |job: &Value| !job["state"].is_null() && (job["state"] != "finished" || job["failed"] != 0);
         let is_done = response.as_ref().is_some_and(|(status, body)| *status < 300 && !is_incomplete(body));

@@ -176,8 +176,9 @@ impl Unsent {
             let create = Command::CreateUndeliverableQueue { vhost: vhost.to_owned(), is_at_least_once };
             shared.metadata.push(MetadataInput::Apply(Box::new(create), oneshot::channel().0));
         }
+        // They must not wait behind publishes: these may be commits that are in flight until their messages are here.
         let Some(target) =
-            queue.map(|queue| queue.target()).filter(|target| shared.accepts_dead_letters(*target))
+            queue.map(|queue| queue.target()).filter(|target| !shared.has_dead_letter_backlog(*target))
         else {
             return false;
         };
