@@ -1,5 +1,8 @@
 //! A whole run: the start, the operations, and the end, in which the broker must show everything that it has.
 
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt;
 use serde_json::{Value, json};
 use warren_machine::control::{self, Conditions, Report};
 
@@ -35,7 +38,10 @@ pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
     };
     let mut report = control::simulate(setup.seed, conditions, async {
         let mut run = Run::new(setup);
-        let _ = Box::pin(run.all_phases(&scenario.ops)).await;
+        // The clients' codec asserts that what it reads is valid.
+        if AssertUnwindSafe(Box::pin(run.all_phases(&scenario.ops))).catch_unwind().await.is_err() {
+            run.model.fail("a client has panicked, probably at an invalid frame".to_owned());
+        }
         let (confirmed, deliveries) = run.model.counts();
         Outcome { problem: run.model.problem().map(str::to_owned), confirmed, deliveries }
     });
