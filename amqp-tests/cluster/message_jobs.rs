@@ -284,7 +284,9 @@ fn a_job_follows_the_leader_when_its_node_stops() {
     assert_eq!((&ended["state"], &ended["done"]), (&json!("finished"), &json!(600)), "{ended}");
     assert_ne!(ended["node"], job["node"]);
     for (queue, count) in [("here", 0), ("there", 600)] {
-        let (_, page) = api.get(&format!("/queues/%2F/{queue}/messages?count=1000"));
-        assert_eq!(page["messages"].as_array().map(Vec::len), Some(count), "{queue}");
+        // The remaining nodes may be moving a leader. The first page that arrives must be right.
+        let path = format!("/queues/%2F/{queue}/messages?count=1000");
+        let found = eventually("a page", || api.get(&path).1["messages"].as_array().map(Vec::len));
+        assert_eq!(found, count, "{queue}");
     }
 }

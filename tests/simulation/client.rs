@@ -403,7 +403,7 @@ impl Connection {
         }
         let held =
             self.unsettled.values().filter(|(.., holder)| consumer.is_some() && *holder == consumer).count();
-        if held > self.spec.prefetch.into() {
+        if held > self.spec.prefetch.into() && model.keeps_prefetch(place) {
             model.expect_fault(|| {
                 format!("a consumer of {place:?} has {held} messages, more than its prefetch")
             });

@@ -368,6 +368,11 @@ impl Model {
             .any(|queue| self.may_refuse(queue) || is_deleted(queue) || self.is_migrated(queue))
     }
 
+    /// docs/reference/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
+    pub(crate) fn keeps_prefetch(&self, place: Place) -> bool {
+        !matches!(place, Place::Queue(queue) if self.is_migrated(queue))
+    }
+
     fn is_migrated(&self, queue: QueueId) -> bool {
         self.features(queue, 0).any(|feature| feature == Feature::Replicated)
     }

@@ -194,7 +194,9 @@ impl ShardLog {
             (reply_to, None) => self.results.push((reply_to, true)),
             (reply_to, Some(index)) => {
                 self.is_urgent |= matches!(reply_to, ReplyTo::Publisher(..));
-                self.unconfirmed.push_back((index, reply_to));
+                // The commit of a half message arrives here after its transfer, and so after later records.
+                let at = self.unconfirmed.partition_point(|(earlier, _)| *earlier <= index);
+                self.unconfirmed.insert(at, (index, reply_to));
             }
         }
     }

@@ -116,11 +116,12 @@ impl ColdStorage<'_> {
             }
             let Some(segment) = self.states.messages.get(at) else { break };
             timed += if segment.has_due_times { segment.alive } else { 0 };
-            // Out of memory, the oldest message counts as having arrived with the first one of its segment.
-            let seems_expired = self
-                .options
-                .message_ttl_ms
-                .is_some_and(|ttl_ms| segment.first_enqueued_ms.saturating_add(ttl_ms) <= now_ms);
+            // Out of memory, a ready message counts as having arrived with the oldest one of its segment. If that one is
+            // past its time to live but cannot expire, the segment would be loaded again at once.
+            let oldest = segment.next_alive(segment.first).and_then(|seq| segment.message(seq));
+            let seems_expired = oldest
+                .zip(self.options.message_ttl_ms)
+                .is_some_and(|(oldest, ttl_ms)| oldest.enqueued_ms.saturating_add(ttl_ms) <= now_ms);
             let (store_state, hot_bytes) = (segment.store_state, segment.hot_bytes());
             match store_state {
                 StoreState::Stored if seems_expired && self.holds_oldest(at) => {}
