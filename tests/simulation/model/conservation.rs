@@ -111,7 +111,9 @@ impl Model {
     fn is_certainly_rejected(&self, id: MessageId, queue: QueueId) -> bool {
         let message = &self.messages[id];
         let Some(copy) = message.copies.get(&Place::Queue(queue)) else { return false };
-        copy.rejection.is_some_and(|rejection| {
+        // A stream keeps a rejected message until its deletion.
+        let is_stream = self.setup.queues[queue].kind == QueueType::Stream;
+        copy.rejection.filter(|_| !is_stream).is_some_and(|rejection| {
             self.ended.get(&rejection.connection) == Some(&true)
                 && !self.history.is_disturbed(message.sent, rejection.sent + WORK_MS)
                 && !self.may_get_moved_messages(queue)
