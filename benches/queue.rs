@@ -146,6 +146,7 @@ impl QueueBench {
             prefetch,
             priority: 0,
             window_bytes: u64::MAX,
+            channel: None,
             shared: Arc::new(SharedPrefetch::default()),
             is_recovered: false,
             was_active: false,

@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio::task::JoinHandle;
 
 use warren::config::Config;
-use warren::management::definitions::{self, Mode};
-use warren::node::{Control, Node};
+use warren::management::definitions;
+use warren::node::Node;
 
 /// Reads the definitions before the node starts, so that an invalid file fails before a new node creates its
 /// first user.
@@ -77,29 +77,16 @@ pub(crate) async fn load(
     }
     let control = node.control();
     if config.cluster.is_none() {
-        return import_into(&control, &files).await.map(|()| None);
+        return definitions::import_at_start(&control, &files).await.map(|()| None);
     }
     #[expect(
         clippy::disallowed_methods,
         reason = "the import waits for other nodes while this node already serves clients"
     )]
     let import = tokio::spawn(async move {
-        control.cluster().wait_for_majority().await;
-        if let Err(error) = import_into(&control, &files).await {
+        if let Err(error) = definitions::import_at_start(&control, &files).await {
             tracing::error!(error, "importing the definitions failed");
         }
     });
     Ok(Some(import))
-}
-
-async fn import_into(control: &Control, files: &[Value]) -> Result<(), String> {
-    tracing::info!("importing the definitions of management.load_definitions");
-    for file in files {
-        let report = definitions::import(control, file, None, Mode::Import).await?;
-        for object in report.with_reason() {
-            tracing::warn!("{object}");
-        }
-        tracing::info!(counts = ?report.counts, "definitions imported");
-    }
-    Ok(())
 }

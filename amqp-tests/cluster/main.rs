@@ -18,7 +18,7 @@
 //! - `queue_migration`: existing queues that a policy replicates
 //! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `shovels`: these features across nodes
 //! - `exchanges`: exchanges with deduplication or recent history
-//! - `ordering`: streams, message groups, tenants and producer sequences
+//! - `streams`: consumers of streams when the leader fails
 //! - `waiting_messages`: named delayed messages and transactional messages
 //! - `http_api`: client of the nodes' HTTP API
 //! - `backup`, `events`, `message_jobs`, `metrics`, `permissions`: administration of several nodes
@@ -47,7 +47,6 @@ mod metrics;
 mod minority;
 mod network;
 mod nodes;
-mod ordering;
 mod panics;
 mod partitions;
 mod permissions;
@@ -57,6 +56,7 @@ mod reply_to;
 mod shovels;
 mod slow_disks;
 mod small_disk;
+mod streams;
 #[path = "../support/mod.rs"]
 #[expect(dead_code, unused_imports, reason = "the tests of a single node use the rest")]
 mod support;

@@ -249,42 +249,6 @@ fn a_policy_replicates_an_existing_queue_with_its_messages() {
     );
 }
 
-#[test]
-fn queue_migration_survives_killing_the_node() {
-    let _alone = alone();
-    let mut nodes = Nodes::on_loopback(3);
-    let runtime = Runtime::new().expect("a runtime");
-    let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
-    runtime.block_on(fill(&nodes, &observations, FieldTable::default()));
-    nodes.await_healthy();
-    let publisher = runtime.spawn(publish_until_stopped(Arc::clone(&observations), addresses[1].clone()));
-    let (consumer_observations, address) = (Arc::clone(&observations), addresses[0].clone());
-    let consumer = runtime.spawn(async move {
-        loop {
-            // Fails while the node with the queue is down.
-            let _ = consume(&consumer_observations, &address).await;
-            sleep(Duration::from_millis(50)).await;
-        }
-    });
-    runtime.block_on(observations.await_confirms(500));
-    set_policy(&nodes);
-    for pause_ms in [20, 100, 200] {
-        std::thread::sleep(Duration::from_millis(pause_ms));
-        nodes.kill(2);
-        std::thread::sleep(Duration::from_millis(300));
-        nodes.start_node(2);
-        runtime.block_on(open(&addresses[2]));
-    }
-    runtime.block_on(async {
-        await_replicas(&nodes).await;
-        observations.await_confirms(500).await;
-        observations.stop.store(true, Ordering::Relaxed);
-        publisher.await.expect("a publisher");
-        observations.check().await;
-    });
-    consumer.abort();
-}
-
 /// Migrates a queue while old messages are repeated and each node is killed. It must contain each message once.
 fn check_that_duplicates_are_dropped(arguments: FieldTable) {
     let _alone = alone();

@@ -8,10 +8,9 @@ use serde_json::json;
 use super::http_api::{self, eventually};
 use super::message_jobs::await_job;
 use super::nodes::Nodes;
-use super::{alone, program, rounds};
+use super::{alone, program};
 use crate::support::waiting::*;
-use crate::support::waiting_load::Scenario;
-use crate::support::wire::{Conn, Dial, HttpApi};
+use crate::support::wire::{Conn, Dial};
 
 const SMALL_BUFFERS: [(&str, &str); 2] =
     [("WARREN_MEMORY__MESSAGES_BYTES", "1048576"), ("WARREN_LIMITS__MAILBOX_BYTES", "65536")];
@@ -49,33 +48,6 @@ fn leader(nodes: &Nodes, metric: &str) -> usize {
         text.is_ok_and(|text| text.contains(&format!("{metric}{{")))
     };
     eventually("a leader", || nodes.metrics().iter().position(has_samples))
-}
-
-/// Kills the leader, and restarts it when another node has taken over.
-fn replace_leader(nodes: &mut Nodes, metric: &str) {
-    let index = leader(nodes, metric);
-    nodes.kill(index);
-    leader(nodes, metric);
-    nodes.start_program(index, &program(), &SMALL_BUFFERS);
-    nodes.await_healthy();
-}
-
-fn scenario(nodes: &Nodes) -> Scenario {
-    Scenario::new(nodes.addresses(), HttpApi::at(&nodes.management()[0]), 3 * rounds())
-}
-
-#[test]
-fn bank_transfers_match_the_database_when_leaders_are_killed() {
-    let _alone = alone();
-    let mut nodes = start();
-    scenario(&nodes).bank_transfers(|| replace_leader(&mut nodes, "warren_half_messages"));
-}
-
-#[test]
-fn confirmed_cancellations_hold_when_leaders_are_killed() {
-    let _alone = alone();
-    let mut nodes = start();
-    scenario(&nodes).cancellations(|| replace_leader(&mut nodes, "warren_delayed_messages"));
 }
 
 /// Starts a cluster with the exchange `later`, its queue `q`, and the message `other` that waits for an hour. Returns

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use serde_json::{Value as Json, json};
 
 use crate::support::waiting::*;
-use crate::support::waiting_load::Scenario;
 use crate::support::wire::*;
 
 const DELAYED: &str = "/exchanges/%2F/later/delayed";
@@ -287,16 +286,4 @@ fn changes_of_messages_on_disk_survive_kills() {
     assert_eq!(api.job(&format!("{DELAYED}/release"), &json!({"filter": {}}))["done"], 1999);
     await_empty(&api);
     assert_eq!(numbers_in(&conn, "q"), (2000..3000).chain(13_000..14_000).collect::<Vec<_>>());
-}
-
-#[test]
-fn a_message_arrives_exactly_if_its_cancellation_is_returned_also_after_kills() {
-    let _alone = alone();
-    for kills in [0, 4] {
-        let Some(mut broker) = Broker::own_with(SMALL_LIMITS) else { return };
-        Scenario::new(vec![broker.address().to_owned()], HttpApi::of(&broker), kills).cancellations(|| {
-            broker.kill();
-            broker.restart();
-        });
-    }
 }

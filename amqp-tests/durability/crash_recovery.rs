@@ -426,3 +426,20 @@ fn many_small_queues_are_recovered_in_linear_time() {
     assert!(broker.cpu_ticks() < 1000, "the start took {} ticks", broker.cpu_ticks());
     assert_eq!(broker.connect().channel(1).pull_all("q9999").len(), 4);
 }
+
+#[test]
+fn jobs_find_messages_from_before_a_restart() {
+    let Some(mut broker) = Broker::with_small_log() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    ch.queue_declare("q").durable().ok();
+    ch.confirm_select().ok();
+    ch.publish("", "q", "old").persistent().send();
+    assert!(ch.confirm().acked);
+    broker.kill();
+    broker.restart();
+    assert_eq!(
+        HttpApi::of(&broker).job("/queues/%2F/q/messages/delete", &serde_json::json!({"filter": {}}))["done"],
+        1
+    );
+}

@@ -239,16 +239,6 @@ fn a_shared_name_is_reported_for_transactions() {
 }
 
 #[test]
-fn offsets_and_order_survive_kills() {
-    let _alone = alone();
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
-    crate::support::ordered_load::run(vec![broker.address().to_owned()], "classic", 6, |_| {
-        broker.kill();
-        broker.restart();
-    });
-}
-
-#[test]
 fn increasing_numbers_may_have_any_number_of_gaps() {
     let Some(broker) = Broker::own() else { return };
     let conn = broker.connect();

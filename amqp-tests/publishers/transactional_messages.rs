@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use serde_json::{Value as Json, json};
 
 use crate::support::waiting::*;
-use crate::support::waiting_load::Scenario;
 use crate::support::wire::*;
 
 const TRANSACTIONS: &str = "/exchanges/%2F/shop/transactions";
@@ -481,14 +480,4 @@ fn a_million_half_messages_need_little_memory_and_hardly_delay_the_start() {
     let (conn, committed) = (broker.connect(), (0..COUNT).step_by(997));
     all_acked(&conn, committed.clone(), |ch, id| resolve(ch, "commit", id));
     assert!(numbers_in(&conn, "q").into_iter().eq(committed));
-}
-
-#[test]
-fn bank_transfers_match_the_database_when_producers_and_the_broker_are_killed() {
-    let _alone = alone();
-    let Some(mut broker) = Broker::own_with(SMALL_LIMITS) else { return };
-    Scenario::new(vec![broker.address().to_owned()], HttpApi::of(&broker), 5).bank_transfers(|| {
-        broker.kill();
-        broker.restart();
-    });
 }

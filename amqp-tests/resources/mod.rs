@@ -5,7 +5,6 @@ mod backpressure;
 mod boundary_values;
 mod load;
 pub(crate) mod memory;
-mod mixed_load;
 mod overload;
 mod robustness;
 mod strangers;

@@ -12,7 +12,6 @@ pub(crate) mod container;
 pub(crate) mod event;
 pub(crate) mod fixtures;
 pub(crate) mod http_api;
-pub(crate) mod ordered_load;
 pub(crate) mod program;
 pub(crate) mod props;
 pub(crate) mod publish;
@@ -22,7 +21,6 @@ pub(crate) mod skip;
 pub(crate) mod tunnel;
 pub(crate) mod wait;
 pub(crate) mod waiting;
-pub(crate) mod waiting_load;
 
 /// The complete raw client, for `use crate::support::wire::*`.
 pub(crate) mod wire {

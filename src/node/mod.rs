@@ -30,9 +30,6 @@ mod queues;
 mod resources;
 mod shared;
 mod shovels;
-#[cfg(test)]
-#[path = "../../tests/group_simulation/mod.rs"]
-mod simulation;
 mod start;
 mod timer;
 mod upgrade;
@@ -80,6 +77,7 @@ pub use cluster::manager::cluster_status::{
 pub use cluster::manager::join_command::join_cluster;
 pub use cluster::repair::is_repair_due;
 pub use demo::{DEMO_DEFINITIONS, start_demo_traffic};
+pub use metadata::proposals::NO_MAJORITY;
 pub use queues::recover::{Loss, SalvageReport};
 pub use resources::machine::{FileLimits, memory_bytes};
 pub use shovels::status::{ShovelState, ShovelStatus};

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -11,10 +10,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use warren_machine::net::TcpStream;
 
 use crate::codec::{Decoder, Encoder, table};
-use crate::model::{ChangeId, Delivery, MessageId, Model, Place, Sent};
-use crate::nodes::{AMQP_PORT, USER, address};
+use crate::machines::{Port, USER, address};
+use crate::model::{ChangeId, CommitId, Delivery, MessageId, Model, Place, Sent};
 use crate::props::Props;
-use crate::scenario::{ClientSpec, QueueType, Settlement, Violation};
+use crate::scenario::{ClientSpec, NodeId, QueueType, Settlement, Violation};
 use crate::wire;
 
 enum Socket {
@@ -29,7 +28,7 @@ enum Purpose {
     None,
     Change(ChangeId),
     Get(Place),
-    Commit(Vec<MessageId>),
+    Commit(CommitId, Vec<MessageId>),
     /// The answer must be the end of the channel or connection.
     Violation,
     Close,
@@ -79,7 +78,8 @@ pub(crate) struct Connection {
     /// Tags of consumers are indexes.
     consumers: Vec<Consumer>,
     last_tag: u64,
-    unsettled: BTreeMap<u64, (MessageId, Place, Option<usize>)>,
+    /// With the consumer and the time of the delivery.
+    unsettled: BTreeMap<u64, (MessageId, Place, Option<usize>, u64)>,
     /// Publishes and settlements of the open transaction.
     transaction: (Vec<MessageId>, Vec<(MessageId, Place, Settlement)>),
     /// Changes that are uncertain until the connection has ended.
@@ -91,7 +91,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn open(number: usize, spec: ClientSpec) -> Self {
-        let connecting = TcpStream::connect(SocketAddr::new(address(spec.node), AMQP_PORT));
+        let connecting = TcpStream::connect(address(spec.node, Port::Amqp));
         let mut connection = Self {
             number,
             opened_ms: crate::model::now(),
@@ -134,6 +134,10 @@ impl Connection {
 
     pub(crate) fn number(&self) -> usize {
         self.number
+    }
+
+    pub(crate) fn node(&self) -> NodeId {
+        self.spec.node
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -194,11 +198,12 @@ impl Connection {
             // The deliveries stay with the channel, which does not settle them again.
             return self.call(&Encoder::method(90, 30));
         }
-        model.commit_sent(&messages);
+        let acks = settlements.iter().filter(|(.., how)| *how == Settlement::Ack);
+        let commit = model.commit_sent(&messages, acks.map(|(id, place, _)| (*id, *place)));
         settlements
             .into_iter()
             .for_each(|(id, place, how)| model.settled(id, place, how, self.number, self.consumes(place)));
-        self.request(&Encoder::method(90, 20), Purpose::Commit(messages));
+        self.request(&Encoder::method(90, 20), Purpose::Commit(commit, messages));
     }
 
     pub(crate) fn consume(&mut self, place: Place, kind: QueueType, no_ack: bool, model: &mut Model) {
@@ -232,7 +237,7 @@ impl Connection {
         // One frame can settle all deliveries up to a tag, unless some of them have been rolled back.
         let is_multiple = skip == 0 && how == Settlement::Ack && !self.spec.is_transactional;
         for tag in &tags {
-            let (id, place, _) = self.unsettled.remove(tag).unwrap();
+            let (id, place, ..) = self.unsettled.remove(tag).unwrap();
             if self.spec.is_transactional {
                 self.transaction.1.push((id, place, how));
             } else {
@@ -255,7 +260,8 @@ impl Connection {
     }
 
     pub(crate) fn send_heartbeat(&mut self) {
-        if self.script.is_empty() && matches!(self.socket, Socket::Open(_)) || self.awaited.is_some() {
+        let is_idle = self.script.is_empty() && matches!(self.socket, Socket::Open(_));
+        if is_idle || self.awaited.is_some() || self.ending == Ending::ByBroker {
             self.output.extend(wire::frame(8, 0, &[]));
         }
     }
@@ -395,16 +401,18 @@ impl Connection {
         if consumer.is_some_and(|consumer| self.consumers[consumer].no_ack) {
             return model.settled(id, place, Settlement::Ack, self.number, true);
         }
-        self.unsettled.insert(tag, (id, place, consumer));
+        self.unsettled.insert(tag, (id, place, consumer, crate::model::now()));
         if self.ending != Ending::None || self.has_violated {
             model.releases(self.number);
         } else if self.acknowledges_everything {
             self.settle(0, 1, Settlement::Ack, model);
         }
         let held =
-            self.unsettled.values().filter(|(.., holder)| consumer.is_some() && *holder == consumer).count();
+            self.unsettled.values().filter(|(.., holder, _)| consumer.is_some() && *holder == consumer);
+        let (held, since) = (held.clone().count(), held.map(|(.., at)| *at).min().unwrap_or(0));
+        // After a fault, the queue may have taken back what the consumer still has.
         if held > self.spec.prefetch.into() && model.keeps_prefetch(place) {
-            model.expect_fault(|| {
+            model.expect_fault_since(since, || {
                 format!("a consumer of {place:?} has {held} messages, more than its prefetch")
             });
         }
@@ -413,7 +421,7 @@ impl Connection {
     fn on_refusal(&self, mut fields: Decoder<'_>, model: &mut Model) {
         let (code, text) = (fields.u16(), fields.short());
         if !matches!(self.awaited, Some(Purpose::Violation)) {
-            model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(_))));
+            model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(..))));
         }
     }
 
@@ -454,11 +462,16 @@ impl Connection {
             method => match self.awaited.take() {
                 None => model
                     .fail(format!("connection {} has an answer {method:?} without a request", self.number)),
+                // `purge-ok` and `delete-ok` have the number of messages.
+                Some(Purpose::Change(change)) if matches!(method, (50, 31 | 41)) => {
+                    model.removed(change, fields.u32());
+                }
                 Some(Purpose::Change(change)) => model.answered(change),
                 Some(Purpose::Get(place)) if method == (60, 71) => {
                     self.content = content(Some((fields.u64(), place, None, fields.u8() & 1 == 1)));
                 }
-                Some(Purpose::Commit(ids)) => {
+                Some(Purpose::Commit(commit, ids)) => {
+                    model.committed(commit);
                     ids.into_iter().for_each(|id| model.confirmed(Sent::Message(id), true));
                 }
                 Some(Purpose::Violation) => model.fail(format!("a violation has the answer {method:?}")),

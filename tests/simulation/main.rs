@@ -1,22 +1,23 @@
 //! The simulation of the whole broker: real nodes on simulated machines, clients that speak AMQP and HTTP, and a model
-//! written from the documents. `docs/internals/testing.md` explains it, and `scripts/simulate` runs it.
+//! written from the documents. `docs/internals/testing.md` explains it, and `scripts/simulate` runs it. Without the
+//! feature `simulation`, the same clients and model test processes of the program.
 //!
-//! - `scenario`: a run as data; `generator`, `edges`: make one from a seed; `shrink`: shortens one that fails
-//! - `phases`: start, operations and end of a run; `run`: executes operations and faults
-//! - `nodes`: starts nodes; `client`, `http`, `wire`: talk to them
+//! - `scenario`: a run as data; `generator`: makes one from a seed; `shrink`: shortens one that fails
+//! - `phases`: start, operations and end of a run; `run`, `faults`: execute the operations
+//! - `machines`: run the nodes; `client`, `http`, `wire`: talk to them
 //! - `model`: decides whether what the clients observe is allowed
-//! - `found/`: scenarios of faults that the simulation has found
+//! - `found/`: scenarios of faults that the simulation has found; `mutants/`: faults that it must find
 //!
 //! ```text
-//! WARREN_SIMULATION_FIRST=n      first seed (1)
-//! WARREN_SIMULATION_SEEDS=n      number of seeds (100)
+//! WARREN_SIMULATION_FIRST=n      first seed
+//! WARREN_SIMULATION_SEEDS=n      number of seeds
 //! WARREN_SIMULATION_FILE=path    runs this scenario instead
 //! WARREN_SIMULATION_TRACE=filter prints the logs of clients and nodes, such as `debug`
 //! WARREN_SIMULATION_ON_FAILURE=x `shrink` the first failing seed (default), `stop` there, or `continue`
 //! ```
 
 // Not `required-features`, with which `cargo test --test '*'` would be an error.
-#![cfg(feature = "simulation")]
+#![cfg(any(feature = "simulation", feature = "rocksdb"))]
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test, which prints why")]
 #![expect(
     clippy::cast_possible_truncation,
@@ -28,17 +29,21 @@ mod client;
 #[expect(dead_code, reason = "shared with the tests of the real program")]
 #[path = "../../amqp-tests/support/codec.rs"]
 mod codec;
-mod edges;
+mod faults;
 mod generator;
 mod http;
+mod machines;
 mod model;
-mod nodes;
 mod phases;
 #[path = "../../amqp-tests/support/props.rs"]
 mod props;
 mod run;
 mod scenario;
+#[cfg(feature = "simulation")]
 mod shrink;
+#[cfg(not(feature = "simulation"))]
+#[path = "../../amqp-tests/support/skip.rs"]
+mod skip;
 mod wire;
 
 use std::collections::BTreeSet;
@@ -47,20 +52,21 @@ use std::path::{Path, PathBuf};
 
 use generator::generate;
 use scenario::Scenario;
-use tracing_subscriber::fmt::format::Writer;
-use warren_machine::control;
+
+/// The system's allocator makes a seed a tenth slower.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[test]
+#[cfg(feature = "simulation")]
 fn random_scenarios_pass() {
-    trace();
     if let Some(file) = variable("FILE") {
         return assert_eq!(
             phases::run(&Scenario::from_text(&fs::read_to_string(file).unwrap())).result.problem,
             None
         );
     }
-    let number = |name, default| variable(name).map_or(default, |text| text.parse().unwrap());
-    let (first, count) = (number("FIRST", 1_u64), number("SEEDS", 100));
+    let (first, count) = (number("FIRST", 1), number("SEEDS", 100));
     let (mut confirmed, mut deliveries, mut marks, mut failed) = (0, 0, BTreeSet::new(), 0);
     for seed in first..first + count {
         let scenario = generate(seed);
@@ -93,6 +99,7 @@ fn random_scenarios_pass() {
 }
 
 #[test]
+#[cfg(feature = "simulation")]
 fn faults_that_were_found_stay_fixed() {
     let failing = |file: PathBuf| {
         let problem = phases::run(&Scenario::from_text(&fs::read_to_string(&file).unwrap())).result.problem?;
@@ -102,12 +109,39 @@ fn faults_that_were_found_stay_fixed() {
 }
 
 #[test]
+#[cfg(feature = "simulation")]
 fn a_seed_gives_the_same_bytes_on_all_sockets_and_disks() {
-    let count = variable("REPEATED").map_or(20, |text| text.parse().unwrap());
+    let count = number("REPEATED", 20);
     for seed in 1..=count {
         let [first, second] = [(); 2].map(|()| phases::run(&generate(seed)).fingerprint);
         assert_eq!(first, second, "seed {seed}");
     }
+}
+
+/// Most of a run is waiting, so several run at once. RabbitMQ has only one vhost for them.
+#[test]
+#[cfg(not(feature = "simulation"))]
+fn scenarios_pass_with_real_processes() {
+    use generator::real_time::{for_rabbitmq, for_the_program};
+
+    let is_rabbitmq = variable("RABBITMQ").is_some();
+    let run = |seed| {
+        let scenario =
+            if is_rabbitmq { for_rabbitmq(generate(seed)) } else { for_the_program(generate(seed)) };
+        let phases::Outcome { problem, confirmed, deliveries } = phases::run(&scenario).result;
+        println!("seed {seed}: {confirmed} confirmed messages, {deliveries} deliveries");
+        Some(format!("seed {seed} with {} nodes fails: {}", scenario.setup.nodes, problem?))
+    };
+    let first = number("FIRST", 1);
+    let seeds: Vec<_> = (first..first + number("SEEDS", 8)).collect();
+    let mut problems = Vec::new();
+    for seeds in seeds.chunks(if is_rabbitmq { 1 } else { 8 }) {
+        std::thread::scope(|scope| {
+            let runs: Vec<_> = seeds.iter().map(|seed| scope.spawn(move || run(*seed))).collect();
+            problems.extend(runs.into_iter().filter_map(|run| run.join().unwrap()));
+        });
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
 #[test]
@@ -151,17 +185,6 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(format!("WARREN_SIMULATION_{name}")).ok()
 }
 
-/// Begins each line of the logs with the simulated time and the host.
-fn trace() {
-    let Some(filter) = variable("TRACE") else { return };
-    let prefix: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
-        let host = control::current_host().unwrap_or_else(|| "dead".to_owned());
-        write!(line, "{:>9.3} {host:<4}", warren_machine::time::uptime().as_secs_f64())
-    };
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(false)
-        .with_timer(prefix)
-        .with_test_writer()
-        .init();
+fn number(name: &str, default: u64) -> u64 {
+    variable(name).map_or(default, |text| text.parse().unwrap())
 }

@@ -4,9 +4,9 @@ use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt;
 use serde_json::{Value, json};
-use warren_machine::control::{self, Conditions, Report};
 
 use crate::http::Request;
+use crate::machines::{self, FROM_FILE, Report, USER};
 use crate::model::{Place, WORK_MS};
 use crate::run::{Run, resolve};
 use crate::scenario::{ClientSpec, Fault, Feature, Op, QueueSpec, QueueType, Scenario};
@@ -28,15 +28,8 @@ pub(crate) struct Outcome {
 }
 
 pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
-    let (setup, hardware) = (&scenario.setup, scenario.setup.hardware);
-    let conditions = Conditions {
-        latency_ms_max: hardware.latency_ms_max,
-        sync_ms_max: hardware.sync_ms_max,
-        socket_buffer_bytes: hardware.socket_buffer_bytes,
-        hold_up_one_in: hardware.hold_up_one_in,
-        has_direct_io: hardware.has_direct_io,
-    };
-    let mut report = control::simulate(setup.seed, conditions, async {
+    let setup = &scenario.setup;
+    let mut report = machines::run(setup, async {
         let mut run = Run::new(setup);
         // The clients' codec asserts that what it reads is valid.
         if AssertUnwindSafe(Box::pin(run.all_phases(&scenario.ops))).catch_unwind().await.is_err() {
@@ -60,18 +53,22 @@ impl Run {
             self.is_ok()?;
         }
         tracing::info!(target: "client", "the end");
-        self.recover().await?;
+        if self.setup.lasting_fault.is_none() {
+            self.finish_upgrade().await?;
+        }
+        self.recover(self.setup.lasting_fault).await?;
         self.finish_clients().await?;
         let wait_ms = self.model.longest_wait_ms();
         if wait_ms > WAIT_MS_MAX || self.setup.restarts_at_end {
-            self.restart(if wait_ms > WAIT_MS_MAX { wait_ms } else { 1 }).await?;
+            self.restart(if wait_ms > WAIT_MS_MAX { wait_ms } else { 1 }, self.setup.lasting_fault).await?;
         }
         self.drain().await?;
         self.model.check_conservation();
         self.is_ok()?;
+        (!self.setup.is_rabbitmq).then_some(())?;
         // Nothing that was consumed comes back.
         self.wait(2_500).await;
-        self.restart(1).await?;
+        self.restart(1, None).await?;
         let queues = self.get("queues").await?;
         let is_empty =
             |queue: &&Value| queue["type"] == "stream" || queue["name"] == CHECKS || queue["messages"] == 0;
@@ -88,14 +85,33 @@ impl Run {
 
     async fn begin(&mut self) -> Option<()> {
         self.model.fault_begins();
-        self.recover().await?;
+        if let Some((node, ms)) = self.setup.head_start {
+            self.start(node);
+            self.wait(ms).await;
+        }
+        self.recover(None).await?;
+        if self.setup.is_rabbitmq {
+            let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
+            let (vhost, permissions) = ("vhosts/%2F".to_owned(), format!("permissions/%2F/{USER}"));
+            for (method, path, body) in [
+                ("DELETE", vhost.clone(), Value::Null),
+                ("PUT", vhost, Value::Null),
+                ("PUT", permissions, all),
+            ] {
+                self.ask(Request { node: 0, method, path, body }).await;
+            }
+        }
         let kind = if self.setup.nodes > 1 { QueueType::Quorum } else { QueueType::Classic };
         let own = [CHECKS, FOUND]
             .map(|name| wire::declare_queue(name, &QueueSpec { kind, ..QueueSpec::default() }, false));
         let exchanges = self.setup.exchanges.iter().map(|exchange| wire::declare_exchange(*exchange));
         self.administer(0, own.into_iter().chain(exchanges).map(|method| (method, None)).collect());
         self.await_answers().await?;
-        self.declare_all().await
+        self.declare_all().await?;
+        if self.setup.limits.is_sync_relaxed {
+            self.wait(WORK_MS + 1).await;
+        }
+        Some(())
     }
 
     async fn declare_all(&mut self) -> Option<()> {
@@ -122,14 +138,48 @@ impl Run {
         self.await_none(async |run| run.pending()).await
     }
 
-    /// Ends all faults, and waits until the nodes have had their time to recover.
-    async fn recover(&mut self) -> Option<()> {
-        self.heal().await;
-        // A client finds out that a host has lost its power only when it sends something.
-        self.connections.iter_mut().for_each(|connection| connection.send_heartbeat());
+    /// Ends all faults except `lasting`, and waits until the nodes have had their time to recover.
+    async fn recover(&mut self, lasting: Option<Fault>) -> Option<()> {
+        match lasting {
+            Some(fault) => self.heal_majority(fault).await,
+            None => {
+                self.recall_last_node();
+                self.heal().await;
+            }
+        }
         self.await_none(async |run| {
-            run.restart_stopped_nodes();
+            run.restart_stopped_nodes().await;
             (!run.model.is_calm()).then(|| "nodes keep stopping".to_owned())
+        })
+        .await?;
+        self.await_none(Self::missing_import).await
+    }
+
+    /// Each node has imported its definitions file, however long it had to wait for the others.
+    async fn missing_import(&mut self) -> Option<String> {
+        for node in self.expected_nodes().filter(|_| self.setup.has_definitions_file).collect::<Vec<_>>() {
+            let name = self.machines.exchange_from_file(node);
+            if !self.get("exchanges").await?.as_array()?.iter().any(|exchange| exchange["name"] == name) {
+                return Some(format!("a definitions file is not imported: {name}"));
+            }
+        }
+        None
+    }
+
+    /// An upgrade that has begun reaches all nodes, and then finalizes itself.
+    async fn finish_upgrade(&mut self) -> Option<()> {
+        if !self.upgrade_state().0 {
+            return Some(());
+        }
+        while !self.upgrade_state().1 {
+            self.upgrade_next_node().await;
+        }
+        self.recover(None).await?;
+        self.await_none(async |run| {
+            let nodes = run.get("cluster").await?["nodes"].as_array()?.clone();
+            let is_old = |versions: &Value| versions["in_use"] != versions["newest"];
+            let old = nodes.iter().find(|node| is_old(&node["cluster_versions"]))?;
+            Some(format!("the upgrade is not finalized: {old}"))
         })
         .await
     }
@@ -157,15 +207,25 @@ impl Run {
     }
 
     /// Cuts the power of all nodes. Each must start again, with the same definitions.
-    async fn restart(&mut self, off_ms: u64) -> Option<()> {
-        let before = self.get("definitions").await?;
-        self.inject(Fault::Outage { loses_power: true, ms: off_ms }).await;
-        self.recover().await?;
-        let after = self.get("definitions").await?;
+    async fn restart(&mut self, off_ms: u64, lasting: Option<Fault>) -> Option<()> {
+        let before = self.definitions().await?;
+        // With a relaxed sync, a power failure may change the definitions.
+        self.inject(Fault::Outage { loses_power: !self.setup.limits.is_sync_relaxed, ms: off_ms }).await;
+        self.recover(lasting).await?;
+        let after = self.definitions().await?;
         self.model.check(before == after, || {
             format!("a restart has changed the definitions: {before} became {after}")
         });
         self.is_ok()
+    }
+
+    /// Returns the definitions without those that each start adds.
+    async fn definitions(&mut self) -> Option<Value> {
+        let mut definitions = self.get("definitions").await?;
+        let is_added =
+            |exchange: &Value| exchange["name"].as_str().is_some_and(|name| name.starts_with(FROM_FILE));
+        definitions["exchanges"].as_array_mut()?.retain(|exchange| !is_added(exchange));
+        Some(definitions)
     }
 
     /// Consumes all queues and the undeliverable messages, until nothing is left anywhere.
@@ -183,7 +243,7 @@ impl Run {
             while std::mem::replace(&mut before, run.model.counts().1) != before && !run.has_failed() {
                 run.wait(QUIET_MS).await;
             }
-            run.leftovers().await
+            if run.setup.is_rabbitmq { None } else { run.leftovers().await }
         })
         .await?;
         self.close_all().await

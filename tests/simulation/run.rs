@@ -1,23 +1,22 @@
-//! Executes the operations of a scenario.
+//! Executes the requests of a scenario. Its faults are in `faults`.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::path::Path;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::sleep;
-use warren_machine::control::{self, Crash, CrashPoint};
 
 use crate::client::Connection;
 use crate::codec::Encoder;
+use crate::faults::Faults;
 use crate::http::{self, Request};
+use crate::machines::Machines;
 use crate::model::{ChangeId, Fact, Model, Origin, Place, Sent};
-use crate::nodes::{self, DATA_DIR, SimulatedNode, address};
 use crate::scenario::{
-    ClientId, ClientSpec, Exchange, Fault, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
+    ClientId, ClientSpec, Exchange, Feature, JobAction, NodeId, Op, Publish, QueueId, Setup, Target,
 };
 use crate::wire::{self, queue_name};
 
@@ -29,22 +28,21 @@ const WATCH_MS: u64 = 3_000;
 pub(crate) struct Run {
     pub(crate) setup: Setup,
     pub(crate) model: Model,
-    pub(crate) nodes: Vec<SimulatedNode>,
+    pub(crate) machines: Machines,
+    pub(crate) faults: Faults,
     pub(crate) connections: Vec<Connection>,
     /// The number of each client's current connection.
     clients: Vec<Option<usize>>,
     calls: Vec<Call>,
-    /// Nodes whose disk has had a fault, which is a reason to stop.
-    bad_disks: BTreeSet<NodeId>,
     pub(crate) shovels: BTreeSet<(QueueId, QueueId)>,
-    /// The last node has lost its disk, and the cluster does not know that yet.
-    pub(crate) is_disk_lost: bool,
 }
 
 pub(crate) struct Call {
     request: Request,
     response: Pin<Box<dyn Future<Output = Response>>>,
     change: Option<ChangeId>,
+    /// For a job: that it is running.
+    job: Option<ChangeId>,
     sent_ms: u64,
     may_be_invalid: bool,
 }
@@ -54,27 +52,26 @@ impl Run {
         Self {
             setup: setup.clone(),
             model: Model::new(setup),
-            nodes: (0..setup.nodes).map(|node| SimulatedNode::new(node, setup)).collect(),
+            machines: Machines::new(setup),
+            faults: Faults::default(),
             connections: Vec::new(),
             clients: vec![None; setup.clients.len()],
             calls: Vec::new(),
-            bad_disks: BTreeSet::new(),
             shovels: BTreeSet::new(),
-            is_disk_lost: false,
         }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
-        self.model.problem().is_some() || control::has_panicked()
+        self.model.problem().is_some() || self.machines.has_panicked()
     }
 
     /// Lets clients and requests proceed until `until` is ready.
     pub(crate) async fn serve<T>(&mut self, until: impl Future<Output = T>) -> T {
-        let mut until = pin!(until);
+        let (mut until, expected) = (pin!(until), self.expected_nodes());
         let result = poll_fn(|context| {
-            let Self { connections, calls, model, nodes, .. } = self;
+            let Self { connections, calls, model, machines, .. } = self;
             // A node may still have been stopping when the faults ended.
-            if nodes.iter().any(SimulatedNode::is_ending) {
+            if expected.clone().any(|node| machines.is_ending(node)) {
                 model.fault_begins();
             }
             connections.iter_mut().for_each(|connection| connection.poll(context, model));
@@ -88,18 +85,27 @@ impl Run {
             until.as_mut().poll(context)
         });
         let result = result.await;
-        for (node, failure) in self.nodes.iter().map(SimulatedNode::take_failure).enumerate() {
-            let Some(failure) = failure else { continue };
-            tracing::info!(target: "client", "n{node} has ended: {failure}");
-            self.model
-                .check(self.bad_disks.contains(&node), || format!("a node has ended: {failure} (n{node})"));
-            self.model.fault_begins();
-        }
+        self.check_nodes();
         result
     }
 
     pub(crate) async fn wait(&mut self, ms: u64) {
         self.serve(sleep(Duration::from_millis(ms))).await;
+    }
+
+    /// Waits for at most a few seconds.
+    pub(crate) async fn wait_while(&mut self, holds: impl Fn(&Self) -> bool) {
+        let end = crate::model::now() + WATCH_MS;
+        while holds(self) && crate::model::now() < end {
+            self.wait(1).await;
+        }
+    }
+
+    /// The clients of a node give up.
+    pub(crate) fn abandon(&mut self, node: NodeId) {
+        let Self { connections, calls, model, .. } = self;
+        connections.iter_mut().filter(|open| open.node() == node).for_each(|open| open.abort(model));
+        calls.extract_if(.., |call| call.request.node == node).for_each(|call| call.finish(None, model));
     }
 
     /// Describes an answer that the broker still owes.
@@ -153,6 +159,7 @@ impl Run {
             response: Box::pin(async { response.await.ok().flatten() }),
             request,
             change,
+            job: None,
             sent_ms: crate::model::now(),
             may_be_invalid: false,
         });
@@ -163,15 +170,13 @@ impl Run {
         tracing::info!(target: "client", "{op:?}");
         match *op {
             Op::Wait { ms } => self.wait(ms).await,
-            Op::AwaitAnswers => {
-                let end = crate::model::now() + WATCH_MS;
-                while self.pending().is_some() && crate::model::now() < end {
-                    self.wait(1).await;
-                }
-            }
+            Op::AwaitAnswers => self.wait_while(|run| run.pending().is_some()).await,
             Op::Fault(fault) => self.inject(fault).await,
-            Op::Start { node } if self.is_disk_lost && node == self.setup.nodes - 1 => {}
-            Op::Start { node } => self.nodes[node].start(),
+            Op::Trap { ref mark, passes, effect } => self.set_trap(mark, passes, effect),
+            Op::AwaitTrap => self.wait_while(|run| run.machines.is_trap_set()).await,
+            Op::Upgrade => self.upgrade_next_node().await,
+            Op::ForgetLostNode => _ = self.forget_lost_node().await,
+            Op::Start { node } => self.start(node),
             Op::Heal => self.heal().await,
             _ => self.execute_request(op),
         }
@@ -188,6 +193,11 @@ impl Run {
                     let spec = Publish { identity: publish.identity.map(|first| first + number), ..publish };
                     let (id, message) = model.publishes(spec, connection.number());
                     connection.publish(wire::publish(id, message), Sent::Message(id));
+                }
+            }
+            Op::RepeatUnconfirmed => {
+                for spec in self.model.take_unconfirmed() {
+                    self.execute_request(&Op::Publish(Publish { count: 1, ..spec }));
                 }
             }
             Op::EndTransaction { client, commits } if self.setup.clients[client].is_transactional => {
@@ -255,7 +265,7 @@ impl Run {
                     (wire::bind(queue, exchange, true), Some((Fact::Bound(queue, exchange), true)))
                 };
                 self.administer(
-                    spec.node,
+                    spec.node % self.expected_nodes().end,
                     [declare]
                         .into_iter()
                         .chain(inlet.map(|method| (method, None)))
@@ -306,8 +316,9 @@ impl Run {
                     false => json!({"filter": {}, "destination_queue": queue_name(to)}),
                 };
                 self.model.asks(Fact::Transfer(action, from, to), true);
-                self.call(node, "POST", path, body, is_move.then_some(Fact::Emptied(from))).may_be_invalid =
-                    key_bytes > 255;
+                let job = Some(self.model.asks(Fact::Job(from, to), true));
+                let call = self.call(node, "POST", path, body, is_move.then_some(Fact::Emptied(from)));
+                (call.job, call.may_be_invalid) = (job, key_bytes > 255);
             }
             Op::RetryUndeliverable { node } => {
                 self.call(
@@ -326,6 +337,7 @@ impl Run {
                 let (method, body) =
                     if is_on { ("PUT", json!({"value": value})) } else { ("DELETE", Value::Null) };
                 let fact = is_on.then_some(Fact::Transfer(JobAction::Move, from, to));
+                self.model.asks(Fact::Shovel(from, to), true);
                 self.shovels.insert((from, to));
                 self.call(node, method, format!("parameters/shovel/%2F/s{from}-{to}"), body, fact);
             }
@@ -336,129 +348,6 @@ impl Run {
             // A request that does not fit its client or queue.
             _ => {}
         }
-    }
-
-    pub(crate) fn crash_of(&self, loses_power: bool) -> Crash {
-        if loses_power && !self.setup.limits.is_sync_relaxed { Crash::PowerFailure } else { Crash::Kill }
-    }
-
-    pub(crate) async fn inject(&mut self, fault: Fault) {
-        self.model.fault_begins();
-        if !matches!(
-            fault,
-            Fault::Cut { .. } | Fault::Isolate { .. } | Fault::ResetLink { .. } | Fault::MoveLeader { .. }
-        ) {
-            self.model.nodes_may_end();
-        }
-        let last = self.setup.nodes - 1;
-        match fault {
-            Fault::Stop { node } => self.nodes[node].stop(),
-            Fault::Crash { node, loses_power } => self.nodes[node].host.crash(self.crash_of(loses_power)),
-            Fault::CrashLater { node, loses_power, at_mark, after } => {
-                let point = if at_mark { CrashPoint::Mark } else { CrashPoint::DiskChange };
-                self.nodes[node].host.crash_at(point, after, self.crash_of(loses_power));
-            }
-            Fault::Outage { loses_power, ms } => {
-                self.nodes.iter().for_each(|node| node.host.crash(self.crash_of(loses_power)));
-                self.wait(ms).await;
-            }
-            Fault::Pause { node, is_paused } => self.nodes[node].host.set_paused(is_paused),
-            Fault::StallDisk { node, ms } => {
-                self.model.fault_lasts(ms);
-                self.nodes[node].host.stall_disk(Duration::from_millis(ms));
-            }
-            Fault::DiskError { node, after } => {
-                self.bad_disks.insert(node);
-                self.nodes[node].host.fail_disk_after(after);
-            }
-            Fault::FillDisk { node, free_bytes } => {
-                self.bad_disks.insert(node);
-                self.nodes[node].host.set_free_bytes(free_bytes);
-            }
-            Fault::MemoryAlarm { node } => self.nodes[node].set_memory_alarm(true),
-            Fault::Cut { from, to } => control::cut(address(from), address(to)),
-            Fault::Isolate { node } => {
-                for other in (0..self.setup.nodes).filter(|other| *other != node) {
-                    control::cut(address(node), address(other));
-                    control::cut(address(other), address(node));
-                }
-            }
-            Fault::ResetLink { from, to } => control::reset_connections(address(from), address(to)),
-            Fault::MoveLeader { group, to } => {
-                self.call(
-                    to,
-                    "POST",
-                    "cluster/transfer".to_owned(),
-                    json!({"group": group, "node": nodes::name(to)}),
-                    None,
-                );
-            }
-            Fault::Damage { file, place, is_unreadable } => {
-                let is_data = |path: &Path| {
-                    path.starts_with("/data/cold/large") || path.extension().is_some_and(|end| end == "log")
-                };
-                let mut files = self.nodes[last].host.files();
-                files.retain(|(path, used)| is_data(path) && *used > 0);
-                if let Some((path, used)) = files.get(file as usize % files.len().max(1)) {
-                    tracing::info!(target: "client", "damage in {} at {}", path.display(), place % used);
-                    self.nodes[last].host.damage(path, place % used, is_unreadable);
-                }
-            }
-            Fault::ReplaceDisk => {
-                self.nodes[last].host.crash(Crash::Kill);
-                self.nodes[last].host.remove(Path::new(DATA_DIR));
-                self.is_disk_lost = true;
-            }
-        }
-    }
-
-    pub(crate) async fn heal(&mut self) {
-        control::heal();
-        let last = self.setup.nodes - 1;
-        for (number, node) in self.nodes.iter_mut().enumerate() {
-            node.host.repair();
-            node.host.set_paused(false);
-            node.set_memory_alarm(false);
-            if !(self.is_disk_lost && number == last) {
-                node.start();
-            }
-        }
-        if self.is_disk_lost {
-            self.replace_last_node().await;
-        }
-        self.model.healed();
-    }
-
-    /// Starts nodes that were still stopping when the faults ended.
-    pub(crate) fn restart_stopped_nodes(&mut self) {
-        for node in self.nodes.iter_mut().filter(|node| !node.host.is_running()) {
-            self.model.fault_begins();
-            node.start();
-        }
-        self.model.healed();
-    }
-
-    /// docs/guides/clusters.md describes these steps for a node that has lost its disk.
-    async fn replace_last_node(&mut self) {
-        let last = self.setup.nodes - 1;
-        let mut response = None;
-        for _ in 0..60 {
-            self.nodes[..last].iter_mut().for_each(SimulatedNode::start);
-            self.wait(1000).await;
-            let body = json!({"node": nodes::name(last)});
-            response =
-                self.ask(Request { node: 0, method: "POST", path: "cluster/forget".to_owned(), body }).await;
-            // An earlier request may have succeeded, or the node has lost its disk again before it could join.
-            let is_unknown =
-                |body: &Value| body["reason"].as_str().is_some_and(|text| text.starts_with("no node has"));
-            if response.as_ref().is_some_and(|(status, body)| *status < 300 || is_unknown(body))
-                || self.has_failed()
-            {
-                self.is_disk_lost = false;
-                return self.nodes[last].start();
-            }
-        }
-        self.model.fail(format!("a node without its disk cannot be forgotten: {response:?}"));
     }
 
     pub(crate) async fn ask(&mut self, request: Request) -> Response {
@@ -499,7 +388,6 @@ impl Call {
     fn finish(&self, response: Response, model: &mut Model) {
         let status = response.as_ref().map_or(0, |(status, _)| *status);
         tracing::debug!(target: "client", status, "{} {}", self.request.method, self.request.path);
-        response.iter().for_each(|(_, body)| tracing::trace!(target: "client", "{body}"));
         let is_incomplete =
             |job: &Value| !job["state"].is_null() && (job["state"] != "finished" || job["failed"] != 0);
         let is_done = response.as_ref().is_some_and(|(status, body)| *status < 300 && !is_incomplete(body));
@@ -508,8 +396,18 @@ impl Call {
             Some(change) => model.unanswered(change),
             None => {}
         }
+        let has_ended =
+            response.as_ref().is_some_and(|(status, body)| *status < 500 && body["state"] != "running");
+        let done = response.as_ref().and_then(|(_, job)| job["done"].as_u64()).unwrap_or(0);
+        self.job.filter(|_| has_ended).into_iter().for_each(|job| model.removed(job, done as u32));
+        // The cluster balances its leaders at any time.
+        let asks_to_repeat =
+            |body: &Value| ["are running", "is led by"].iter().any(|text| body.to_string().contains(text));
+        let may_be_repeated = response.as_ref().is_some_and(|(_, body)| asks_to_repeat(body));
         // 404 is for objects that an earlier operation has removed, 409 and 429 for too many jobs.
-        if !(matches!(status, 200..300 | 404 | 409 | 429) || status == 400 && self.may_be_invalid) {
+        if !(matches!(status, 200..300 | 404 | 409 | 429)
+            || status == 400 && (self.may_be_invalid || may_be_repeated))
+        {
             model.expect_fault_since(self.sent_ms, || {
                 format!("a request has failed: {response:?} for {:?}", self.request)
             });

@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) const DAY_MS: u64 = 86_400_000;
+
 /// Indexes into the lists of [`Setup`].
 pub(crate) type NodeId = usize;
 pub(crate) type QueueId = usize;
@@ -31,6 +33,18 @@ pub(crate) struct Setup {
     /// Dead letters and jobs reach a queue through a fanout exchange of its own, so that any routing key works.
     #[serde(default)]
     pub(crate) has_inlets: bool,
+    /// Each start of a node imports a file with a new exchange.
+    #[serde(default)]
+    pub(crate) has_definitions_file: bool,
+    /// This node of a new cluster starts some milliseconds before the others.
+    #[serde(default)]
+    pub(crate) head_start: Option<(NodeId, u64)>,
+    /// A fault of the last node that begins with the end of the operations. The others must empty the queues without it.
+    #[serde(default)]
+    pub(crate) lasting_fault: Option<Fault>,
+    /// The broker cannot be restarted, and has no undeliverable messages and no counts of exits.
+    #[serde(default)]
+    pub(crate) is_rabbitmq: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -51,7 +65,7 @@ pub(crate) struct Limits {
     pub(crate) log_segments_max: u64,
     pub(crate) messages_bytes: usize,
     pub(crate) mailbox_bytes: usize,
-    /// `sync = "interval"`, with which only kills are injected: a power failure may then lose confirmed messages.
+    /// `sync = "interval"`, with which a power failure may lose the latest confirmed messages.
     pub(crate) is_sync_relaxed: bool,
     pub(crate) nacks_in_minority: bool,
 }
@@ -106,6 +120,8 @@ pub(crate) enum Feature {
     DeduplicationWhileQueued,
     Sequences,
     Groups,
+    /// A group may have many unacknowledged messages at its consumer.
+    WideGroups,
     Tenants,
     /// Only in a policy: migrates a classic queue to a replicated one.
     Replicated,
@@ -136,8 +152,10 @@ pub(crate) struct Publish {
     pub(crate) expiration_ms: Option<u64>,
     /// Only for [`Exchange::Delayed`].
     pub(crate) delay_ms: u64,
-    /// Stands for priority, group and tenant.
+    /// Stands for priority and group.
     pub(crate) key: u8,
+    #[serde(default)]
+    pub(crate) tenant: u8,
     /// The ID for deduplication and the sequence number of the first message; the others count up.
     pub(crate) identity: Option<u64>,
 }
@@ -177,6 +195,8 @@ pub(crate) enum Op {
     AwaitAnswers,
 
     Publish(Publish),
+    /// Publishes again what has an identity and was not confirmed before its connection ended.
+    RepeatUnconfirmed,
     /// Commits or rolls back the client's transaction.
     EndTransaction {
         client: ClientId,
@@ -283,12 +303,40 @@ pub(crate) enum Op {
     },
 
     Fault(Fault),
+    /// Something happens to the next node that reaches a `sometimes!`, after it was passed this number of times.
+    Trap {
+        mark: String,
+        passes: u64,
+        effect: TrapEffect,
+    },
+    /// Waits until that has happened, for at most a few seconds.
+    AwaitTrap,
+    /// Stops a node that has the current release, and starts it with the next one.
+    Upgrade,
+    /// Asks the cluster to forget the last node if it has lost its disk, whatever the state of the others is.
+    ForgetLostNode,
     /// Starts a node that is not running.
     Start {
         node: NodeId,
     },
     /// Ends all faults, and starts all nodes.
     Heal,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum TrapEffect {
+    Crash {
+        loses_power: bool,
+    },
+    StallDisk {
+        ms: u64,
+    },
+    /// Only the task that has reached the mark waits.
+    HoldUp {
+        ms: u64,
+    },
+    Pause,
+    Isolate,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -300,11 +348,10 @@ pub(crate) enum Fault {
         node: NodeId,
         loses_power: bool,
     },
-    /// Crashes after this number of changes of the disk, or of marks in the code.
-    CrashLater {
+    /// Crashes after this number of changes of the disk.
+    CrashAtChange {
         node: NodeId,
         loses_power: bool,
-        at_mark: bool,
         after: u64,
     },
     /// All nodes crash, and stay off for this time.
@@ -337,6 +384,14 @@ pub(crate) enum Fault {
         to: NodeId,
     },
     Isolate {
+        node: NodeId,
+    },
+    /// Separates the nodes whose bits are set from the others.
+    Partition {
+        side: u8,
+    },
+    /// Refuses the connections between a node and the others.
+    Firewall {
         node: NodeId,
     },
     ResetLink {

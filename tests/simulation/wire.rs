@@ -128,7 +128,8 @@ fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
         Feature::DeduplicationWhileQueued => one("message-deduplication", true.into()),
         Feature::Sequences => one("producer-sequences", "deduplicate".into()),
         Feature::Groups => one("message-group-header", "key".into()),
-        Feature::Tenants => one("tenant-header", "key".into()),
+        Feature::WideGroups => one("message-group-max-unacked", 100.into()),
+        Feature::Tenants => one("tenant-header", "tenant".into()),
         Feature::Replicated => one("ha-mode", "all".into()),
     }
 }
@@ -144,8 +145,11 @@ pub(crate) fn body(id: MessageId, bytes: usize) -> Vec<u8> {
 /// Returns the properties that must arrive unchanged. The broker may add, change or remove other headers, whose names
 /// begin with `x-`, and removes `expiration` from dead letters.
 pub(crate) fn lasting_props(id: MessageId, message: &Message) -> Props {
-    let headers =
-        table([("key", i32::from(message.spec.key).into()), ("raw", Value::Bytes(vec![0xff, id as u8]))]);
+    let headers = table([
+        ("key", i32::from(message.spec.key).into()),
+        ("raw", Value::Bytes(vec![0xff, id as u8])),
+        ("tenant", i32::from(message.spec.tenant).into()),
+    ]);
     Props {
         message_id: Some(id.to_string()),
         delivery_mode: Some(if message.spec.is_transient { 1 } else { 2 }),

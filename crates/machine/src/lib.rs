@@ -8,13 +8,15 @@
 
 #[cfg(not(feature = "simulation"))]
 mod real;
+mod seeded;
 #[cfg(feature = "simulation")]
 mod simulated;
 
 #[cfg(not(feature = "simulation"))]
-pub use real::{fs, mark, net, random, sync, task, thread, time};
+pub use real::{fs, has_variable, mark, net, random, sync, task, thread, time, witness};
+pub use seeded::Random;
 #[cfg(feature = "simulation")]
-pub use simulated::{control, fs, mark, net, random, sync, task, thread, time};
+pub use simulated::{control, fs, has_variable, mark, net, random, sync, task, thread, time, witness};
 
 /// Whether this is a build for the simulation. Limits are then so small that short runs reach them.
 pub const IS_SIMULATED: bool = cfg!(feature = "simulation");

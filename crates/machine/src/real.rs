@@ -4,6 +4,24 @@
 #[inline]
 pub fn mark(_name: &'static str) {}
 
+/// Whether the process was started with this environment variable.
+pub fn has_variable(name: &str) -> bool {
+    std::env::var_os(name).is_some()
+}
+
+/// Checks invariants that span several nodes. Only the simulation sees all of them, so here nothing is remembered.
+pub mod witness {
+    /// Panics if any node has reported another value for this key. `report` returns the key and the value.
+    #[inline]
+    pub fn agree(_report: impl FnOnce() -> (String, String)) {}
+
+    /// Reports a number, and returns the highest one that any node has reported for this name and key.
+    #[inline]
+    pub fn highest(_name: &'static str, _key: u64, number: u64) -> u64 {
+        number
+    }
+}
+
 /// Files: `std::fs`, and the calls that it lacks.
 pub mod fs {
     pub use std::fs::*;

@@ -321,7 +321,14 @@ impl Entries {
         let to = self.meta(last).ok_or_else(|| self.missing(last))?.log_index;
         let mut next = first;
         let bytes_max = usize::try_from(self.bytes_between(first - 1, last)).unwrap_or(usize::MAX);
-        for record in self.log.read(self.shard, from..=to, bytes_max)? {
+        let records = match self.log.read(self.shard, from..=to, bytes_max) {
+            // Damage has taken a state record between two entries. The next call continues after it.
+            Err(StorageError::NotInLog { index, .. }) if index > from => {
+                self.log.read(self.shard, from..=index - 1, bytes_max)
+            }
+            read => read,
+        };
+        for record in records? {
             let Some(meta) = self.meta(next) else { break };
             if next > last || record.index != meta.log_index {
                 continue;

@@ -119,6 +119,11 @@ impl VotePromise {
         self.lease_term.take_if(|lease_term| *lease_term == term);
     }
 
+    /// Returns the leader whose lease may rely on the current promise.
+    pub(super) fn lease_holder(&self, now_ms: u64) -> Option<NodeId> {
+        self.leader.filter(|_| self.lease_term.is_some() && !self.has_expired(now_ms))
+    }
+
     /// Returns whether this member may vote for a node.
     pub(super) fn allows(&self, candidate: NodeId, now_ms: u64) -> bool {
         self.has_expired(now_ms) || self.leader == Some(candidate)

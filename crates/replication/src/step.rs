@@ -256,6 +256,11 @@ impl Group {
                 // The context is returned with the response.
                 if let Some(context) = HeartbeatContext::decode(&message.context) {
                     let supports_lease = self.vote_promise.supports_lease(from, self.now_ms);
+                    debug_assert!(
+                        !supports_lease
+                            || self.vote_promise.lease_holder(self.now_ms).is_none_or(|node| node == from),
+                        "the leases of two leaders must not rely on one member"
+                    );
                     let promised_ms = if supports_lease { self.options.vote_promise_ms() } else { 0 };
                     message.context = HeartbeatContext { promised_ms, ..context }.encode();
                 }

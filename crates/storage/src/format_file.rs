@@ -3,7 +3,6 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use warren_machine::fs::{self, File};
@@ -21,8 +20,7 @@ const BEFORE_RELEASE: &str = " of release ";
 /// Tests of upgrades need a next release. With the variable `WARREN_TEST_NEXT_VERSION`, the program plays that part: it
 /// supports one more version, whose formats are the same.
 pub fn newest_version() -> ClusterVersion {
-    static IS_NEXT: LazyLock<bool> = LazyLock::new(|| std::env::var_os("WARREN_TEST_NEXT_VERSION").is_some());
-    versions::NEWEST + u16::from(*IS_NEXT)
+    versions::NEWEST + u16::from(warren_machine::has_variable("WARREN_TEST_NEXT_VERSION"))
 }
 
 /// The file `FORMAT` of a locked directory.

@@ -12,7 +12,7 @@ use super::section::{BINDING, SECTIONS, Section, unknown_keys};
 use super::step::{Context, ImportStep};
 use crate::broker::ids::MailboxLayout;
 use crate::broker::topology::{Command, Topology};
-use crate::node::{Control, ControlError};
+use crate::node::{Control, ControlError, NO_MAJORITY};
 
 /// Number of objects that are imported concurrently, so that one log sync serves many of them.
 const BATCH_SIZE: usize = 256;
@@ -80,6 +80,33 @@ pub async fn import(
         report.add(report_section(key, ImportOutcome::Failed, "unknown section"));
     }
     Ok(report)
+}
+
+/// Imports the files of `management.load_definitions`, and logs the results.
+///
+/// A node of a cluster may start long before the others, or lose them during the import. It would not be repeated
+/// until the next start, so it waits for a majority, and imports a file again if that was missing for one of its objects.
+///
+/// # Errors
+/// If a file contains no definitions.
+pub async fn import_at_start(control: &Control, files: &[Value]) -> Result<(), String> {
+    tracing::info!("importing the definitions of management.load_definitions");
+    let lacked_majority =
+        |object: &ReportedObject| object.reason.as_ref().is_some_and(|reason| reason.contains(NO_MAJORITY));
+    for file in files {
+        let report = loop {
+            control.cluster().wait_for_majority().await;
+            let report = import(control, file, None, Mode::Import).await?;
+            if !report.failed().any(lacked_majority) {
+                break report;
+            }
+        };
+        for object in report.with_reason() {
+            tracing::warn!("{object}");
+        }
+        tracing::info!(counts = ?report.counts, "definitions imported");
+    }
+    Ok(())
 }
 
 fn sections(file: &Value) -> Result<&Map<String, Value>, String> {

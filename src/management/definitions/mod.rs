@@ -25,5 +25,5 @@ mod vhosts;
 pub(super) use export::export_with_passwords;
 pub use export::{limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
-pub use import::{Mode, import, read};
+pub use import::{Mode, import, import_at_start, read};
 pub use report::{ImportCounts, ImportOutcome, ImportReport, ReportedObject};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use warren_machine::sometimes;
 
 use super::reply::CommandReplyTo;
 use crate::broker::ids::QueueId;
@@ -77,6 +78,7 @@ impl DeleteCheck {
         // cluster the command may never be committed.
         let condition = DeleteCondition { check_only: shared.cluster.is_some(), ..condition };
         let answer = shared.request(queue.target(), QueueRequest::Delete(condition));
+        sometimes!("a queue is asked before its deletion");
         Self { queue, requester, answer }
     }
 

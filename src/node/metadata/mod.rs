@@ -30,7 +30,7 @@ pub(crate) mod group;
 mod node_monitor;
 mod propagation;
 mod proposal_sender;
-mod proposals;
+pub(super) mod proposals;
 mod queue_checks;
 mod refusals;
 pub(crate) mod replicated_state;

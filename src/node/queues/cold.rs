@@ -416,12 +416,16 @@ impl ColdLink {
 /// stored.
 pub(crate) fn put_chunk(batch: &mut ColdBatch, queue: QueueId, chunk: ChunkWrite) -> bool {
     let ChunkWrite { first, descriptor, parts } = chunk;
-    let has_data = !parts.is_empty();
-    batch.put_descriptor(queue.0, first, &descriptor);
-    for (number, part) in (first..).zip(parts) {
+    let mut parts = parts.into_iter();
+    let Some(front) = parts.next() else {
+        batch.put_descriptor(queue.0, first, &descriptor);
+        return false;
+    };
+    batch.put_records(queue.0, first, &descriptor, front.index, front.records);
+    for (number, part) in (first + 1..).zip(parts) {
         batch.put_part(queue.0, number, part.index, part.records);
     }
-    has_data
+    true
 }
 
 /// Starts a thread that executes requests until `execute` returns false or fails. A panic is reported as a failure too,

@@ -207,9 +207,13 @@ impl QueueMemory {
         now_ms: u64,
     ) -> Vec<(QueueId, Vec<ChunkWrite>)> {
         let mut bytes_left = self.hot_bytes.saturating_sub(self.limit_bytes / 8 * 7).min(SPILLING_BYTES_MAX);
-        let mut spilled = Vec::new();
+        let (mut spilled, hot_bytes_before) = (Vec::new(), self.hot_bytes);
         for id in self.spill_candidates(pressure(self)) {
             if bytes_left == 0 {
+                debug_assert!(
+                    spilled.is_empty() || self.spilling > 0 || self.hot_bytes != hot_bytes_before,
+                    "a round that frees no memory must ask all candidates"
+                );
                 break;
             }
             let Some(queue) = slots.get_mut(&id).map(AsMut::as_mut) else { continue };

@@ -20,7 +20,7 @@ use crate::replication::shard_of;
 use crate::storage::log::{LostRecords, READABLE_SHARDS};
 use crate::storage::{
     ColdBatch, ColdOptions, ColdStore, DirectoryLock, Log, LogHandle, LogPosition, LogWriter, StorageError,
-    open_directory,
+    SyncPolicy, open_directory,
 };
 
 pub(super) fn shard_count(config: &Config) -> u16 {
@@ -83,7 +83,8 @@ pub(super) fn load_from(
         let content = "metadata and messages older than the log";
         require_salvage(cold_dir, content, LostRecords::Released, salvage.as_mut())?;
     }
-    let cold = open(salvage.as_mut())?.with_log_sync(config.storage.sync);
+    let are_revocable = config.storage.sync != SyncPolicy::Always || config.cluster.is_some();
+    let cold = open(salvage.as_mut())?.with_revocable_settlements(are_revocable);
     let is_new = cold.applied()?.is_empty() && cold.metadata().next().is_none();
     if !has_log && !is_new {
         let content = "changes confirmed since the last checkpoint";

@@ -12,7 +12,7 @@ impl Model {
     pub(crate) fn check_conservation(&mut self) {
         for id in 0..self.messages.len() {
             for queue in 0..self.setup.queues.len() {
-                if self.is_owed(id, queue) && !self.is_accounted_for(id, queue, &mut BTreeSet::new()) {
+                if self.is_owed(id, queue) && !self.is_accounted_for(id, queue, &[], &mut BTreeSet::new()) {
                     return self.fail(format!(
                         "a message is lost (message {id} for q{queue}: {:?})",
                         self.messages[id]
@@ -20,6 +20,62 @@ impl Model {
                 }
             }
         }
+        self.check_removed_count();
+        self.check_jobs_into_deleted_queues();
+        self.check_committed_acks();
+    }
+
+    /// Purges and deletions excuse only as many messages as their answers have counted. Otherwise any loss in a queue
+    /// that is purged later would look like the user's wish.
+    fn check_removed_count(&mut self) {
+        let queues = 0..self.setup.queues.len();
+        let (exact, counts): (Vec<_>, Vec<_>) =
+            queues.clone().filter_map(|queue| Some((queue, self.exactly_removed_from(queue)?))).unzip();
+        let was_removed = |id: &MessageId| {
+            let message = &self.messages[*id];
+            let is_unexplained = |first| {
+                self.is_owed(*id, first) && !self.is_accounted_for(*id, first, &exact, &mut BTreeSet::new())
+            };
+            message.is_routed_at_once()
+                && message.spec.identity.is_none()
+                && queues.clone().any(is_unexplained)
+        };
+        let (missing, counted) = ((0..self.messages.len()).filter(was_removed).count(), counts.iter().sum());
+        self.check(missing <= counted, || {
+            format!("messages are lost: {missing} are missing, but purges and deletions of {exact:?} have counted {counted}")
+        });
+    }
+
+    /// The same for a single deletion, which later ones cannot hide: it has counted all that a job has stored meanwhile.
+    fn check_jobs_into_deleted_queues(&mut self) {
+        let is_exact = |queue: QueueId, until| {
+            self.setup.nodes == 1
+                && self.setup.queues[queue].kind != QueueType::Stream
+                && self.features(queue, 0).next().is_none()
+                && self.messages.iter().all(|message| message.spec.expiration_ms.is_none())
+                && !self.has_readers(queue, until)
+        };
+        let lost = self
+            .history
+            .jobs_into_deleted_queues()
+            .find(|(queue, until, stored, deleted)| stored > deleted && is_exact(*queue, *until));
+        self.check(lost.is_none(), || format!("a job has stored messages in a deleted queue: {lost:?}"));
+    }
+
+    pub(super) fn has_readers(&self, queue: QueueId, until: Time) -> bool {
+        self.readers.iter().any(|((place, _), since)| *place == Place::Queue(queue) && *since <= until)
+    }
+
+    /// Returns the sum of the answers to the purges and deletions of a queue, if they have counted all that they removed.
+    /// They count only ready messages.
+    fn exactly_removed_from(&self, queue: QueueId) -> Option<usize> {
+        let (counted, last) = self.history.removed_from(queue)?;
+        let may_be_held = self.is_migrated(queue) || self.has_readers(queue, last);
+        // In a cluster, moved messages can arrive between the count and the deletion.
+        let may_arrive_late = self.setup.nodes > 1 && self.has_transfers(queue)
+            || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
+        (!may_be_held && !may_arrive_late && self.setup.queues[queue].kind != QueueType::Stream)
+            .then_some(counted)
     }
 
     /// Whether the broker has promised that the message is in this queue.
@@ -38,38 +94,17 @@ impl Model {
         }
     }
 
-    /// Whether a commit without an answer has taken effect, because another of its messages has arrived.
-    ///
-    /// ARCHITECTURE.md: "A transaction takes effect in all queues of a node or in none."
-    /// docs/reference/clusters.md: "A transaction over replicated queues is atomic in each queue, not over all of them."
-    fn is_transaction_visible(&self, id: MessageId, queue: QueueId) -> bool {
-        let message = &self.messages[id];
-        let is_plain = |message: &super::Message| {
-            !message.is_half() && message.delay_ms() == 0 && !message.spec.is_transient
-        };
-        // docs/reference/ways-into-a-queue.md: "`tx.commit` fails with 406"
-        let may_be_refused = (0..self.setup.queues.len()).any(|queue| self.may_refuse(queue));
-        if message.transaction.is_none() || !is_plain(message) || may_be_refused {
-            return false;
-        }
-        let is_seen = |other: &super::Message| match self.setup.nodes {
-            1 => !other.copies.is_empty(),
-            _ => other.copies.contains_key(&Place::Queue(queue)) && !self.may_get_moved_messages(queue),
-        };
-        self.messages
-            .iter()
-            .any(|other| other.transaction == message.transaction && is_plain(other) && is_seen(other))
-    }
-
     pub(super) fn may_get_moved_messages(&self, queue: QueueId) -> bool {
         self.has_transfers(queue)
             || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue))
     }
 
+    /// Purges and deletions of the queues `unexcused` do not count.
     fn is_accounted_for(
         &self,
         id: MessageId,
         queue: QueueId,
+        unexcused: &[QueueId],
         visited: &mut BTreeSet<(MessageId, QueueId)>,
     ) -> bool {
         if !visited.insert((id, queue)) {
@@ -88,7 +123,7 @@ impl Model {
             spec.dead_letter_target().is_none() && reasons.iter().any(|reason| *reason != "delivery_limit");
         let is_removed = self.history.may_have_happened(Fact::Removal(queue), true, message.sent)
             || self.history.may_have_happened(Fact::Exists(queue), false, message.sent);
-        let is_removed = is_removed && !self.is_certainly_rejected(id, queue);
+        let is_removed = is_removed && !unexcused.contains(&queue) && !self.is_certainly_rejected(id, queue);
         // A message that is moved from the undeliverable ones to be counted may expire on the way.
         let expires_when_found = may_be_undeliverable && message.spec.expiration_ms.is_some() && waits;
         if is_dropped || is_removed || expires_when_found || self.may_lose_transient(id, queue) {
@@ -104,7 +139,7 @@ impl Model {
             .collect();
         next.extend(self.twins(id, queue).map(|twin| (twin, queue)));
         self.has_twin_in_exchange(id)
-            || next.into_iter().any(|(id, queue)| self.is_accounted_for(id, queue, visited))
+            || next.into_iter().any(|(id, queue)| self.is_accounted_for(id, queue, unexcused, visited))
     }
 
     /// Whether a message has left its queue by a rejection, so that no later deletion of that queue excuses its loss.
@@ -114,9 +149,11 @@ impl Model {
         // A stream keeps a rejected message until its deletion.
         let is_stream = self.setup.queues[queue].kind == QueueType::Stream;
         copy.rejection.filter(|_| !is_stream).is_some_and(|rejection| {
-            self.ended.get(&rejection.connection) == Some(&true)
+            (self.ended.get(&rejection.connection) == Some(&true)
+                || self.history.is_answered_after(rejection))
                 && !self.history.is_disturbed(message.sent, rejection.sent + WORK_MS)
-                && !self.may_get_moved_messages(queue)
+                && !self.has_transfers(queue)
+                && !self.is_on_cycle(queue)
                 && self.history.is_deleted_only_after(queue, message.sent, rejection)
         })
     }
@@ -142,13 +179,14 @@ impl Model {
         let is_twin = move |twin: &MessageId| {
             let other = &self.messages[*twin];
             // docs/reference/producer-sequences.md: "stores all messages as persistent"
-            let stores_all = spec.kind != QueueType::Classic || spec.has(Feature::Sequences);
+            let stores_all =
+                spec.kind != QueueType::Classic || spec.has(Feature::Sequences) || self.is_migrated(queue);
             let is_as_safe = !other.spec.is_transient || this.is_transient || stores_all;
             let may_be_there = other.released.is_some() && self.reachable_queues(*twin).contains(&queue);
             // docs/reference/queues-and-exchanges.md: "Purging a queue forgets all IDs."
             let is_purged = |at| self.history.is_purged_between(queue, at, self.messages[id].sent);
             let is_forgotten = other.confirmed.is_some_and(is_purged)
-                && other.copies.is_empty()
+                && (other.copies.is_empty() || spec.has(Feature::Deduplication))
                 && other.is_routed_at_once()
                 && !spec.has(Feature::Sequences)
                 && !self.may_get_moved_messages(queue);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::history::{WORK_MS, now};
-use super::{Fact, MessageId, Model, Place, Withdrawal};
+use super::{Fact, MessageId, Model, Place, Severity, Withdrawal};
 use crate::codec::{Value, lookup};
 use crate::props::Props;
 use crate::scenario::{Exchange, Feature, QueueId, QueueType, Target};
@@ -23,11 +23,15 @@ pub(crate) struct Delivery {
 /// A consumer: its connection and its tag.
 type ConsumerId = (usize, Option<usize>);
 
+/// Messages that must stay in order: the receiver and its queue, the publisher and its target, the key and the tenant.
+type Lane = (ConsumerId, QueueId, usize, String, Option<u8>, Option<u8>);
+
 #[derive(Default)]
 pub(super) struct Seen {
     count: u64,
-    /// The last message that a consumer has received from a queue, for each publisher, target and key.
-    latest: BTreeMap<(ConsumerId, QueueId, usize, String, u8), MessageId>,
+    latest: BTreeMap<Lane, MessageId>,
+    /// Messages that have arrived as dead letters, with the queue that they have left, and whether one had no flag.
+    dead_letters: BTreeMap<(MessageId, Place, QueueId), bool>,
     offsets: BTreeMap<(QueueId, i64), MessageId>,
     last_offsets: BTreeMap<ConsumerId, i64>,
 }
@@ -55,8 +59,12 @@ impl Model {
         }
         let copy = self.messages[id].copies.entry(place).or_default();
         copy.deliveries += 1;
+        copy.was_unmarked |= !is_redelivered;
         copy.last_delivered = now();
-        copy.holder = Some(connection);
+        if !self.leaving.contains(&connection) {
+            copy.holder = Some(connection);
+        }
+        copy.receivers.insert(connection);
     }
 
     fn check_delivery(&mut self, delivery: &Delivery) -> Rule {
@@ -82,7 +90,12 @@ impl Model {
         if is_dead_letter || self.has_transfers(queue) {
             return Ok(());
         }
-        if !is_stream {
+        if self.may_be_overtaken(delivery) {
+            let was_unmarked =
+                self.messages[delivery.id].copies.get(&delivery.place).is_some_and(|copy| copy.was_unmarked);
+            let is_marked = delivery.is_redelivered || is_stream || self.may_get_moved_messages(queue);
+            require(is_marked || !was_unmarked, || "it is repeated without the flag redelivered".to_owned())?;
+        } else if !is_stream {
             self.check_repetition(delivery, queue)?;
             self.check_delivery_count(delivery, queue)?;
             self.check_group(delivery, queue)?;
@@ -90,6 +103,20 @@ impl Model {
         }
         self.check_deduplication(delivery, queue)?;
         self.check_order(delivery, queue)
+    }
+
+    /// Whether the broker may have requeued the message and given it to another consumer while this delivery was in
+    /// flight, because its connection is ending, or its node has stopped for a while.
+    fn may_be_overtaken(&self, delivery: &Delivery) -> bool {
+        let is_late_first = |copy: &super::Copy| {
+            !copy.was_unmarked
+                && !delivery.is_redelivered
+                && self.messages[delivery.id].is_routed_at_once()
+                && !copy.receivers.contains(&delivery.connection)
+        };
+        let copy = self.messages[delivery.id].copies.get(&delivery.place);
+        self.leaving.contains(&delivery.connection)
+            || self.severity == Severity::NodesEnd && copy.is_some_and(is_late_first)
     }
 
     fn check_content(&self, delivery: &Delivery) -> Rule {
@@ -119,7 +146,7 @@ impl Model {
     }
 
     /// The last queue has had the reason that `x-death` names.
-    fn check_death(&self, delivery: &Delivery) -> Rule {
+    fn check_death(&mut self, delivery: &Delivery) -> Rule {
         let death = delivery.props.deaths()[0];
         let (name, reason) =
             (lookup(death, "queue").unwrap().text(), lookup(death, "reason").unwrap().text());
@@ -138,6 +165,33 @@ impl Model {
         let expired = message.sent + message.delay_ms() + ttl_ms;
         require(now() + self.history.clock_error_ms() >= expired, || {
             format!("it has expired early in {name}")
+        })?;
+        self.check_repeated_death(delivery, queue)
+    }
+
+    /// docs/reference/clusters.md: "repeated one is marked as redelivered, and so is one that a former leader sends late"
+    fn check_repeated_death(&mut self, delivery: &Delivery, source: QueueId) -> Rule {
+        let deaths = delivery.props.deaths();
+        // Otherwise the source may have had the message twice.
+        let is_first_death = deaths.len() == 1
+            && lookup(deaths[0], "count").is_some_and(|count| count.int() == 1)
+            && self.messages[delivery.id].is_routed_at_once()
+            && !matches!(delivery.place, Place::Queue(queue) if self.has_transfers(queue))
+            && !self.has_transfers(source)
+            && !self.is_migrated(source);
+        let Place::Queue(queue) = delivery.place else { return Ok(()) };
+        if !is_first_death || self.setup.queues[queue].kind == QueueType::Stream {
+            return Ok(());
+        }
+        // Copies that have waited for their queue among the undeliverable messages come in any order.
+        let is_in_order =
+            self.history.is_certain(Fact::Exists(queue), self.messages[delivery.id].sent, now());
+        let key = (delivery.id, delivery.place, source);
+        let is_first =
+            self.deliveries.dead_letters.get(&key).is_none_or(|was_unmarked| !was_unmarked && !is_in_order);
+        *self.deliveries.dead_letters.entry(key).or_default() |= !delivery.is_redelivered;
+        require(is_first || delivery.is_redelivered, || {
+            "a dead letter is repeated without the flag redelivered".to_owned()
         })
     }
 
@@ -145,7 +199,9 @@ impl Model {
     fn check_offset(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
         let headers = delivery.props.headers.as_ref().unwrap();
         let offset = lookup(headers, "x-stream-offset").map(Value::int).ok_or("it has no offset")?;
-        let is_same_stream = self.history.is_certain(Fact::Exists(queue), 0, now());
+        // docs/reference/streams.md: "Only a power failure with a relaxed"
+        let may_have_lost_end = self.setup.limits.is_sync_relaxed && self.severity == Severity::NodesEnd;
+        let is_same_stream = self.history.is_certain(Fact::Exists(queue), 0, now()) && !may_have_lost_end;
         let known = *self.deliveries.offsets.entry((queue, offset)).or_insert(delivery.id);
         require(known == delivery.id || !is_same_stream, || {
             format!("the offset {offset} was that of message {known}")
@@ -162,10 +218,9 @@ impl Model {
         let message = &self.messages[delivery.id];
         let emptied = message.confirmed.and_then(|confirmed| self.history.emptied_after(queue, confirmed));
         let Some(emptied) = emptied.filter(|_| message.is_routed_at_once()) else { return Ok(()) };
-        let may_be_held =
-            self.readers.iter().any(|((place, _), since)| *place == delivery.place && *since <= emptied)
-                || self.history.transfers().filter(|(_, from, _)| *from == queue).count()
-                    > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
+        let may_be_held = self.has_readers(queue, emptied)
+            || self.history.transfers().filter(|(_, from, _)| *from == queue).count()
+                > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
         let may_have_returned = self.history.transfers().any(|(.., to)| to == queue)
             || self.history.may_have_happened(Fact::Retry, true, 0)
             || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
@@ -193,8 +248,16 @@ impl Model {
             return Ok(());
         }
         require(delivery.is_redelivered, || "it is repeated without the flag redelivered".to_owned())?;
+        // docs/reference/clusters.md: "A dead letter or a delayed message can arrive twice"
+        // docs/reference/clusters.md: "unconfirmed messages may pass deduplication twice"
+        let may_arrive_twice =
+            !message.is_routed_at_once() || message.spec.to == Target::Exchange(Exchange::Deduplicating);
         // docs/reference/message-groups.md: "When a leader fails, a connection breaks or an acknowledgement times out, the old"
-        let is_disturbed = |until| self.history.is_disturbed(message.sent, until) || self.is_migrated(queue);
+        let is_disturbed = |until| {
+            (self.severity > Severity::LeadersMove || may_arrive_twice)
+                && self.history.is_disturbed(message.sent, until)
+                || self.is_migrated(queue)
+        };
         require(copy.holder.is_none() || is_disturbed(now()), || "two consumers have it".to_owned())?;
         let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
         let may_be_unread = self.ended.get(&connection) == Some(&false);
@@ -206,13 +269,16 @@ impl Model {
     /// docs/reference/message-groups.md: "unacknowledged messages per group, 1 to 65,535, all at one consumer"
     fn check_group(&self, delivery: &Delivery, queue: QueueId) -> Rule {
         let key = self.messages[delivery.id].spec.key;
+        // docs/reference/message-groups.md: "A consumer that stays connected during a leader change keeps its deliveries."
         let is_stable =
-            !self.history.is_disturbed(0, now()) && self.history.is_certain(Fact::Exists(queue), 0, now());
+            self.severity <= Severity::LeadersMove && self.history.is_certain(Fact::Exists(queue), 0, now());
         if !self.setup.queues[queue].has(Feature::Groups) || !is_stable || self.is_migrated(queue) {
             return Ok(());
         }
+        let may_hold_many = self.setup.queues[queue].has(Feature::WideGroups).then_some(delivery.connection);
         let is_held = |(id, other): &(MessageId, &super::Message)| {
-            let is_held = other.copies.get(&delivery.place).is_some_and(|copy| copy.holder.is_some());
+            let holder = other.copies.get(&delivery.place).and_then(|copy| copy.holder);
+            let is_held = holder.is_some() && holder != may_hold_many;
             is_held && other.spec.key == key && *id != delivery.id
         };
         let held = self.messages.iter().enumerate().find(is_held).map(|(id, _)| id);
@@ -231,18 +297,28 @@ impl Model {
         {
             return Ok(());
         }
+        let is_wide = self.setup.queues[queue].has(Feature::WideGroups);
         let is_passed = |(id, other): &(MessageId, &super::Message)| {
-            let is_same_way = (other.connection, other.spec.to, other.spec.key)
-                == (this.connection, this.spec.to, this.spec.key);
-            let is_open = other.copies.get(&delivery.place).is_some_and(|copy| copy.acknowledged.is_none());
+            let is_same_way = (other.connection, other.spec.to, other.spec.key, self.tenant_of(other, queue))
+                == (this.connection, this.spec.to, this.spec.key, self.tenant_of(this, queue));
+            let is_open = other.copies.get(&delivery.place).is_some_and(|copy| {
+                // This message may have been sent before the consumer has returned the other one.
+                let were_together = is_wide && copy.receivers.contains(&delivery.connection);
+                copy.acknowledged.is_none() && !were_together
+            });
             is_same_way && is_open && other.delay_ms() == 0 && self.stays_until_acknowledged(*id, queue)
         };
         let passed = self.messages[..delivery.id].iter().enumerate().find(is_passed).map(|(id, _)| id);
         require(passed.is_none(), || format!("it has passed message {passed:?} of its group"))
     }
 
+    /// docs/reference/message-groups.md: "the order of a group holds within each tenant"
+    fn tenant_of(&self, message: &super::Message, queue: QueueId) -> Option<u8> {
+        self.features(queue, 0).any(|feature| feature == Feature::Tenants).then_some(message.spec.tenant)
+    }
+
     /// Whether a message that was delivered can leave its queue in no other way.
-    fn stays_until_acknowledged(&self, id: MessageId, queue: QueueId) -> bool {
+    pub(super) fn stays_until_acknowledged(&self, id: MessageId, queue: QueueId) -> bool {
         let (message, mut features) = (&self.messages[id], self.features(queue, 0));
         let is_far_from_limit = !features.any(|feature| matches!(feature, Feature::DeliveryLimit(_)))
             && message.copies.get(&Place::Queue(queue)).is_some_and(|copy| copy.deliveries < 10);
@@ -260,7 +336,7 @@ impl Model {
     /// docs/reference/fair-queues.md: "its order can break once if it has messages in several lanes"
     fn may_mix_lanes(&self, queue: QueueId) -> bool {
         let is_first_for_groups =
-            self.setup.queues[queue].has(Feature::Groups) && self.history.policy_count(queue) == 1;
+            self.setup.queues[queue].has(Feature::Groups) && self.history.has_one_policy(queue);
         !is_first_for_groups
             && self.history.policy_features(queue, 0).any(|feature| feature == Feature::Tenants)
     }
@@ -321,8 +397,15 @@ impl Model {
         {
             return Ok(());
         }
-        let consumer = (delivery.connection, delivery.consumer);
-        let lane = (consumer, queue, message.connection, format!("{:?}", message.spec.to), message.spec.key);
+        let spec = &self.setup.queues[queue];
+        // The consumers of a channel share its order (AMQP 0-9-1, section 4.7), but each reads a stream by itself.
+        let consumer = delivery.consumer.map(|tag| if spec.kind == QueueType::Stream { tag } else { 0 });
+        let is_keyed =
+            |feature| matches!(feature, Feature::Priorities | Feature::Groups | Feature::Replicated);
+        let key = (spec.kind == QueueType::Quorum || self.features(queue, 0).any(is_keyed))
+            .then_some(message.spec.key);
+        let (target, tenant) = (format!("{:?}", message.spec.to), self.tenant_of(message, queue));
+        let lane = ((delivery.connection, consumer), queue, message.connection, target, key, tenant);
         let before = self.deliveries.latest.insert(lane, delivery.id);
         let may_restart =
             self.setup.queues[queue].kind == QueueType::Stream && self.history.is_disturbed(now(), now());

@@ -5,13 +5,14 @@
 //! cannot take effect later: an unanswered purge does not excuse the loss of a message that is published afterwards.
 
 use super::Time;
+use crate::machines::SLOWNESS;
 use crate::scenario::{Exchange, Feature, JobAction, QueueId};
 
 /// Time in which a node, or a cluster, must have recovered from all faults.
-const RECOVERY_MS: u64 = 3_000;
+const RECOVERY_MS: u64 = 3_000 * SLOWNESS;
 const CLUSTER_RECOVERY_MS: u64 = 15_000;
 /// Time in which a healthy broker finishes what it has received.
-pub(crate) const WORK_MS: u64 = 2_000;
+pub(crate) const WORK_MS: u64 = 2_000 * SLOWNESS;
 
 pub(crate) type ChangeId = usize;
 
@@ -24,6 +25,9 @@ pub(crate) enum Fact {
     Removal(QueueId),
     /// A job or a shovel. When it ends is unknown.
     Transfer(JobAction, QueueId, QueueId),
+    Shovel(QueueId, QueueId),
+    /// A job from one queue to another. It holds messages until it is answered.
+    Job(QueueId, QueueId),
     /// A job has moved all messages out of the queue.
     Emptied(QueueId),
     /// A job that retries undeliverable messages.
@@ -58,6 +62,8 @@ struct Change {
     /// When it was answered or given up.
     ended: Option<Time>,
     is_answered: bool,
+    /// The number of messages in the answer to a purge, a deletion or a job.
+    removed: Option<u32>,
 }
 
 pub(super) struct History {
@@ -65,8 +71,8 @@ pub(super) struct History {
     changes: Vec<Change>,
     /// From the first fault until the recovery from the last one.
     disturbances: Vec<(Time, Time)>,
-    /// The end of the last fault that cannot be ended earlier.
-    lasting_until: Time,
+    /// For how long the current faults may continue after their repair.
+    aftermath_ms: u64,
 }
 
 pub(crate) fn now() -> Time {
@@ -75,30 +81,51 @@ pub(crate) fn now() -> Time {
 
 impl History {
     pub(super) fn new(is_cluster: bool) -> Self {
-        Self { is_cluster, changes: Vec::new(), disturbances: Vec::new(), lasting_until: 0 }
+        Self { is_cluster, changes: Vec::new(), disturbances: Vec::new(), aftermath_ms: 0 }
     }
 
     /// Returns by how much the times of the nodes may differ.
     pub(super) fn clock_error_ms(&self) -> u64 {
-        if self.is_cluster { 300 } else { 1 }
+        if self.is_cluster { 300 } else { SLOWNESS }
+    }
+
+    fn recovery_ms(&self) -> u64 {
+        if self.is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS }
     }
 
     pub(super) fn disturb(&mut self) {
+        let recovery_ms = self.recovery_ms();
         match self.disturbances.last_mut().filter(|(_, end)| *end >= now()) {
-            Some((_, end)) => *end = Time::MAX,
+            Some((_, Time::MAX)) => {}
+            Some((_, end)) => {
+                // A disk may still be stalled.
+                let left_ms = (std::mem::replace(end, Time::MAX) - now()).saturating_sub(recovery_ms);
+                self.aftermath_ms = self.aftermath_ms.max(left_ms);
+            }
             None => self.disturbances.push((now(), Time::MAX)),
         }
     }
 
     pub(super) fn disturb_for(&mut self, ms: u64) {
-        self.lasting_until = self.lasting_until.max(now() + ms);
+        self.aftermath_ms = self.aftermath_ms.max(ms);
     }
 
     pub(super) fn heal(&mut self) {
+        let recovery_ms = self.recovery_ms();
         if let Some((_, end @ Time::MAX)) = self.disturbances.last_mut() {
-            *end = now().max(self.lasting_until)
-                + if self.is_cluster { CLUSTER_RECOVERY_MS } else { RECOVERY_MS };
+            *end = now() + std::mem::take(&mut self.aftermath_ms) + recovery_ms;
         }
+    }
+
+    /// Takes back the answers that a power failure may have undone, and returns the time of the first.
+    pub(super) fn forget_unsynced(&mut self) -> Time {
+        let since = self.disturbances.last().map_or(0, |(start, _)| start.saturating_sub(WORK_MS));
+        for change in
+            self.changes.iter_mut().filter(|change| change.ended.is_some_and(|ended| ended >= since))
+        {
+            (change.is_answered, change.removed) = (false, None);
+        }
+        since
     }
 
     pub(super) fn is_disturbed(&self, from: Time, to: Time) -> bool {
@@ -106,12 +133,66 @@ impl History {
     }
 
     pub(super) fn begin(&mut self, fact: Fact, is_true: bool, origin: Origin) -> ChangeId {
-        self.changes.push(Change { origin, fact, is_true, sent: now(), ended: None, is_answered: false });
+        self.changes.push(Change {
+            origin,
+            fact,
+            is_true,
+            sent: now(),
+            ended: None,
+            is_answered: false,
+            removed: None,
+        });
         self.changes.len() - 1
     }
 
     pub(super) fn end(&mut self, change: ChangeId, is_answered: bool) {
         (self.changes[change].ended, self.changes[change].is_answered) = (Some(now()), is_answered);
+    }
+
+    pub(super) fn count_removed(&mut self, change: ChangeId, count: u32) {
+        self.changes[change].removed = Some(count);
+    }
+
+    /// Returns how many messages all purges and deletions of a queue have reported, and the time of the last answer.
+    /// `None` if one of them has not reported, may have been repeated because of a fault, or may have missed messages
+    /// that a job or a shovel held or added.
+    pub(super) fn removed_from(&self, queue: QueueId) -> Option<(usize, Time)> {
+        let (purge, exists) = (Fact::Removal(queue), Fact::Exists(queue));
+        let mut removals = self.changes_of(&purge, true).chain(self.changes_of(&exists, false));
+        removals.try_fold((0, 0), |(sum, last), change| {
+            let ended = change.ended.filter(|ended| !self.is_disturbed(change.sent, *ended))?;
+            let interferes = |other: &Change| match other.fact {
+                Fact::Job(from, _) => {
+                    from == queue && other.sent <= ended && self.latest(other) >= change.sent
+                }
+                Fact::Shovel(from, to) => from == queue || to == queue,
+                _ => false,
+            };
+            let removed = change.removed.filter(|_| !self.changes.iter().any(interferes))?;
+            Some((sum + removed as usize, last.max(ended)))
+        })
+    }
+
+    /// Returns for each job that has begun after the deletion of its target, and has ended before anything else happened
+    /// to that queue: the queue, the end, and the numbers of messages that the job and the deletion have reported.
+    pub(super) fn jobs_into_deleted_queues(&self) -> impl Iterator<Item = (QueueId, Time, u32, u32)> {
+        self.changes.iter().filter_map(|job| {
+            let (Fact::Job(_, queue), Some(stored), Some(ended)) = (&job.fact, job.removed, job.ended) else {
+                return None;
+            };
+            let concerns_it = |other: &&Change| match other.fact {
+                Fact::Exists(of) | Fact::Removal(of) | Fact::Job(of, _) | Fact::Shovel(of, _) => of == *queue,
+                _ => false,
+            };
+            let mut earlier = self.changes.iter().filter(concerns_it).filter(|other| other.sent <= ended);
+            let deletion = earlier
+                .next_back()
+                .filter(|last| last.fact == Fact::Exists(*queue) && last.sent <= job.sent)?;
+            let (deleted, ended) = (deletion.removed?, ended.max(deletion.ended?));
+            let overlaps = |other: &&Change| other.sent <= ended && self.latest(other) >= deletion.sent;
+            let is_alone = self.changes.iter().filter(concerns_it).filter(overlaps).count() == 1;
+            (is_alone && !self.is_disturbed(deletion.sent, ended)).then_some((*queue, ended, stored, deleted))
+        })
     }
 
     /// Returns the last moment at which a change may have taken effect.
@@ -163,6 +244,22 @@ impl History {
         self.changes_of(&fact, is_true).any(|change| self.latest(change) >= from)
     }
 
+    /// Whether a client has asked to delete any queue, and that may be happening now.
+    pub(super) fn has_requested_deletion(&self) -> bool {
+        self.changes.iter().any(|change| {
+            let is_deletion = matches!(change.fact, Fact::Exists(_)) && !change.is_true;
+            is_deletion
+                && change.origin != Origin::LastConsumer
+                && self.latest(change).saturating_add(self.recovery_ms()) >= now()
+        })
+    }
+
+    /// Whether the broker has answered a request that a client has sent after a rejection.
+    pub(super) fn is_answered_after(&self, rejection: Rejection) -> bool {
+        let mut later = self.changes[rejection.next_change..].iter();
+        later.any(|change| change.origin == Origin::Connection(rejection.connection) && change.is_answered)
+    }
+
     pub(super) fn next_change(&self) -> ChangeId {
         self.changes.len()
     }
@@ -204,8 +301,11 @@ impl History {
         })
     }
 
-    pub(super) fn policy_count(&self, queue: QueueId) -> usize {
-        self.changes.iter().filter(|change| matches!(change.fact, Fact::Policy(of, _) if of == queue)).count()
+    /// Whether all policies of a queue have had the same features.
+    pub(super) fn has_one_policy(&self, queue: QueueId) -> bool {
+        let mut policies =
+            self.changes.iter().filter(|change| matches!(change.fact, Fact::Policy(of, _) if of == queue));
+        policies.next().is_some_and(|first| policies.all(|other| other.fact == first.fact))
     }
 
     /// Returns the features of all policies that a queue may have had since `from`.

@@ -4,6 +4,7 @@
 //! - `history`: what may have been true when: queues, bindings, policies, faults
 //! - `routes`: the queues that a message may or must have reached
 //! - `deliveries`: rules for each delivery: content, place, time, order, duplicates
+//! - `transactions`: a commit takes effect as a whole
 //! - `conservation`: at the end, each confirmed message is consumed, or gone for a reason that the documents name
 //!
 //! Each exception quotes the sentence that allows it, and a test checks that the documents still contain it.
@@ -12,14 +13,17 @@ mod conservation;
 mod deliveries;
 mod history;
 mod routes;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use deliveries::Delivery;
 pub(crate) use history::{ChangeId, Fact, Origin, WORK_MS, now};
 use history::{History, Rejection};
+use transactions::Commit;
+pub(crate) use transactions::CommitId;
 
-use crate::scenario::{Exchange, Feature, Publish, QueueId, Settlement, Setup, Target};
+use crate::scenario::{DAY_MS, Exchange, Feature, Publish, QueueId, Settlement, Setup, Target};
 use crate::wire;
 
 /// Index into the list of all published messages.
@@ -31,6 +35,18 @@ type Time = u64;
 pub(crate) enum Place {
     Queue(QueueId),
     Undeliverable,
+}
+
+/// The effect of a fault on a consumer that does not notice it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Severity {
+    None,
+    /// It keeps its messages.
+    LeadersMove,
+    /// Its messages return to their queue.
+    LinksBreak,
+    /// Its connection ends, so that its deliveries have failed.
+    NodesEnd,
 }
 
 /// Something that the broker confirms.
@@ -70,11 +86,15 @@ enum Withdrawal {
 #[derive(Debug, Default)]
 struct Copy {
     deliveries: u32,
+    /// One of them had no flag `redelivered`.
+    was_unmarked: bool,
     last_delivered: Time,
     /// Number of times that a consumer has given it back.
     returns: usize,
     /// The connection that has not settled it.
     holder: Option<usize>,
+    /// All connections that have had it.
+    receivers: BTreeSet<usize>,
     /// When which connection has sent an acknowledgement.
     acknowledged: Option<(Time, usize)>,
     rejection: Option<Rejection>,
@@ -84,6 +104,9 @@ pub(crate) struct Model {
     setup: Setup,
     history: History,
     messages: Vec<Message>,
+    commits: Vec<Commit>,
+    /// Earlier messages are not published again.
+    repeated_below: MessageId,
     deliveries: deliveries::Seen,
     /// Whether connections have ended in order, so that the broker has read all that they have sent.
     ended: BTreeMap<usize, bool>,
@@ -91,8 +114,8 @@ pub(crate) struct Model {
     readers: BTreeMap<(Place, usize), Time>,
     /// Connections that have ended or are ending.
     leaving: BTreeSet<usize>,
-    /// There was a fault that can end a node, and so connections whose clients do not know that yet.
-    may_nodes_have_ended: bool,
+    /// The worst fault so far.
+    severity: Severity,
     problem: Option<String>,
 }
 
@@ -130,7 +153,9 @@ impl Model {
             ended,
             readers,
             leaving,
-            may_nodes_have_ended: false,
+            commits: Vec::new(),
+            repeated_below: 0,
+            severity: Severity::None,
             problem,
         }
     }
@@ -190,8 +215,58 @@ impl Model {
         self.readers.entry((place, connection)).or_insert_with(now);
     }
 
-    pub(crate) fn nodes_may_end(&mut self) {
-        self.may_nodes_have_ended = true;
+    /// Like [`Self::fault_begins`], for a new fault.
+    pub(crate) fn suffers(&mut self, severity: Severity) {
+        if severity > Severity::None {
+            self.fault_begins();
+        }
+        self.severity = self.severity.max(severity);
+    }
+
+    /// The power has failed, with a relaxed sync. Nothing that was confirmed shortly before or during the current faults
+    /// is certain any more.
+    ///
+    /// docs/guides/operating.md: "a power failure can lose the latest confirmed"
+    pub(crate) fn forget_unsynced(&mut self) {
+        let since = self.history.forget_unsynced();
+        for message in &mut self.messages {
+            message.stored.take_if(|at| *at >= since);
+            message.confirmed.take_if(|at| *at >= since);
+            if message.withdrawal == Withdrawal::Confirmed {
+                message.withdrawal = Withdrawal::Sent;
+            }
+        }
+    }
+
+    /// A node has logged a warning or an error. It may report a loss or damage only if a disk has had a fault.
+    pub(crate) fn logged(&mut self, line: &str, has_bad_disk: bool) {
+        let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
+        // Messages can become dead letters while their queue is deleted with all that is in it. Only a single node
+        // decides and executes an automatic deletion in one step.
+        let may_race = self.setup.nodes > 1 || self.history.has_requested_deletion();
+        let is_expected = line.contains("queue deleted before") && may_race
+            // A new log has its first segment before its state is synced.
+            || line.contains("STATE' was missing") && self.severity == Severity::NodesEnd;
+        let is_alarming = is_error || ["be lost", "damaged"].iter().any(|word| line.contains(word));
+        self.check(has_bad_disk || is_expected || !is_alarming, || {
+            format!("a node with a sound disk has logged: {line}")
+        });
+    }
+
+    /// Takes the groups without a leader before and after the cluster has forgotten a node.
+    ///
+    /// docs/guides/clusters.md: "A node is neither replaced nor forgotten while a group has no leader"
+    pub(crate) fn check_forgotten_node(&mut self, before: &[u64], after: &[u64]) {
+        let group = before.iter().find(|group| after.contains(group));
+        self.check(group.is_none(), || {
+            format!("a node was forgotten although a group has no leader: {group:?}")
+        });
+    }
+
+    /// A purge, a deletion or a job has reported its number of messages.
+    pub(crate) fn removed(&mut self, change: ChangeId, count: u32) {
+        self.answered(change);
+        self.history.count_removed(change, count);
     }
 
     pub(crate) fn answered(&mut self, change: ChangeId) {
@@ -236,12 +311,28 @@ impl Model {
         (self.messages.len() - 1, self.messages.last().unwrap())
     }
 
-    pub(crate) fn commit_sent(&mut self, ids: &[MessageId]) {
+    /// Takes the publishes and the acknowledgements of a transaction.
+    pub(crate) fn commit_sent(
+        &mut self,
+        ids: &[MessageId],
+        acks: impl Iterator<Item = (MessageId, Place)>,
+    ) -> CommitId {
         for id in ids {
             let message = &mut self.messages[*id];
             message.transaction = ids.first().copied();
             message.released = (!message.is_half()).then(now);
         }
+        self.commits.push(Commit {
+            sent: now(),
+            first: ids.first().copied(),
+            acks: acks.collect(),
+            is_answered: false,
+        });
+        self.commits.len() - 1
+    }
+
+    pub(crate) fn committed(&mut self, commit: CommitId) {
+        self.commits[commit].is_answered = true;
     }
 
     /// Chooses half messages to resolve, and notes the resolutions as sent. One without a confirm is repeated.
@@ -260,6 +351,17 @@ impl Model {
             }
         }
         ids
+    }
+
+    /// Returns the messages that a publisher would send again. Each is returned once.
+    pub(crate) fn take_unconfirmed(&mut self) -> Vec<Publish> {
+        let is_in_doubt = |message: &&Message| {
+            message.confirmed.is_none()
+                && message.spec.identity.is_some()
+                && self.ended.contains_key(&message.connection)
+        };
+        let new = &self.messages[std::mem::replace(&mut self.repeated_below, self.messages.len())..];
+        new.iter().filter(is_in_doubt).map(|message| message.spec).take(200).collect()
     }
 
     /// Chooses delayed messages to cancel, and notes the cancellations as sent.
@@ -298,6 +400,9 @@ impl Model {
                 });
             }
             (Sent::Withdrawal(_), true) => {}
+            // docs/reference/transactional-messages.md: "An exchange remembers outcomes for 24 hours"
+            (Sent::Commit(id), false) if self.messages[id].released.is_some_and(|at| now() - at > DAY_MS) => {
+            }
             (Sent::Message(id), false) if self.may_be_refused(id) => {}
             (_, false) => self.expect_fault(|| format!("{sent:?} is refused with a nack")),
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Fact, MessageId, Model, Place, Time};
+use super::{Fact, MessageId, Model, Place, Severity, Time};
 use crate::scenario::{Feature, QueueId, QueueType, Target};
 
 /// Why a queue may have dead-lettered a message, with the names of `x-death`.
@@ -72,7 +72,7 @@ impl Model {
         }
         let place = Place::Queue(queue);
         let has_left = |(from, connection): &&(Place, usize)| {
-            *from == place && (self.may_nodes_have_ended || self.leaving.contains(connection))
+            *from == place && (self.severity == Severity::NodesEnd || self.leaving.contains(connection))
         };
         let returns = self.messages[id].copies.get(&place).map_or(0, |copy| copy.returns);
         returns + self.readers.keys().filter(has_left).count()
@@ -86,9 +86,16 @@ impl Model {
         let Some(source) = (0..queues.len()).find(|queue| crate::wire::queue_name(*queue) == source) else {
             return;
         };
+        self.check(reason != "cycle" || self.is_on_cycle(source), || {
+            format!("q{source} reports a cycle, but is on none")
+        });
+    }
+
+    /// Whether the dead letters of a queue can return to it.
+    pub(super) fn is_on_cycle(&self, source: QueueId) -> bool {
+        let queues = &self.setup.queues;
         let targets = std::iter::successors(Some(source), |queue| queues.get(*queue)?.dead_letter_target());
-        let is_on_cycle = targets.skip(1).take(queues.len()).any(|queue| queue == source);
-        self.check(reason != "cycle" || is_on_cycle, || format!("q{source} reports a cycle, but is on none"));
+        targets.skip(1).take(queues.len()).any(|queue| queue == source)
     }
 
     /// Returns the queue that a message reaches if it is dead-lettered, if that is possible.

@@ -19,9 +19,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk::{Disk, SECTOR_BYTES};
-use super::random::Random;
 use super::scheduler::Scheduler;
-use super::{CURRENT, Process, World, current, fs, locked, task};
+use super::{CURRENT, Process, Trap, World, current, fs, locked, task};
+use crate::Random;
 
 /// The address of the test's own host.
 pub const TEST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 1));
@@ -43,15 +43,6 @@ pub enum Crash {
     Kill,
     /// Unsynced changes may be lost, and the host is silent until it is started again.
     PowerFailure,
-}
-
-/// A kind of place at which a process can be made to crash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CrashPoint {
-    /// Before a write, sync, creation, rename or removal.
-    DiskChange,
-    /// At a [`crate::sometimes`].
-    Mark,
 }
 
 #[derive(Debug)]
@@ -82,6 +73,7 @@ pub fn simulate<T>(seed: u64, conditions: Conditions, test: impl Future<Output =
         network: Default::default(),
         random: Mutex::new(Random::new(seed)),
         record: Mutex::default(),
+        trap: Mutex::default(),
     });
     let process = Process::new(new_host(Arc::clone(&world), "test", TEST_ADDRESS));
     let result = process.enter(|| {
@@ -112,10 +104,38 @@ pub fn cut(from: IpAddr, to: IpAddr) {
     locked(&current().host.world.network.state).cuts.insert((from, to));
 }
 
+/// Resets the connections between two hosts, and refuses new ones until [`heal`]. Each then looks to the other as if
+/// its process had ended.
+pub fn refuse(first: IpAddr, second: IpAddr) {
+    locked(&current().host.world.network.state).refusals.extend([(first, second), (second, first)]);
+    reset_connections(first, second);
+}
+
+/// Repairs the network, and removes the trap.
 pub fn heal() {
-    let network = &current().host.world.network;
-    locked(&network.state).cuts.clear();
-    network.changed.notify_waiters();
+    let world = &current().host.world;
+    *locked(&world.trap) = None;
+    let mut state = locked(&world.network.state);
+    state.cuts.clear();
+    state.refusals.clear();
+    world.network.changed.notify_waiters();
+}
+
+/// Calls `spring` with the host that reaches a [`crate::sometimes`], after the mark was passed this number of times.
+/// Replaces the previous trap.
+pub fn set_trap(mark: &str, passes: u64, spring: impl FnOnce(&Host) + Send + 'static) {
+    *locked(&current().host.world.trap) =
+        Some(Trap { mark: mark.to_owned(), passes, spring: Box::new(spring) });
+}
+
+/// For a trap: the task or thread that has reached the mark finishes its step, and then does not run for this time.
+pub fn hold_up(duration: Duration) {
+    current().host.world.scheduler.hold_up_running_task(duration);
+}
+
+/// Whether a trap still waits for its mark.
+pub fn is_trap_set() -> bool {
+    locked(&current().host.world.trap).is_some()
 }
 
 /// Resets all connections between two hosts, as a firewall might.
@@ -128,7 +148,7 @@ pub fn reset_connections(first: IpAddr, second: IpAddr) {
 
 /// A machine with an empty disk, on which one process can run at a time.
 pub struct Host {
-    process: Arc<Process>,
+    pub(super) process: Arc<Process>,
 }
 
 impl Host {
@@ -164,9 +184,19 @@ impl Host {
         self.process.crash(crash);
     }
 
-    /// Lets the process crash after it has passed `count` further points of this kind.
-    pub fn crash_at(&self, point: CrashPoint, count: u64, crash: Crash) {
-        *locked(&self.process.host.trap) = Some((point, count, crash));
+    /// Lets the process crash before a write, sync, creation, rename or removal, after `count` others.
+    pub fn crash_at_change(&self, count: u64, crash: Crash) {
+        *locked(&self.process.host.crash_at_change) = Some((count, crash));
+    }
+
+    pub fn address(&self) -> IpAddr {
+        self.process.host.address
+    }
+
+    /// Sets an environment variable. No process may be running.
+    pub fn set_variable(&self, name: &'static str) {
+        assert!(!self.is_running(), "a process keeps its environment");
+        locked(&self.process.host.variables).insert(name);
     }
 
     /// Stops or continues all tasks and threads, like `SIGSTOP` and `SIGCONT`.
@@ -193,9 +223,9 @@ impl Host {
         locked(&self.disk().faults).capacity_bytes = self.disk().root.bytes() + bytes;
     }
 
-    /// Undoes [`Self::crash_at`] and all faults of the disk except damage.
+    /// Undoes [`Self::crash_at_change`] and all faults of the disk except damage.
     pub fn repair(&self) {
-        *locked(&self.process.host.trap) = None;
+        *locked(&self.process.host.crash_at_change) = None;
         *locked(&self.disk().faults) = Disk::new().faults.into_inner().expect("the lock is new");
     }
 
@@ -203,7 +233,7 @@ impl Host {
     pub fn put_file(&self, path: &Path, bytes: &[u8]) {
         let host = &self.process.host;
         let (faults, trap) =
-            (Disk::new().faults.into_inner().expect("the lock is new"), locked(&host.trap).take());
+            (Disk::new().faults.into_inner().expect("the lock is new"), locked(&host.crash_at_change).take());
         let faults = std::mem::replace(&mut *locked(&host.disk.faults), faults);
         let put = || {
             fs::create_dir_all(path.parent().unwrap_or(path))?;
@@ -211,7 +241,7 @@ impl Host {
             path.ancestors().try_for_each(|path| host.disk.find(path).map(|node| node.sync()))
         };
         Process::new(Arc::clone(host)).enter(put).expect("the disk has no faults");
-        (*locked(&host.disk.faults), *locked(&host.trap)) = (faults, trap);
+        (*locked(&host.disk.faults), *locked(&host.crash_at_change)) = (faults, trap);
     }
 
     /// Removes a file or directory durably, if it exists.
@@ -250,8 +280,9 @@ impl Host {
 }
 
 fn new_host(world: Arc<World>, name: &str, address: IpAddr) -> Arc<super::Host> {
-    let (clock_ahead_ms, trap) = Default::default();
-    Arc::new(super::Host { world, name: name.to_owned(), address, disk: Disk::new(), clock_ahead_ms, trap })
+    let (clock_ahead_ms, crash_at_change, variables) = Default::default();
+    let (name, disk) = (name.to_owned(), Disk::new());
+    Arc::new(super::Host { world, name, address, disk, clock_ahead_ms, crash_at_change, variables })
 }
 
 /// Records the panics of nodes instead of printing them. Those of crashed processes mean nothing, because all their

@@ -14,8 +14,8 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-use super::random::Random;
 use super::{Process, locked};
+use crate::Random;
 
 pub(super) const SECTOR_BYTES: u64 = 512;
 pub(super) const CAPACITY_BYTES: u64 = 1 << 40;

@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-use super::control::CrashPoint;
 use super::disk::{FileState, Node};
 use super::{Process, current, locked, thread, time};
 
@@ -34,7 +33,7 @@ pub struct DirEntry(PathBuf);
 /// Precedes each change of a disk: the moment at which a process can crash, or the disk can fail.
 fn before_change(process: &Arc<Process>) -> rustix::io::Result<()> {
     if !process.is_dead() {
-        process.reach(CrashPoint::DiskChange);
+        process.before_disk_change();
     }
     if process.is_dead() {
         return Err(Errno::IO);

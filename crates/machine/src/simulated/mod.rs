@@ -15,6 +15,7 @@
 //! - `disk`, `fs`: files, and what a power failure leaves of them
 //! - `network`, `net`: connections with delays and partitions
 //! - `random`, `time`: numbers from the seed, and clocks
+//! - `witness`: compares what several nodes report
 
 #![expect(clippy::cast_possible_truncation, reason = "simulated files and buffers are small")]
 
@@ -29,16 +30,18 @@ pub mod sync;
 pub mod task;
 pub mod thread;
 pub mod time;
+pub mod witness;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use control::{Conditions, Crash, CrashPoint};
-use random::Random;
+use control::{Conditions, Crash};
 use tokio::time::Instant;
+
+use crate::Random;
 
 struct World {
     started: Instant,
@@ -47,6 +50,15 @@ struct World {
     network: network::Network,
     random: Mutex<Random>,
     record: Mutex<Record>,
+    trap: Mutex<Option<Trap>>,
+}
+
+/// Something that happens to the host that reaches a mark.
+struct Trap {
+    mark: String,
+    /// Number of times that the mark is passed first.
+    passes: u64,
+    spring: Box<dyn FnOnce(&control::Host) + Send>,
 }
 
 /// The observations of a run.
@@ -56,6 +68,9 @@ struct Record {
     fingerprint: u64,
     panics: Vec<String>,
     marks: BTreeSet<&'static str>,
+    /// The first host that has reported a key, and its value.
+    agreed: BTreeMap<String, (String, String)>,
+    highest: BTreeMap<(&'static str, u64), u64>,
 }
 
 struct Host {
@@ -65,8 +80,10 @@ struct Host {
     disk: disk::Disk,
     /// Time by which the system clock is wrong.
     clock_ahead_ms: AtomicI64,
-    /// The crash that is due after this number of further points of this kind.
-    trap: Mutex<Option<(CrashPoint, u64, Crash)>>,
+    /// The crash that is due after this number of further changes of the disk.
+    crash_at_change: Mutex<Option<(u64, Crash)>>,
+    /// Environment variables of its processes.
+    variables: Mutex<BTreeSet<&'static str>>,
 }
 
 struct Process {
@@ -86,10 +103,22 @@ thread_local! {
 /// See [`crate::sometimes`].
 pub fn mark(name: &'static str) {
     let process = current();
-    if !process.is_dead() {
-        locked(&process.host.world.record).marks.insert(name);
-        process.reach(CrashPoint::Mark);
+    if process.is_dead() {
+        return;
     }
+    locked(&process.host.world.record).marks.insert(name);
+    let is_due = |trap: &mut Trap| {
+        trap.mark == name && trap.passes.checked_sub(1).inspect(|left| trap.passes = *left).is_none()
+    };
+    let trap = locked(&process.host.world.trap).take_if(is_due);
+    if let Some(trap) = trap {
+        (trap.spring)(&control::Host { process });
+    }
+}
+
+/// Whether the process was started with this environment variable.
+pub fn has_variable(name: &str) -> bool {
+    locked(&current().host.variables).contains(name)
 }
 
 fn current() -> Arc<Process> {
@@ -133,10 +162,10 @@ impl Process {
         result
     }
 
-    /// Crashes if this is the point for which a trap was set.
-    fn reach(self: &Arc<Self>, point: CrashPoint) {
-        let mut trap = locked(&self.host.trap);
-        let Some((_, left, crash)) = trap.as_mut().filter(|(wanted, ..)| *wanted == point) else { return };
+    /// Crashes if that is due before this change of the disk.
+    fn before_disk_change(self: &Arc<Self>) {
+        let mut trap = locked(&self.host.crash_at_change);
+        let Some((left, crash)) = trap.as_mut() else { return };
         if *left > 0 {
             *left -= 1;
             return;

@@ -117,6 +117,7 @@ impl TcpStream {
         Network::travel(world, to.ip(), host).await;
         let mut network = locked(&world.network.state);
         let listener = network.listeners.get(&to).filter(|_| !process.is_dead());
+        let listener = listener.filter(|_| !network.refusals.contains(&(host, to.ip())));
         let listener = listener.cloned().ok_or(ErrorKind::ConnectionRefused)?;
         network.last_port = network.last_port.wrapping_add(1).max(FIRST_FREE_PORT);
         let from = SocketAddr::new(host, network.last_port);

@@ -28,6 +28,8 @@ pub(super) struct NetworkState {
     pub(super) ends: Vec<Weak<End>>,
     /// Senders and receivers between which nothing arrives.
     pub(super) cuts: BTreeSet<(IpAddr, IpAddr)>,
+    /// Hosts between which a firewall refuses connections.
+    pub(super) refusals: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts without power. They do not even refuse connections.
     pub(super) silent: BTreeSet<IpAddr>,
     pub(super) last_port: u16,

@@ -36,6 +36,8 @@ struct State {
     /// Tasks that are ready, but whose process is paused.
     paused: Vec<TaskId>,
     dead: Vec<Arc<Process>>,
+    /// The task that is running will be held up for this time.
+    hold_up: Option<Duration>,
     waker: Option<Waker>,
 }
 
@@ -45,6 +47,18 @@ struct Task {
     waker: Waker,
     /// The task is held up, as if its core had other work.
     not_before: Option<Instant>,
+}
+
+impl Task {
+    #[expect(clippy::disallowed_methods, reason = "the timer that wakes the task")]
+    fn hold_up(&mut self, duration: Duration) {
+        let (until, waker) = (Instant::now() + duration, self.waker.clone());
+        self.not_before = Some(until);
+        tokio::spawn(async move {
+            tokio::time::sleep_until(until).await;
+            waker.wake();
+        });
+    }
 }
 
 struct TaskWaker(Weak<Scheduler>, TaskId);
@@ -79,6 +93,10 @@ impl Scheduler {
 
     pub(super) fn remove_later(&self, process: Arc<Process>) {
         self.change(|state| state.dead.push(process));
+    }
+
+    pub(super) fn hold_up_running_task(&self, duration: Duration) {
+        locked(&self.0).hold_up = Some(duration);
     }
 
     /// Must be called after a pause has ended.
@@ -130,7 +148,6 @@ impl Scheduler {
         }
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the timer of a task that is held up")]
     fn step(&self, world: &World) {
         let mut state = locked(&self.0);
         let chosen = world.below(state.ready.len() as u64) as usize;
@@ -147,20 +164,17 @@ impl Scheduler {
         if process.is_paused.load(Ordering::Relaxed) {
             state.paused.push(id);
         } else if task.not_before.is_none() && hold_up_one_in > 0 && world.below(hold_up_one_in) == 0 {
-            let (until, waker) =
-                (Instant::now() + Duration::from_millis(1 + world.below(8)), task.waker.clone());
-            task.not_before = Some(until);
-            tokio::spawn(async move {
-                tokio::time::sleep_until(until).await;
-                waker.wake();
-            });
+            task.hold_up(Duration::from_millis(1 + world.below(8)));
         } else if task.not_before.is_none_or(|until| until <= Instant::now()) {
             task.not_before = None;
             drop(state);
             let Task { future, waker, .. } = &mut task;
-            if process.enter(|| future.as_mut().poll(&mut Context::from_waker(waker))).is_ready() {
+            let poll = process.enter(|| future.as_mut().poll(&mut Context::from_waker(waker)));
+            let hold_up = locked(&self.0).hold_up.take();
+            if poll.is_ready() {
                 return process.enter(|| drop(task));
             }
+            hold_up.into_iter().for_each(|duration| task.hold_up(duration));
             state = locked(&self.0);
         }
         state.tasks.insert(id, task);

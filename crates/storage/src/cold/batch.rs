@@ -134,17 +134,17 @@ impl ColdBatch {
         records: Bytes,
     ) {
         self.put_descriptor(queue, first_seq, descriptor);
-        self.put_part(queue, first_seq, front, records);
-    }
-
-    /// Writes a part of a chunk under its own number. Only the first part may be large, and none may begin with
-    /// four bytes 0xff.
-    pub fn put_part(&mut self, queue: u64, first_seq: u64, front: Vec<u8>, records: Bytes) {
         if is_file(&records) {
             let deletions_before = self.deleted_chunks.len();
             self.large_chunks.push(LargeChunk { queue, first: first_seq, front, records, deletions_before });
-            return;
+        } else {
+            self.put_part(queue, first_seq, front, records);
         }
+    }
+
+    /// Writes a further part of a chunk under its own number. It never gets a file, so it should be small. No part may
+    /// begin with four bytes 0xff.
+    pub fn put_part(&mut self, queue: u64, first_seq: u64, front: Vec<u8>, records: Bytes) {
         self.push(ChangeKind::Put, Family::Data, &keys::chunk(queue, first_seq), &front);
         self.records_bytes += records.len();
         if let Some(change) = self.changes.last_mut() {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use warren_machine::fs::{self, File};
-use warren_machine::random;
+use warren_machine::{random, sometimes};
 
 use super::MemoryFiles;
 use super::batch::{BatchOperation, ColdBatch, Family};
@@ -19,7 +19,7 @@ use crate::{error::StorageError, lock};
 
 const FILE: &str = "JOURNAL";
 /// RocksDB also flushes by itself, when its buffers are full.
-const WRITES_PER_FLUSH: u32 = 16;
+const WRITES_PER_FLUSH: u32 = 4;
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
@@ -69,10 +69,10 @@ impl Engine for Journal {
         }
         drop(tail);
         if random::u32().is_ok_and(|number| number.is_multiple_of(WRITES_PER_FLUSH)) {
-            self.flush()
-        } else {
-            Ok(())
+            self.flush()?;
+            sometimes!("the cold store has flushed by itself");
         }
+        Ok(())
     }
 
     fn flush(&self) -> Result<(), StorageError> {

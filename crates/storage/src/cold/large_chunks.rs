@@ -10,8 +10,8 @@
 //!
 //! A file is synced before RocksDB receives the chunk's descriptor, and removed after RocksDB has deleted it.
 //! Files of a deleted queue are kept until the deletion is flushed: the log may not contain it yet, and a
-//! crash would restore the descriptors. The same applies to all files if the log reports records before it has
-//! synced them. Files without a descriptor are removed at the next start.
+//! crash would restore the descriptors. The same applies to all files if a crash can undo their settlement.
+//! Files without a descriptor are removed at the next start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,12 +34,11 @@ use crate::{
     directory::{create_dir, sync_dir},
     error::StorageError,
     lock,
-    log::SyncPolicy,
     shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, Sharing, sharing_of},
 };
 
 /// Chunks of at least this size, in bytes, get a file.
-const LARGE_CHUNK_BYTES: usize = 4 << 20;
+const LARGE_CHUNK_BYTES: usize = if warren_machine::IS_SIMULATED { 60_000 } else { 4 << 20 };
 /// Number of shared buffers whose files are remembered. Chunks of older ones get a file of their own.
 const SHARED_FILES_MAX: usize = 1024;
 /// The store is flushed when the files of settled chunks that wait for a flush have this size, in bytes.
@@ -187,9 +186,8 @@ impl LargeChunks {
         })
     }
 
-    /// Keeps the files of settled chunks until the next flush, unless the log has synced all that it reports.
-    pub(super) fn set_log_sync(&mut self, sync: SyncPolicy) {
-        self.keeps_settled = sync != SyncPolicy::Always;
+    pub(super) fn set_keeps_settled(&mut self, keeps_settled: bool) {
+        self.keeps_settled = keeps_settled;
     }
 
     /// Must be held while a batch is written.

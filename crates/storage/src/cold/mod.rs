@@ -43,7 +43,6 @@ pub use simulated::MemoryFiles;
 pub use snapshot::{ColdSnapshot, SNAPSHOT_PIECE_BYTES, SnapshotScope};
 
 use super::error::StorageError;
-use super::log::SyncPolicy;
 use super::marks::{SharedMarks, StoreMark};
 use crate::lock;
 use batch::Family;
@@ -127,11 +126,14 @@ impl ColdStore {
         self.flush()
     }
 
-    /// Tells the store when the log is synced. If a power failure can undo a reported settlement, the file of a
-    /// large chunk must exist as long as its descriptor can return.
+    /// Tells the store whether a crash can undo a settlement for which a chunk was deleted. The file of a large chunk must
+    /// then exist as long as its descriptor can return, or the next start would take it for damage.
+    ///
+    /// That is so if the log reports records before it has synced them. It is also so in a cluster: a replica applies
+    /// entries that only the others have synced, and after a restart it has to learn again that they are committed.
     #[must_use]
-    pub fn with_log_sync(mut self, sync: SyncPolicy) -> Self {
-        self.large_chunks.set_log_sync(sync);
+    pub fn with_revocable_settlements(mut self, are_revocable: bool) -> Self {
+        self.large_chunks.set_keeps_settled(are_revocable);
         self
     }
 

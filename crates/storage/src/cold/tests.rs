@@ -3,6 +3,7 @@
 use std::{fs, process::Command, sync::Arc, thread, time::Duration};
 
 use super::*;
+use crate::SyncPolicy;
 
 fn open(dir: &Path) -> ColdStore {
     ColdStore::open(dir, &ColdOptions::default()).unwrap()
@@ -393,7 +394,11 @@ fn settled_chunk_keeps_its_file_until_the_flush_if_the_log_may_lose_the_settleme
     delete.delete_chunk(1, 1);
     for sync in [SyncPolicy::Always, SyncPolicy::Interval { ms: 10 }, SyncPolicy::Os] {
         let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(MemoryFiles::default()));
-        let open = || ColdStore::in_memory(Arc::clone(&disk), dir.path()).unwrap().with_log_sync(sync);
+        let open = || {
+            ColdStore::in_memory(Arc::clone(&disk), dir.path())
+                .unwrap()
+                .with_revocable_settlements(sync != SyncPolicy::Always)
+        };
         let store = open();
         store.write(put.clone()).unwrap();
         store.flush().unwrap();
@@ -412,7 +417,7 @@ fn settled_chunk_keeps_its_file_until_the_flush_if_the_log_may_lose_the_settleme
 #[test]
 fn files_of_settled_chunks_cause_a_flush_at_64_mib() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(MemoryFiles::default()));
-    let store = ColdStore::in_memory(Arc::clone(&disk), dir.path()).unwrap().with_log_sync(SyncPolicy::Os);
+    let store = ColdStore::in_memory(Arc::clone(&disk), dir.path()).unwrap().with_revocable_settlements(true);
     let records = bytes::Bytes::from(vec![7; 32 << 20]);
     for (first, expected) in [(0, (1, 2)), (1, (0, 0)), (2, (1, 2))] {
         let (mut put, mut delete) = (ColdBatch::new(), ColdBatch::new());

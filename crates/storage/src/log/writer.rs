@@ -98,6 +98,8 @@ impl LogWriter {
         let last_indexes = table.record_index.last_indexes();
         let active = ActiveSegment::create(&table, header, options.segment_bytes, &file_wrapper)?;
         table.state_file.set_oldest(table.oldest_closed().unwrap_or(header.number))?;
+        // Otherwise the first power failure could leave the file empty, which the next start reports as damage.
+        table.state_file.sync()?;
         table.marks.set_synced(header.mark(SEGMENT_HEADER_LEN));
         Ok(Self {
             options: options.clone(),

@@ -152,7 +152,7 @@ impl Session {
         let stream =
             entry.settings.is_stream().then(|| self.stream_consumer(number, consume, entry)).transpose()?;
         let window = self.context.shared.config.limits.outbox_bytes / (self.consumers.len() + 1);
-        let id = self.context.shared.next_id();
+        let (id, connection) = (self.context.shared.next_id(), self.context.link.id);
         let channel = self.context.channel(number)?;
         Ok(ConsumerSpec {
             id,
@@ -161,6 +161,7 @@ impl Session {
             prefetch: channel.prefetch,
             priority,
             window_bytes: window.max(WINDOW_BYTES_MIN) as u64,
+            channel: Some((connection, number)),
             shared: Arc::clone(&channel.shared_prefetch),
             is_recovered: false,
             was_active: false,

@@ -66,6 +66,7 @@ impl Session {
             prefetch: record.prefetch,
             priority: record.priority,
             window_bytes: consumer.window_bytes,
+            channel: Some((self.context.link.id, number)),
             shared: Arc::clone(shared_prefetch),
             is_recovered: false,
             was_active: false,

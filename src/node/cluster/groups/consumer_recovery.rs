@@ -51,9 +51,7 @@ impl ConsumerRecovery {
     /// and otherwise `None`. They must not run after newer purges, whose clients rely on keeping later messages.
     pub(super) fn start_deliveries(&mut self, now_ms: u64) -> Option<Vec<ShardInput>> {
         self.deliver_at_ms.take_if(|at_ms| *at_ms <= now_ms)?;
-        let is_purge =
-            |input: &mut ShardInput| matches!(input, ShardInput::Request(_, QueueRequest::Purge, _));
-        Some(self.delayed.extract_if(.., is_purge).collect())
+        Some(self.delayed.extract_if(.., |input| is_purge(input)).collect())
     }
 
     /// Handles a lost link: the node's consumers are not waited for.
@@ -94,10 +92,18 @@ impl ConsumerRecovery {
 
     /// Ends the recovery. Returns a notification for each queue, then the delayed inputs.
     pub(super) fn finish(self, queues: Vec<QueueId>) -> impl Iterator<Item = ShardInput> {
+        debug_assert!(
+            self.are_deliveries_waiting() || !self.delayed.iter().any(is_purge),
+            "a delayed purge must not run after those that came when deliveries had started"
+        );
         let commands = |queue| {
             [QueueCommand::ConsumersRecovered, QueueCommand::DeliveriesRecovered]
                 .map(|command| ShardInput::Command(queue, command))
         };
         queues.into_iter().flat_map(commands).chain(self.delayed)
     }
+}
+
+fn is_purge(input: &ShardInput) -> bool {
+    matches!(input, ShardInput::Request(_, QueueRequest::Purge, _))
 }

@@ -172,21 +172,4 @@ impl GroupTask {
         let status = self.raft.status(self.raft.group.leader());
         GroupStatus { applied_index, queues: queues as u64, ..status }
     }
-
-    /// Returns the members, as far as this node knows.
-    #[cfg(test)]
-    pub(crate) fn members(&self) -> crate::replication::Members {
-        self.raft.group.members()
-    }
-
-    /// Returns whether a membership change is in progress.
-    #[cfg(test)]
-    pub(crate) fn is_changing(&self) -> bool {
-        self.raft.group.is_changing()
-    }
-
-    #[cfg(test)]
-    pub(crate) fn is_leader(&self) -> bool {
-        matches!(self.stage, Stage::Leader(_))
-    }
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use warren_machine::IS_SIMULATED;
 
 use super::consumer_recovery::ConsumerRecovery;
 use super::disconnected_nodes::DisconnectedNodes;
-use super::entry;
 use super::pending_responses::PendingResponses;
 use super::replica::QueueEntries;
 use super::row::GroupRow;
+use super::{entry, invariants};
 use crate::broker::ids::{GroupId, NodeId, QueueId};
 use crate::broker::queue::QueueCommand;
 use crate::broker::topology::QueueEntry;
@@ -133,12 +134,6 @@ impl Leader {
     /// Returns true once, when the records of [`Self::skip_offsets`] are committed.
     pub(super) fn take_committed_skip(&mut self) -> bool {
         self.offsets_skipped_at.take_if(|index| *index <= self.committed_index).is_some()
-    }
-
-    #[cfg(test)]
-    pub(super) fn with_faults(mut self, faults: super::InjectedFaults) -> Self {
-        self.pending_responses.responds_early = faults.responds_early;
-        self
     }
 
     /// Handles the commit of entries up to this index.
@@ -290,6 +285,7 @@ impl Leader {
             now_ms < lease_until_ms && self.delivers_from.is_some_and(|index| index <= self.committed_index);
         self.pending_responses.set_lease(may_deliver);
         if may_deliver {
+            invariants::check_lease(self.group, self.term);
             self.pending_responses.release(self.committed_index, out);
             for reply in take_up_to(&mut self.pending_operator_replies, self.committed_index) {
                 reply.reply_to.respond(reply.response);
@@ -318,8 +314,21 @@ impl Leader {
                     self.row.applied = index;
                     self.proposed.push_back((index, *shard_index));
                     self.backlog.pop_front();
+                    if IS_SIMULATED {
+                        self.compare_with_followers(index, !appends.is_empty());
+                    }
                 }
                 Err(_) => return,
+            }
+        }
+    }
+
+    fn compare_with_followers(&mut self, index: u64, is_new: bool) {
+        invariants::entry_proposed(self.group, index);
+        // Otherwise the queues have changes that only a later entry will contain.
+        if is_new && self.backlog.is_empty() && !self.shard.log().has_appends() {
+            for (id, queue) in self.shard.intact_queues() {
+                invariants::check_queue(self.group, (self.term, index), id, queue);
             }
         }
     }

@@ -50,10 +50,7 @@ impl GroupTask {
     fn become_leader(&mut self, term: u64) {
         let Stage::Replica(mut replica) = std::mem::replace(&mut self.stage, Stage::Loading) else { return };
         let (group, row) = (self.raft.number(), std::mem::take(&mut replica.row));
-        #[cfg(test)]
-        let row =
-            if self.faults.forgets_sessions { GroupRow { table: Default::default(), ..row } } else { row };
-        let start = replica.hand_over(Arc::clone(&self.shared), group, &self.queues, self.now_ms);
+        let start = replica.hand_over(Arc::clone(&self.shared), &self.queues, self.now_ms);
         let others: Vec<_> = self.connected_nodes().collect();
         let recovery = ConsumerRecovery::new(
             others.iter().copied().chain([self.cluster.own_node()]).collect(),
@@ -63,8 +60,6 @@ impl GroupTask {
         if self.raft.group.has_unhandled_loss() {
             leader.skip_offsets(&self.queues, &self.shared.admin.stopped, self.now_ms);
         }
-        #[cfg(test)]
-        let leader = leader.with_faults(self.faults);
         self.stage = Stage::Leader(Box::new(leader));
         self.checkpoints.restart();
         tracing::info!(group, term, queues = self.queues.len(), "became leader");
@@ -142,7 +137,8 @@ impl GroupTask {
             return self.raft.fail(&missing_entries(self.raft.number(), row.applied));
         }
         self.raft.group.rewind(row.applied);
-        let replica = Replica::new(row, queues, &self.cold, self.shared.memory_per_shard_bytes());
+        let replica =
+            Replica::new(self.raft.number(), row, queues, &self.cold, self.shared.memory_per_shard_bytes());
         self.stage = Stage::Replica(Box::new(replica));
     }
 }

@@ -10,6 +10,7 @@
 //! - `disconnected_nodes`: consumers on nodes that have lost their link
 //! - `entry`: format of Raft entries
 //! - `inputs`: handles the task's inputs
+//! - `invariants`: what must be equal on all nodes, for the simulation
 //! - `leader`, `replica`: the queues on the leader and on other members
 //! - `leadership`: becoming leader and stepping down
 //! - `pending_responses`: responses that wait for a commit
@@ -26,6 +27,7 @@ mod consumer_recovery;
 mod disconnected_nodes;
 mod entry;
 mod inputs;
+mod invariants;
 mod leader;
 mod leadership;
 mod pending_responses;
@@ -98,18 +100,6 @@ pub(crate) struct GroupTask {
     responses: Vec<NodeResponses>,
     inputs: Vec<GroupInput>,
     now_ms: u64,
-    #[cfg(test)]
-    pub(crate) faults: InjectedFaults,
-}
-
-/// Faults that the simulation must detect.
-#[cfg(test)]
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct InjectedFaults {
-    /// A new leader starts with an empty session table.
-    pub(crate) forgets_sessions: bool,
-    /// Answers are sent before their causes are committed.
-    pub(crate) responds_early: bool,
 }
 
 /// State of the group's queues on this node.
@@ -183,8 +173,6 @@ impl GroupTask {
             responses: Vec::new(),
             inputs: Vec::new(),
             now_ms,
-            #[cfg(test)]
-            faults: InjectedFaults::default(),
         })
     }
 

@@ -21,8 +21,6 @@ pub(super) struct PendingResponses {
     pending_replies: BTreeSet<(NodeId, u64)>,
     /// Whether the lease has expired, so that another node may lead.
     has_no_lease: bool,
-    #[cfg(test)]
-    pub(super) responds_early: bool,
 }
 
 impl PendingResponses {
@@ -57,8 +55,6 @@ impl PendingResponses {
 
     /// Moves responses to `out` whose records are committed. Call it only while the lease is valid.
     pub(super) fn release(&mut self, synced: u64, out: &mut Vec<NodeResponses>) {
-        #[cfg(test)]
-        let synced = if self.responds_early { u64::MAX } else { synced };
         for (node, batch) in take_up_to(&mut self.waiting, synced) {
             for response in &batch.responses {
                 if let Response::Reply(number, _) = response {

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::entry;
+use warren_machine::IS_SIMULATED;
+
 use super::row::GroupRow;
-use crate::broker::ids::{GroupId, Home, QueueId};
+use super::{entry, invariants};
+use crate::broker::ids::{GroupId, QueueId};
 use crate::broker::maps::Map;
 use crate::broker::queue::{MemoryPressure, Queue};
 use crate::broker::topology::QueueEntry;
@@ -28,6 +30,9 @@ pub(super) type QueueEntries = BTreeMap<QueueId, Arc<QueueEntry>>;
 
 /// Queues in the state after the last replayed entry.
 pub(super) struct Replica {
+    group: GroupId,
+    /// See [`invariants::first_comparable_entry`].
+    comparable_from: u64,
     /// State that the store will have after everything replayed so far.
     pub(super) row: GroupRow,
     pub(super) mailbox: Arc<Mailbox<ShardInput>>,
@@ -53,6 +58,7 @@ struct CleanStop {
 impl Replica {
     /// Creates a replica from the contents of the cold store. It gets its own link to the store.
     pub(super) fn new(
+        group: GroupId,
         row: GroupRow,
         queues: Vec<(QueueId, Queue)>,
         cold: &ColdLink,
@@ -61,6 +67,8 @@ impl Replica {
         let mailbox = Arc::new(Mailbox::new(usize::MAX));
         let cold = cold.for_mailbox(Arc::clone(&mailbox));
         let mut replica = Self {
+            group,
+            comparable_from: invariants::first_comparable_entry(group),
             row,
             mailbox,
             cold,
@@ -124,7 +132,7 @@ impl Replica {
     /// metadata.
     fn replay_next(&mut self, declared: &QueueEntries, metadata_index: u64) -> Result<bool, StorageError> {
         let Some(next) = self.pending_entries.front() else { return Ok(false) };
-        let (index, data) = (next.index, next.data.clone());
+        let (term, index, data) = (next.term, next.index, next.data.clone());
         debug_assert!(index > self.row.applied, "entry {index} would be replayed twice");
         if !data.is_empty() {
             let (needed, mut records) = entry::decode(&data).ok_or_else(|| malformed(index))?;
@@ -135,6 +143,11 @@ impl Replica {
             while !records.is_empty() {
                 let (kind, payload) = entry::take_record(&mut records).ok_or_else(|| malformed(index))?;
                 self.replay_record(declared, kind, &payload).ok_or_else(|| malformed(index))?;
+            }
+        }
+        if IS_SIMULATED && index >= self.comparable_from {
+            for (id, queue) in self.queues.iter().filter(|(_, queue)| !queue.is_broken()) {
+                invariants::check_queue(self.group, (term, index), *id, queue);
             }
         }
         self.row.applied = index;
@@ -218,11 +231,10 @@ impl Replica {
     pub(super) fn report_panics(&mut self, declared: &QueueEntries, stopped: &StoppedParts) {
         for (id, reason) in self.memory.take_panics() {
             let Some(entry) = declared.get(&id) else { continue };
-            let group = if let Home::Group(group) = entry.home { group } else { 0 };
             stopped.add_queue(
                 entry,
                 QueueStop::Broken,
-                &format!("{reason}, at entry {group}:{}", self.row.applied),
+                &format!("{reason}, at entry {}:{}", self.group, self.row.applied),
             );
         }
     }
@@ -261,7 +273,6 @@ impl Replica {
     pub(super) fn hand_over(
         mut self,
         shared: Arc<Shared>,
-        group: GroupId,
         declared: &QueueEntries,
         now_ms: u64,
     ) -> ShardStart {
@@ -287,7 +298,7 @@ impl Replica {
             (Arc::clone(entry), queue)
         };
         let queues = declared.iter().map(queue_of).collect();
-        let Self { mailbox, mut cold, memory, .. } = self;
+        let Self { group, mailbox, mut cold, memory, .. } = self;
         cold.send();
         let (log_shard, record_sink) = (shard_of(group), RecordSink::Group(Vec::new()));
         let spilling = memory.spilling_chunks();

@@ -33,6 +33,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use warren_machine::sometimes;
+
 use crate::broker::ids::{Home, NodeId, QueueId};
 use crate::node::cluster::handle::Cluster;
 use crate::node::cluster::inputs::QueueClientInput;
@@ -114,17 +116,6 @@ impl QueueClient {
         };
         client.connect_if_up();
         Some(client)
-    }
-
-    /// Returns whether no settlement of the message is in flight.
-    #[cfg(test)]
-    pub(crate) fn is_settled(&self, queue: QueueId, seq: u64) -> bool {
-        let covers = |(first, length): &(u64, u64)| (*first..first + length).contains(&seq);
-        self.requests.is_empty()
-            && !self.in_flight.all().any(|pending| {
-                let QueueRequest::Settle { ranges, .. } = &pending.request else { return false };
-                pending.queue == queue && ranges.iter().any(covers)
-            })
     }
 
     /// Runs until the runtime shuts down.
@@ -215,6 +206,7 @@ impl QueueClient {
         if self.discovery.is_change(leader, term) {
             self.disconnect();
             self.discovery.set_leader(leader, term);
+            sometimes!("a node has noticed a change of the leader");
             self.connect_if_up();
         }
     }

@@ -76,7 +76,7 @@ impl GroupRecords {
 }
 
 /// Recovers a group that contains queues.
-pub(crate) fn recover_queue_group(
+fn recover_queue_group(
     cold: &ColdStore,
     group: GroupId,
     builder: PersistentStateBuilder,

@@ -26,8 +26,6 @@ use crate::replication::PersistentStateBuilder;
 use gaps::Gaps;
 use groups::GroupRecords;
 pub(crate) use groups::RecoveredGroup;
-#[cfg(test)]
-pub(crate) use groups::recover_queue_group;
 use progress::Progress;
 pub use salvage::{Loss, SalvageReport};
 pub(crate) use salvage::{SKIPPED_OFFSETS, Salvage};

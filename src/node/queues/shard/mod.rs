@@ -487,6 +487,12 @@ impl Shard {
         self.slots.keys().copied().collect()
     }
 
+    /// Returns the queues that are neither stopped nor broken.
+    pub(crate) fn intact_queues(&self) -> impl Iterator<Item = (QueueId, &Queue)> {
+        let slots = self.slots.iter().filter(|(_, slot)| !slot.is_stopped && !slot.queue.is_broken());
+        slots.map(|(id, slot)| (*id, &*slot.queue))
+    }
+
     pub(crate) fn queue_count(&self) -> usize {
         self.slots.len()
     }

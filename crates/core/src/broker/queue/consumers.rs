@@ -43,7 +43,10 @@ pub struct ConsumerSpec {
     pub priority: i32,
     /// Maximum number of bytes in flight to the consumer.
     pub window_bytes: u64,
-    /// The prefetch that all consumers of the channel share.
+    /// The connection and the number of its channel; `None` if it shares none with others. A channel must receive its
+    /// messages in order, also if it has several consumers (AMQP 0-9-1, section 4.7).
+    pub channel: Option<(u64, u16)>,
+    /// The prefetch that all consumers of the channel share. Other nodes do not know it.
     #[serde(skip)]
     pub shared: Arc<SharedPrefetch>,
     /// The consumer existed before a leader change.
@@ -113,9 +116,9 @@ impl QueueConsumer {
     }
 }
 
-/// Identifies the channel of a consumer by the address of its shared prefetch.
-fn channel_of(spec: &ConsumerSpec) -> usize {
-    Arc::as_ptr(&spec.shared).addr()
+/// No real channel with consumers has the number 0.
+fn channel_of(spec: &ConsumerSpec) -> (u64, u16) {
+    spec.channel.unwrap_or((spec.id, 0))
 }
 
 /// Consumers by slot.
@@ -129,7 +132,7 @@ pub(super) struct QueueConsumers {
     arrivals: u64,
     exclusive: usize,
     /// Number of consumers for each channel.
-    by_channel: BTreeMap<usize, usize>,
+    by_channel: BTreeMap<(u64, u16), usize>,
     single_active: bool,
     /// Slot of the active consumer if `single_active` is set.
     active: Option<usize>,
@@ -258,7 +261,7 @@ impl QueueConsumers {
         was_registered && !self.are_recovering
     }
 
-    fn leave_channel(&mut self, channel: usize) {
+    fn leave_channel(&mut self, channel: (u64, u16)) {
         if let Some(count) = self.by_channel.get_mut(&channel) {
             *count -= 1;
             if *count == 0 {

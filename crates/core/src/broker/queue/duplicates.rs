@@ -44,6 +44,20 @@ impl MessageIds {
         }
     }
 
+    /// Returns the number of IDs that a restart would remember. Those of settled messages are removed at different
+    /// times on each replica, so they do not count.
+    pub(super) fn durable_count(&self, states: &MessageStates) -> usize {
+        let counts = |lifetime| match lifetime {
+            Lifetime::UntilMs(_) => true,
+            Lifetime::WhileQueued(seq) => seq != IN_PREDECESSOR && states.messages.is_alive(seq),
+        };
+        self.cache
+            .iter()
+            .flat_map(|id_cache| id_cache.durable_ids())
+            .filter(|(_, kept)| counts(*kept))
+            .count()
+    }
+
     /// Whether a message with this ID must be dropped. A persistent message is no duplicate of a transient one: its
     /// confirm promises that it survives a restart, which the first copy would not.
     fn is_duplicate(

@@ -59,6 +59,10 @@ impl<K: Eq + Hash, V> From<VecDeque<RecentEntry<K, V>>> for Recent<K, V> {
 }
 
 impl<K: Eq + Hash, V> Recent<K, V> {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
     pub(super) fn get(&self, key: &K) -> Option<&V> {
         let (mut number, mut end) = (*self.buckets.get(self.bucket(key))?, self.entries.len());
         loop {

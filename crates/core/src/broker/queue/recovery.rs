@@ -243,4 +243,19 @@ impl Queue {
     pub fn digest(&self, read: impl FnMut(u64) -> Option<Bytes>) -> Option<Digest> {
         Digest::new(&self.states.messages, read)
     }
+
+    /// Describes the messages, IDs and tables without reading a chunk. Like the digest, the text is equal on all
+    /// replicas that have replayed the same records.
+    #[must_use]
+    pub fn outline(&self) -> String {
+        let (mut alive, mut numbers, mut requeues) = (0, 0_u64, 0);
+        for segment in self.states.messages.segments() {
+            for seq in segment.alive() {
+                (alive, numbers) = (alive + 1, numbers.rotate_left(7) ^ seq);
+                requeues += u64::from(segment.requeues(seq));
+            }
+        }
+        let (ids, tables) = (self.ids.durable_count(&self.states), self.tables.outline());
+        format!("{alive} messages with the numbers {numbers:x}, {requeues} requeues, {ids} IDs, {tables}")
+    }
 }

@@ -105,6 +105,15 @@ impl QueueTables {
         self.0.is_some()
     }
 
+    /// Describes the tables, for a comparison of replicas.
+    pub(super) fn outline(&self) -> String {
+        let (changes, outcomes, committed) = self
+            .0
+            .as_ref()
+            .map_or((0, 0, 0), |tables| (tables.stamp, tables.outcomes.len(), tables.committed.len()));
+        format!("{changes} changes of tables, {outcomes} outcomes, {committed} committed half messages")
+    }
+
     /// Present in a stream.
     pub(super) fn offsets(&self) -> Option<&BTreeMap<String, StoredOffset>> {
         self.0.as_ref()?.offsets.as_ref()

@@ -156,6 +156,7 @@ pub(in crate::node::cluster) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
         prefetch: 0,
         priority: 0,
         window_bytes: 1 << 20,
+        channel: None,
         shared: Arc::default(),
         is_recovered: false,
         was_active: false,

@@ -27,8 +27,6 @@ use std::task::{Context, Poll};
 use crate::broker::ids::{NodeId, QueueId};
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
 use crate::node::inputs::ShardInput;
-#[cfg(test)]
-pub(crate) use session::AUTO_ACKED_DELIVERIES;
 use session::{RemoteSession, ServerStatus};
 pub(crate) use table::SessionTable;
 pub(crate) use unacked::UnackedDeliveries;

@@ -33,8 +33,12 @@ use tenants::{Tenants, is_tenant_lane};
 
 /// Messages that one command examines before other queues have their turn.
 const MESSAGES_PER_STEP: u32 = if crate::HAS_SMALL_LIMITS { 100 } else { 8192 };
-/// A queue with this many parked messages examines no new ones.
-const PARKED_MAX: usize = if crate::HAS_SMALL_LIMITS { 500 } else { 1_000_000 };
+/// A queue with this many parked messages examines no new ones. Simulated clients publish far fewer than unit tests.
+const PARKED_MAX: usize = match (cfg!(test), crate::HAS_SMALL_LIMITS) {
+    (true, _) => 500,
+    (false, true) => 8,
+    (false, false) => 1_000_000,
+};
 /// Smaller records are copied into one delivery per consumer, because they come from many segments.
 const SHARED_RECORD_BYTES: u32 = 4096;
 /// A delivery begins with room for the expected records, up to this size.
@@ -195,6 +199,10 @@ impl KeyedDelivery {
             let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base);
             match result {
                 Ok(choice) => {
+                    debug_assert!(
+                        !takes_turns || self.are_first_lanes_examined(queue),
+                        "a message must not pass older ones whose groups are unknown"
+                    );
                     if takes_turns {
                         self.round.push_back(lane);
                     } else {
@@ -209,6 +217,12 @@ impl KeyedDelivery {
             }
         }
         Err(reason)
+    }
+
+    fn are_first_lanes_examined(&self, queue: &Dispatcher<'_>) -> bool {
+        let lanes = queue.states.lanes().iter().enumerate();
+        let mut first_lanes = lanes.filter(|(_, lane)| !self.takes_turns(lane.base));
+        first_lanes.all(|(number, _)| queue.states.messages.next_undelivered(number).is_none())
     }
 
     fn choose_in(

@@ -67,9 +67,8 @@ fn the_prefetch_of_a_consumer_can_change() {
 #[test]
 fn consumers_of_one_channel_receive_messages_in_queue_order() {
     let mut queue = default_queue();
-    let shared = Arc::clone(&queue.shared);
     for id in [7, 8] {
-        queue.consume(id, |spec| spec.shared = Arc::clone(&shared));
+        queue.consume(id, |spec| spec.channel = Some((1, 1)));
     }
     queue.publish_bodies(&[1, 2, 3, 4, 5]);
     let delivered = queue.take_delivered();
@@ -93,7 +92,7 @@ fn a_shared_prefetch_limits_all_consumers_of_a_channel() {
     let shared = Arc::clone(&queue.shared);
     shared.set_limit(3);
     for id in [7, 8] {
-        queue.consume(id, |spec| spec.shared = Arc::clone(&shared));
+        queue.consume(id, |spec| (spec.channel, spec.shared) = (Some((1, 1)), Arc::clone(&shared)));
     }
     queue.publish_bodies(&[1, 2, 3, 4, 5]);
     assert_eq!(queue.take_delivered().len(), 3);
@@ -322,10 +321,9 @@ fn a_queue_handles_ten_thousand_consumers() {
 #[test]
 fn a_channel_with_one_remaining_consumer_receives_one_delivery() {
     let mut queue = default_queue();
-    queue.consume(1, |_| {});
-    let shared = Arc::clone(&queue.specs[&1].shared);
+    queue.consume(1, |spec| spec.channel = Some((1, 1)));
     queue.consume(2, |_| {});
-    queue.consume(3, |spec| spec.shared = shared);
+    queue.consume(3, |spec| spec.channel = Some((1, 1)));
     queue.cancel(3);
     queue.publish_bodies(&[1, 2, 3, 4]);
     assert_eq!(bodies(&queue.take_delivered()), [1, 3, 2, 4], "each consumer must receive one delivery");

@@ -178,7 +178,8 @@ impl TestQueue {
                 let shared = if shares { Arc::clone(&self.shared) } else { Arc::default() };
                 self.consume(id, |spec| {
                     (spec.prefetch, spec.no_ack, spec.priority) = (prefetch, no_ack, priority);
-                    (spec.shared, spec.window_bytes) = (shared, window_bytes);
+                    (spec.channel, spec.shared, spec.window_bytes) =
+                        (shares.then_some((1, 1)), shared, window_bytes);
                 });
             }
             Step::Cancel(pick) if !self.specs.is_empty() => self.cancel(self.pick(pick)),

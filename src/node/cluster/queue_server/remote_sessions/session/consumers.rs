@@ -11,12 +11,6 @@ use crate::node::cluster::queue_server::remote_sessions::UnackedDeliveries;
 use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{PendingResponse, QueueRequest, QueueResponse, ReplyTo};
 
-#[cfg(test)]
-thread_local! {
-    /// Deliveries to consumers without acknowledgement. They count as consumed even if they are lost.
-    pub(crate) static AUTO_ACKED_DELIVERIES: std::cell::RefCell<Vec<Delivery>> = const { std::cell::RefCell::new(Vec::new()) };
-}
-
 #[derive(Debug, Default)]
 pub(super) struct SessionConsumers {
     /// Queue of each consumer, and whether it works without acknowledgements.
@@ -65,10 +59,6 @@ impl SessionConsumers {
         let Some((queue, no_ack)) = self.by_id.get(&delivery.consumer) else { return false };
         if !no_ack {
             self.unacked.add(*queue, delivery.consumer, delivery.entries.iter().map(|entry| entry.seq));
-        }
-        #[cfg(test)]
-        if *no_ack {
-            AUTO_ACKED_DELIVERIES.with_borrow_mut(|deliveries| deliveries.push(delivery.clone()));
         }
         matches!(self.shutdown, Shutdown::None)
     }

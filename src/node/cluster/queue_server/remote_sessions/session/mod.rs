@@ -12,8 +12,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-#[cfg(test)]
-pub(crate) use self::consumers::AUTO_ACKED_DELIVERIES;
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;
 use super::NodeResponses;
@@ -333,7 +331,7 @@ impl RemoteSession {
     /// Returns the responses that can be sent now. Without a lease, those to publishes are separate.
     pub(super) fn take_responses(&mut self, synced: u64, has_lease: bool) -> Option<NodeResponses> {
         // Check for replies first but send them last, so that earlier deliveries arrive before them.
-        let replied: Vec<_> = self.shard_requests.extract_if(.., |request| request.is_answered()).collect();
+        let replied = self.take_answered(false);
         self.drain_mailbox();
         self.responses.completed.extend(self.progress.take_durable(synced));
         for request in replied {
@@ -347,6 +345,14 @@ impl RemoteSession {
         (!responses.is_empty()).then(|| self.response_batch(responses))
     }
 
+    /// Removes the answered requests that start a consumer, or all other answered ones.
+    fn take_answered(&mut self, starts_consumer: bool) -> Vec<ShardRequest> {
+        let is_taken = |pending: &mut ShardRequest| {
+            matches!(pending.request, QueueRequest::Consume(_)) == starts_consumer && pending.is_answered()
+        };
+        self.shard_requests.extract_if(.., is_taken).collect()
+    }
+
     pub(super) fn response_batch(&self, responses: Vec<Response>) -> NodeResponses {
         (self.node, ResponseBatch { session: self.id, home: self.home, attempt: self.attempt, responses })
     }
@@ -355,6 +361,11 @@ impl RemoteSession {
     fn drain_mailbox(&mut self) {
         let mut inputs = std::mem::take(&mut self.client_inputs);
         self.link.mailbox.take(&mut inputs);
+        // The other node withholds the deliveries of a new consumer until this reply. If it came after them, later
+        // messages for another consumer of the same channel would pass them.
+        for request in self.take_answered(true) {
+            self.reply(request);
+        }
         for input in inputs.drain(..) {
             match input {
                 ClientInput::Deliver(delivery) => {

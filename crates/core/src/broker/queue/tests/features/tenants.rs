@@ -53,9 +53,9 @@ fn quiet_tenants_wait_only_for_the_prefetched_messages() {
 
 #[test]
 fn consumers_on_one_channel_share_its_prefetch_and_receive_a_tenant_in_order() {
-    let (mut stored, first) = (fair_queue(), consumer(1, 0));
+    let (mut stored, first) = (fair_queue(), ConsumerSpec { channel: Some((1, 1)), ..consumer(1, 0) });
     first.shared.set_limit(6);
-    stored.apply(QueueCommand::Consume(ConsumerSpec { shared: first.shared.clone(), ..consumer(2, 0) }));
+    stored.apply(QueueCommand::Consume(ConsumerSpec { id: 2, ..first.clone() }));
     stored.apply(QueueCommand::Consume(first));
     stored.publish((0..9).map(|number| Numbered::new(number).with_text("tenant", 7)));
     let numbers: Vec<_> = stored.received.iter().map(|received| received.number).collect();

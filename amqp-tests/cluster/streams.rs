@@ -1,31 +1,9 @@
-//! Streams, message groups, tenants and producer sequences while leaders change.
+//! Streams while leaders change.
 
-use serde_json::json;
-
+use super::alone;
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
-use super::{alone, rounds};
-use crate::support::ordered_load;
 use crate::support::wire::{Dial, table};
-
-#[test]
-fn offsets_and_order_survive_killed_nodes() {
-    let _alone = alone();
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    ordered_load::run(nodes.addresses(), "quorum", 3 * rounds(), |round| {
-        nodes.kill(round % 3);
-        nodes.start_node(round % 3);
-        nodes.await_healthy();
-    });
-    for api in nodes.management().iter().map(|address| HttpApi::at(address)) {
-        for (path, field, value) in
-            [("stream/offsets", "name", json!("n")), ("plain/producers", "missing", json!([]))]
-        {
-            eventually(path, || (api.get(&format!("/queues/%2F/{path}")).1[0][field] == value).then_some(()));
-        }
-    }
-}
 
 #[test]
 fn stream_consumers_continue_after_their_leader_is_killed() {

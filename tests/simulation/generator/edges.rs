@@ -2,7 +2,7 @@
 //! be able to store it, and to start with it again.
 
 use serde_json::{Value, json};
-use warren_machine::random::Random;
+use warren_machine::Random;
 
 use crate::scenario::{NodeId, Op};
 
@@ -13,9 +13,7 @@ const TOKENS: [&str; 8] = ["", "%", "%ff", ":****@", "#", "\0", "\u{10ffff}", "a
 
 /// Returns one or two requests for the same object.
 pub(crate) fn requests(random: &mut Random, node: NodeId) -> Vec<Op> {
-    let (kind, name) = (random.below(4), format!("edge{}", random.below(3)));
-    // Nothing listens at this port, and an empty address means the node itself.
-    let address = random.pick(&["", "", "10.0.0.1:1", "user:secret@10.0.0.1:1", "user:****@10.0.0.1:1"]);
+    let (kind, name) = (random.below(4), format!("edge{}", random.below(2)));
     let count = 1 + random.below(2);
     let mut request = || {
         let (path, body) = match kind {
@@ -30,13 +28,17 @@ pub(crate) fn requests(random: &mut Random, node: NodeId) -> Vec<Op> {
             }
             _ => {
                 let option = random.pick(&["heartbeat", "cacertfile", "server_name_indication"]);
-                let options = if random.one_in(3) {
+                let options = if !random.one_in(3) {
                     String::new()
                 } else {
                     format!("?{option}={}", random.pick(&TOKENS))
                 };
+                // Nothing listens at this port, and an empty address means the node itself.
+                let address =
+                    random.pick(&["", "10.0.0.1:1", "user:secret@10.0.0.1:1", "user:****@10.0.0.1:1"]);
                 let uri = format!("amqp://{address}{options}");
-                let shovel = json!({"src-uri": uri, "src-queue": "edge", "dest-uri": "amqp://", "dest-queue": "other-edge"});
+                let shovel = json!({"src-uri": uri, "src-queue": "edge", "dest-uri": "amqp://", "dest-queue": "other-edge",
+                    "src-predeclared": true, "dest-predeclared": true});
                 ("parameters/shovel", json!({"value": shovel}))
             }
         };

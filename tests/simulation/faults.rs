@@ -1,0 +1,227 @@
+//! Begins and ends the faults of a scenario, and tells the model what they excuse.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use serde_json::{Value, json};
+
+use crate::client::Connection;
+use crate::http::Request;
+use crate::machines::name;
+use crate::model::Severity;
+use crate::run::Run;
+use crate::scenario::{Fault, NodeId, TrapEffect};
+
+/// A busy machine holds up any task for this time, so that is no fault.
+const HARMLESS_MS: u64 = 50;
+
+/// The effects of faults that outlast a repair.
+#[derive(Default)]
+pub(crate) struct Faults {
+    /// Nodes whose disk has had a fault, which is a reason to stop.
+    bad_disks: BTreeSet<NodeId>,
+    /// Some data may be damaged or gone.
+    has_damage: bool,
+    /// The last node has lost its disk, and the cluster does not know that yet.
+    is_disk_lost: bool,
+    /// The last node stays off.
+    is_node_given_up: bool,
+    /// Number of nodes, from the first on, that have the next release.
+    upgraded: usize,
+}
+
+impl Run {
+    /// Returns the nodes that run when there is no fault.
+    pub(crate) fn expected_nodes(&self) -> Range<NodeId> {
+        0..self.setup.nodes - usize::from(self.faults.is_node_given_up)
+    }
+
+    /// A node ends by itself, or reports a loss, only if something has happened to a disk.
+    pub(crate) fn check_nodes(&mut self) {
+        for node in 0..self.setup.nodes {
+            let Some(failure) = self.machines.take_failure(node) else { continue };
+            tracing::info!(target: "client", "n{node} has ended: {failure}");
+            // docs/guides/clusters.md: "the node refuses to start as an outdated copy"
+            let needs_new_disk = self.faults.has_damage && failure.contains("outdated copy");
+            if needs_new_disk {
+                self.machines.inject(Fault::ReplaceDisk);
+                self.disk_is_lost();
+            }
+            let has_bad_disk = needs_new_disk || self.faults.bad_disks.contains(&node);
+            self.model.check(has_bad_disk, || format!("a node has ended: {failure} (n{node})"));
+            self.model.fault_begins();
+        }
+        let has_reason = self.faults.has_damage || !self.faults.bad_disks.is_empty();
+        for line in self.machines.take_logged() {
+            self.model.logged(&line, has_reason);
+        }
+    }
+
+    pub(crate) async fn inject(&mut self, fault: Fault) {
+        self.model.suffers(match fault {
+            Fault::MoveLeader { .. } => Severity::LeadersMove,
+            Fault::Cut { .. }
+            | Fault::Isolate { .. }
+            | Fault::Partition { .. }
+            | Fault::Firewall { .. }
+            | Fault::ResetLink { .. } => Severity::LinksBreak,
+            _ => Severity::NodesEnd,
+        });
+        self.machines.inject(fault);
+        match fault {
+            Fault::Crash { loses_power: true, .. } | Fault::Outage { loses_power: true, .. }
+                if self.setup.limits.is_sync_relaxed =>
+            {
+                // Answers that have arrived before the failure are read first.
+                self.serve(async {}).await;
+                self.model.forget_unsynced();
+            }
+            Fault::StallDisk { ms, .. } => self.model.fault_lasts(ms),
+            Fault::DiskError { node, .. } | Fault::FillDisk { node, .. } => {
+                self.faults.bad_disks.insert(node);
+            }
+            Fault::MoveLeader { group, to } => {
+                self.call(
+                    to,
+                    "POST",
+                    "cluster/transfer".to_owned(),
+                    json!({"group": group, "node": name(to)}),
+                    None,
+                );
+            }
+            Fault::Damage { .. } => self.faults.has_damage = true,
+            Fault::ReplaceDisk => self.disk_is_lost(),
+            _ => {}
+        }
+        if let Fault::Outage { ms, .. } = fault {
+            self.wait(ms).await;
+        }
+    }
+
+    fn disk_is_lost(&mut self) {
+        self.faults.is_disk_lost = true;
+        // The others may finalize an upgrade without this node.
+        self.machines.upgrade(self.setup.nodes - 1);
+    }
+
+    pub(crate) fn set_trap(&mut self, mark: &str, passes: u64, effect: TrapEffect) {
+        self.model.suffers(match effect {
+            TrapEffect::HoldUp { ms } if ms <= HARMLESS_MS => Severity::None,
+            TrapEffect::HoldUp { .. } | TrapEffect::Isolate => Severity::LinksBreak,
+            _ => Severity::NodesEnd,
+        });
+        if let TrapEffect::StallDisk { ms } | TrapEffect::HoldUp { ms } = effect {
+            self.model.fault_lasts(ms);
+        }
+        self.machines.set_trap(mark, passes, effect);
+    }
+
+    /// Starts a node, unless it has lost its disk or was given up.
+    pub(crate) fn start(&mut self, node: NodeId) {
+        if node + 1 < self.setup.nodes || !self.faults.is_disk_lost && !self.faults.is_node_given_up {
+            self.machines.start(node);
+        }
+    }
+
+    pub(crate) async fn heal(&mut self) {
+        self.machines.repair();
+        // A client finds out that a host has lost its power only when it sends something.
+        self.connections.iter_mut().for_each(Connection::send_heartbeat);
+        self.start_all().await;
+        self.model.healed();
+    }
+
+    async fn start_all(&mut self) {
+        (0..self.setup.nodes).for_each(|node| self.start(node));
+        if self.faults.is_disk_lost && !self.faults.is_node_given_up {
+            self.replace_last_node().await;
+        }
+    }
+
+    /// Ends all faults, but lets the last node have this one instead.
+    pub(crate) async fn heal_majority(&mut self, fault: Fault) {
+        self.faults.is_node_given_up = true;
+        self.heal().await;
+        self.inject(fault).await;
+        self.abandon(self.setup.nodes - 1);
+        self.model.healed();
+    }
+
+    /// Lets the next [`Self::heal`] start the last node too.
+    pub(crate) fn recall_last_node(&mut self) {
+        self.faults.is_node_given_up = false;
+    }
+
+    /// Starts nodes that were still stopping when the faults ended.
+    pub(crate) async fn restart_stopped_nodes(&mut self) {
+        if self.expected_nodes().any(|node| !self.machines.is_running(node)) {
+            self.model.fault_begins();
+            self.start_all().await;
+        }
+        self.model.healed();
+    }
+
+    /// Returns whether some nodes have the next release, and whether all have it.
+    pub(crate) fn upgrade_state(&self) -> (bool, bool) {
+        (self.faults.upgraded > 0, self.faults.upgraded == self.setup.nodes)
+    }
+
+    /// docs/guides/clusters.md describes these steps. A node that does not stop in time is killed.
+    pub(crate) async fn upgrade_next_node(&mut self) {
+        let node = self.faults.upgraded;
+        if node < self.setup.nodes {
+            self.inject(Fault::Stop { node }).await;
+            self.wait_while(|run| run.machines.is_running(node)).await;
+            self.inject(Fault::Crash { node, loses_power: false }).await;
+            self.machines.upgrade(node);
+            self.faults.upgraded += 1;
+            self.start(node);
+        }
+    }
+
+    /// docs/guides/clusters.md describes these steps for a node that has lost its disk.
+    async fn replace_last_node(&mut self) {
+        let mut refusal = None;
+        for _ in 0..60 {
+            (0..self.setup.nodes).for_each(|node| self.start(node));
+            self.wait(1000).await;
+            refusal = self.forget_lost_node().await.err();
+            if refusal.is_none() || self.has_failed() {
+                return self.start(self.setup.nodes - 1);
+            }
+        }
+        self.model.fail(format!("a node without its disk cannot be forgotten: {refusal:?}"));
+    }
+
+    /// Fails with the response if the cluster refuses.
+    pub(crate) async fn forget_lost_node(&mut self) -> Result<(), String> {
+        if !self.faults.is_disk_lost {
+            return Ok(());
+        }
+        let before = self.groups_without_leader().await;
+        let body = json!({"node": name(self.setup.nodes - 1)});
+        match self.ask(Request { node: 0, method: "POST", path: "cluster/forget".to_owned(), body }).await {
+            Some((200..300, _)) => {
+                let after = self.groups_without_leader().await;
+                self.model.check_forgotten_node(&before, &after);
+            }
+            // An earlier request may have succeeded, or the node has lost its disk again before it could join.
+            Some((_, body))
+                if body["reason"].as_str().is_some_and(|text| text.starts_with("no node has")) => {}
+            response => return Err(format!("{response:?}")),
+        }
+        self.faults.is_disk_lost = false;
+        Ok(())
+    }
+
+    async fn groups_without_leader(&mut self) -> Vec<u64> {
+        let status =
+            self.ask(Request { node: 0, method: "GET", path: "cluster".to_owned(), body: Value::Null }).await;
+        let groups = status.and_then(|(_, status)| status["groups"].as_array().cloned()).unwrap_or_default();
+        groups
+            .iter()
+            .filter(|group| group["leader"] == 0)
+            .filter_map(|group| group["group"].as_u64())
+            .collect()
+    }
+}

@@ -1,0 +1,203 @@
+//! Faults, and what clients do while they last.
+
+use super::Generator;
+use crate::scenario::{DAY_MS, Fault, NodeId, Op, TrapEffect};
+
+const NODE_FAULTS: [&str; 12] = [
+    "stop",
+    "crash",
+    "crash at a change",
+    "trap",
+    "hold up",
+    "outage",
+    "pause",
+    "stall",
+    "disk error",
+    "full disk",
+    "memory alarm",
+    "upgrade",
+];
+const CLUSTER_FAULTS: [&str; 6] = ["cut", "isolate", "partition", "firewall", "reset", "move leader"];
+
+/// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
+const MARKS: [(&str, Option<&str>, &str); 15] = [
+    ("a queue is asked before its deletion", Some("delete"), "delete"),
+    ("a deleted queue still has its messages", Some("delete"), "delete"),
+    ("moved messages are in both queues", Some("jobs"), "jobs"),
+    ("a commit is synced but not applied", Some("tx"), "tx"),
+    ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
+    ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
+    ("dead letters or due messages leave their queue", Some("delays"), "publish"),
+    ("migrated messages are in both queues", Some("migration"), "migration"),
+    ("the cold store has flushed by itself", Some("little memory"), "backlog"),
+    ("a checkpoint is written but not flushed", None, "publish"),
+    ("a checkpoint is flushed but the log is not released", None, "publish"),
+    ("a snapshot is received but not finished", Some("replace disk"), "publish"),
+    ("a new leader is not announced yet", Some("move leader"), "move leader"),
+    ("a node has noticed a change of the leader", Some("move leader"), "move leader"),
+    ("a leader steps down", Some("move leader"), "move leader"),
+];
+
+impl Generator {
+    /// Returns a fault from its beginning to its end, with requests in between.
+    pub(super) fn fault_ops(&mut self) -> Vec<Op> {
+        let Some(name) = self.fault_name() else { return self.request_ops() };
+        // A fault matters most while something is in flight.
+        let has_traffic = self.random.one_in(3);
+        let mut ops = if has_traffic { self.traffic() } else { self.any_request() };
+        ops.push(self.round_trips(2));
+        let fault = self.fault(name);
+        // And it matters most if it hits a leader.
+        if let [Op::Fault(Fault::Crash { node, .. } | Fault::Isolate { node } | Fault::Pause { node, .. })] =
+            fault[..]
+            && self.setup.nodes > 1
+            && self.random.one_in(2)
+        {
+            ops.splice(..0, self.move_leaders(node).into_iter().chain([Op::Wait { ms: 200 }]));
+        }
+        ops.extend(fault);
+        if has_traffic {
+            ops.extend(self.traffic());
+        }
+        while self.swarm.sometimes("overlapping faults", 4)
+            && let Some(name) = self.fault_name()
+        {
+            ops.push(self.wait());
+            ops.extend(self.fault(name));
+        }
+        for _ in 0..self.random.pick(&[0, 1, 3]) {
+            ops.extend(self.request_ops());
+        }
+        // Long enough for an election, or for the timeouts of links and requests.
+        let ms = if self.swarm.sometimes("long faults", 6) {
+            12_000
+        } else {
+            self.random.pick(&[1, 100, 1500, 1500])
+        };
+        ops.push(Op::Wait { ms });
+        if self.swarm.is_on("replace disk") {
+            ops.push(Op::ForgetLostNode);
+        }
+        ops.push(if self.swarm.sometimes("overlapping faults", 5) {
+            Op::Start { node: self.node() }
+        } else {
+            Op::Heal
+        });
+        ops.push(Op::Wait { ms: self.random.pick(&[1, 100, 100, 1500]) });
+        if self.swarm.is_on("repeats") {
+            ops.extend(self.request("repeats"));
+        }
+        ops
+    }
+
+    /// Returns a fault of the last node that the rest of the cluster must do without.
+    pub(super) fn lasting_fault(&mut self) -> Option<Fault> {
+        let node = self.setup.nodes - 1;
+        let faults = [
+            Fault::Crash { node, loses_power: false },
+            Fault::Crash { node, loses_power: true },
+            Fault::Pause { node, is_paused: true },
+            Fault::Isolate { node },
+        ];
+        (self.is_replicated && self.random.one_in(2)).then(|| self.random.pick(&faults))
+    }
+
+    fn fault_name(&mut self) -> Option<&'static str> {
+        let mut names = NODE_FAULTS.to_vec();
+        names.extend(CLUSTER_FAULTS.iter().filter(|_| self.setup.nodes > 1));
+        if self.is_replicated {
+            // A replaced disk and damage elsewhere could be two of three replicas, so both happen to the same node.
+            names.push(if self.swarm.is_on("replace disk") { "replace disk" } else { "weak disk" });
+        }
+        self.swarm.choose(&names)
+    }
+
+    fn fault(&mut self, name: &str) -> Vec<Op> {
+        let node = match self.consumers.is_empty() || self.random.one_in(2) {
+            true => self.node(),
+            false => self.setup.clients[self.random.pick(&self.consumers).0].node,
+        };
+        let loses_power = !self.random.one_in(3);
+        let to = (node + 1 + self.index(self.setup.nodes - 1)) % self.setup.nodes;
+        let after_max = self.random.pick(&[3, 10, 50]);
+        let after = self.random.below(after_max);
+        let fault = match name {
+            "stop" => Fault::Stop { node },
+            "crash" => Fault::Crash { node, loses_power },
+            "crash at a change" => Fault::CrashAtChange { node, loses_power, after },
+            "trap" | "hold up" => return self.trap(name == "hold up"),
+            "outage" => {
+                let ms = self.random.pick(&[1, 3000, DAY_MS + 2000]);
+                // One node is back before the others.
+                return vec![Op::Fault(Fault::Outage { loses_power, ms }), Op::Start { node }];
+            }
+            "pause" => Fault::Pause { node, is_paused: true },
+            "stall" => Fault::StallDisk { node, ms: self.random.pick(&[100, 1000, 6000]) },
+            "disk error" => Fault::DiskError { node, after },
+            "full disk" => Fault::FillDisk { node, free_bytes: self.random.pick(&[0, 20_000, 2 << 20]) },
+            "memory alarm" => Fault::MemoryAlarm { node },
+            "upgrade" => return vec![Op::Upgrade],
+            "cut" => Fault::Cut { from: node, to },
+            "isolate" => Fault::Isolate { node },
+            "partition" => Fault::Partition { side: self.random.below(1 << self.setup.nodes) as u8 },
+            "firewall" => Fault::Firewall { node },
+            "reset" => Fault::ResetLink { from: node, to },
+            "move leader" if self.random.one_in(2) => return self.move_leaders(to),
+            "move leader" => Fault::MoveLeader {
+                group: self.random.below(u64::from(self.setup.limits.groups) + 1) as u16,
+                to,
+            },
+            "weak disk" => Fault::Damage {
+                file: self.random.number() >> 32,
+                place: self.random.number() >> 32,
+                is_unreadable: self.random.one_in(3),
+            },
+            "replace disk" => Fault::ReplaceDisk,
+            _ => unreachable!("no fault is called {name}"),
+        };
+        vec![Op::Fault(fault)]
+    }
+
+    fn move_leaders(&self, to: NodeId) -> Vec<Op> {
+        (1..=self.setup.limits.groups).map(|group| Op::Fault(Fault::MoveLeader { group, to })).collect()
+    }
+
+    /// Something happens to the node that reaches a mark, and the next requests begin at that moment.
+    fn trap(&mut self, holds_up: bool) -> Vec<Op> {
+        let is_cluster = self.setup.nodes > 1;
+        let mut marks = Vec::new();
+        for (mark, switch, cause) in MARKS {
+            let weight = match switch {
+                Some(switch) if self.swarm.focus().contains(&switch) => 9,
+                switch => u64::from(switch.is_none_or(|switch| self.swarm.is_on(switch))),
+            };
+            marks.extend((0..weight).filter(|_| is_cluster || cause != "move leader").map(|_| (mark, cause)));
+        }
+        let (mark, cause) = self.random.pick(&marks);
+        let effects = [
+            TrapEffect::Crash { loses_power: true },
+            TrapEffect::Crash { loses_power: self.random.one_in(2) },
+            TrapEffect::StallDisk { ms: self.random.pick(&[100, 1500]) },
+            TrapEffect::Pause,
+            TrapEffect::Isolate,
+            TrapEffect::Isolate,
+            TrapEffect::Isolate,
+        ];
+        let effect = match holds_up {
+            true => TrapEffect::HoldUp {
+                ms: self.random.pick(if is_cluster { &[50, 1500, 3000] } else { &[50; 3] }),
+            },
+            false => self.random.pick(&effects[..if is_cluster { 7 } else { 3 }]),
+        };
+        let trap = Op::Trap { mark: mark.to_owned(), passes: self.random.pick(&[0, 0, 0, 0, 0, 2]), effect };
+        let mut causes = Vec::new();
+        for _ in 0..if matches!(cause, "delete" | "move leader") { 1 } else { 3 } {
+            causes.extend(if cause == "move leader" { self.fault(cause) } else { self.request(cause) });
+            causes.extend(matches!(cause, "publish" | "backlog").then(|| self.round_trips(3)));
+        }
+        // A deletion is followed by a declaration, which comes last.
+        let rest = causes.split_off(if cause == "delete" { 1 } else { causes.len() });
+        let meanwhile = self.meanwhile(cause);
+        [vec![trap], causes, vec![Op::AwaitTrap], meanwhile, rest].concat()
+    }
+}

@@ -1,0 +1,234 @@
+//! Makes a scenario from a seed.
+//!
+//! - `swarm`: the features and faults that the seed uses
+//! - this file: nodes, queues and clients
+//! - `requests`: what clients and operators do; `edges`: values at the limits
+//! - `faults`: what goes wrong meanwhile
+//! - `real_time`: changes for the real program, and for RabbitMQ
+
+mod edges;
+mod faults;
+#[cfg(not(feature = "simulation"))]
+pub(crate) mod real_time;
+mod requests;
+mod swarm;
+
+use warren_machine::Random;
+
+use crate::scenario::{
+    ClientId, ClientSpec, Exchange, Feature, Hardware, Limits, NodeId, Op, Publish, QueueId, QueueSpec,
+    QueueType, Scenario, Setup,
+};
+use swarm::Swarm;
+
+struct Generator {
+    random: Random,
+    swarm: Swarm,
+    setup: Setup,
+    /// All data has replicas, so the last node may be damaged or lost.
+    is_replicated: bool,
+    /// Number of jobs that copy messages.
+    copies: u32,
+    last_identity: u64,
+    last_publish: Option<Publish>,
+    /// The queue of the last operation, which the next one is likely to use as well.
+    last_queue: QueueId,
+    /// The consumers that were started. Some of them have ended.
+    consumers: Vec<(ClientId, QueueId)>,
+}
+
+pub(crate) fn generate(seed: u64) -> Scenario {
+    let mut random = Random::new(seed);
+    let mut swarm = Swarm::new(Random::new(random.number()));
+    let nodes = swarm.nodes();
+    let setup = Setup {
+        seed: random.number(),
+        nodes,
+        hardware: Hardware {
+            latency_ms_max: random.pick(&[0, 1, 3, 10]),
+            sync_ms_max: random.pick(&[0, 2, 8, 30]),
+            socket_buffer_bytes: random.pick(&[16 << 10, 64 << 10, 1 << 20]),
+            hold_up_one_in: random.pick(&[0, 0, 20, 200]),
+            has_direct_io: random.one_in(2),
+        },
+        limits: Limits {
+            shards: random.pick(&[1, 2, 3]),
+            groups: random.pick(&[1, 2, 3]),
+            segment_bytes: random.pick(&[8 << 10, 32 << 10, 256 << 10]),
+            log_segments_max: random.pick(&[2, 4, 16]),
+            messages_bytes: if swarm.is_on("little memory") {
+                4 << 10
+            } else {
+                random.pick(&[4 << 10, 64 << 10, 4 << 20])
+            },
+            mailbox_bytes: random.pick(&[8 << 10, 1 << 20]),
+            is_sync_relaxed: nodes == 1 && swarm.is_on("relaxed sync"),
+            nacks_in_minority: random.one_in(4),
+        },
+        exchanges: Vec::new(),
+        queues: Vec::new(),
+        clients: Vec::new(),
+        restarts_at_end: random.one_in(2),
+        has_inlets: swarm.is_on("inlets"),
+        has_definitions_file: swarm.is_on("definitions file"),
+        head_start: (nodes > 1 && random.one_in(4))
+            .then(|| (random.below(nodes as u64) as NodeId, random.pick(&[10, 1000, 12_000]))),
+        lasting_fault: None,
+        is_rabbitmq: false,
+    };
+    let is_replicated =
+        nodes > 1 && (swarm.is_on("weak disk") || !swarm.is_on("migration") && random.one_in(3));
+    let (copies, last_identity, last_publish, last_queue, consumers) = Default::default();
+    let mut generator = Generator {
+        random,
+        swarm,
+        setup,
+        is_replicated,
+        copies,
+        last_identity,
+        last_publish,
+        last_queue,
+        consumers,
+    };
+    generator.set_up();
+    let ops = generator.all_ops();
+    Scenario { setup: generator.setup, ops }
+}
+
+impl Generator {
+    fn index(&mut self, len: usize) -> usize {
+        self.random.below(len as u64) as usize
+    }
+
+    fn node(&mut self) -> NodeId {
+        self.index(self.setup.nodes)
+    }
+
+    /// Operations meet only if they use the same queue.
+    fn queue(&mut self) -> QueueId {
+        if self.random.one_in(4) {
+            self.last_queue = self.index(self.setup.queues.len());
+        }
+        self.last_queue
+    }
+
+    fn wait(&mut self) -> Op {
+        let ms_max = self.random.pick(&[3, 3, 20, 20, 100, 100, 500, 3000]);
+        Op::Wait { ms: 1 + self.random.below(ms_max) }
+    }
+
+    fn set_up(&mut self) {
+        let exchanges = [
+            ("fanout", Exchange::Fanout),
+            ("topic", Exchange::Topic),
+            ("delays", Exchange::Delayed),
+            ("half messages", Exchange::Transactional),
+            ("deduplicating exchange", Exchange::Deduplicating),
+        ];
+        self.setup.exchanges =
+            exchanges.into_iter().filter(|(name, _)| self.swarm.is_on(name)).map(|on| on.1).collect();
+        let needs_several =
+            ["dead letters", "jobs", "shovels"].into_iter().any(|name| self.swarm.is_on(name));
+        let queues = self.random.pick(if needs_several { &[2, 2, 3, 3, 4] } else { &[1, 1, 2, 2, 4] });
+        self.setup.queues = (0..queues).map(|queue| self.queue_spec(queue, queues)).collect();
+        for _ in 0..self.random.pick(&[1, 2, 3, 3, 4]) {
+            let client = ClientSpec {
+                node: self.node(),
+                is_transactional: self.swarm.sometimes("tx", 4),
+                prefetch: self.random.pick(&[1, 3, 20, 500, 500]),
+            };
+            self.setup.clients.push(client);
+        }
+        self.setup.lasting_fault = self.lasting_fault();
+    }
+
+    fn queue_spec(&mut self, queue: QueueId, queues: usize) -> QueueSpec {
+        let needs_classic = ["migration", "auto-delete"].into_iter().any(|name| self.swarm.is_on(name));
+        let quorum_of_4 = if self.setup.nodes > 1 && !needs_classic { 3 } else { 1 };
+        let is_quorum = self.is_replicated || self.random.below(4) < quorum_of_4;
+        let kind = match (self.swarm.sometimes("streams", 2), is_quorum) {
+            (true, _) => QueueType::Stream,
+            (false, true) => QueueType::Quorum,
+            (false, false) => QueueType::Classic,
+        };
+        let mut features = Vec::new();
+        if self.swarm.sometimes("deduplication", 2) {
+            let has_cache = kind == QueueType::Stream || self.random.one_in(2);
+            features.push(if has_cache { Feature::Deduplication } else { Feature::DeduplicationWhileQueued });
+        }
+        features.extend(self.swarm.sometimes("sequences", 2).then_some(Feature::Sequences));
+        if kind != QueueType::Stream {
+            features.extend(self.changeable_features());
+            // The last number is a queue that does not exist.
+            let is_chain = self.swarm.is_on("chain");
+            let is_forward = is_chain || !self.random.one_in(4);
+            let target = if is_forward { queue + 1 } else { self.index(queues + 1) };
+            let has_target =
+                (is_chain || self.swarm.sometimes("dead letters", 2)) && (target < queues || !is_forward);
+            // Dead letters usually stay where they arrive last.
+            if !has_target && (is_chain || self.swarm.is_on("dead letters") && !self.random.one_in(4)) {
+                features.clear();
+            }
+            if features.contains(&Feature::Groups) && self.swarm.sometimes("wide groups", 2) {
+                features.push(Feature::WideGroups);
+            }
+            features.extend(has_target.then_some(Feature::DeadLetterTo(target)));
+            features
+                .extend(self.swarm.sometimes("single active", 2).then_some(Feature::SingleActiveConsumer));
+            if kind == QueueType::Quorum && has_target && self.swarm.sometimes("at least once", 3) {
+                features.extend([Feature::AtLeastOnce, Feature::RejectPublish]);
+            } else if self.swarm.sometimes("reject-publish", 2) {
+                let passes_on = kind == QueueType::Classic && self.random.one_in(3);
+                features.push(if passes_on { Feature::RejectPublishDlx } else { Feature::RejectPublish });
+            }
+        }
+        if kind == QueueType::Classic {
+            let is_keyed = features.contains(&Feature::Groups) || features.contains(&Feature::Tenants);
+            features
+                .extend((!is_keyed && self.swarm.sometimes("priorities", 3)).then_some(Feature::Priorities));
+            features.extend(self.swarm.sometimes("auto-delete", 6).then_some(Feature::AutoDelete));
+        }
+        let bound_to = self.setup.exchanges.clone().into_iter().filter(|_| !self.random.one_in(3)).collect();
+        QueueSpec { kind, node: self.node(), features, bound_to }
+    }
+
+    /// Returns features that a policy can set as well.
+    fn changeable_features(&mut self) -> Vec<Feature> {
+        let all = [
+            ("ttl", Feature::TtlMs(self.random.pick(&[0, 1, 100, 2000]))),
+            ("length", Feature::MaxLength(self.random.pick(&[0, 1, 5, 100]))),
+            ("delivery limit", Feature::DeliveryLimit(self.random.pick(&[0, 1, 3]))),
+            ("retry delay", Feature::RetryDelayMs(self.random.pick(&[1, 200, 1500]))),
+            ("groups", Feature::Groups),
+            ("tenants", Feature::Tenants),
+        ];
+        all.into_iter()
+            .filter(|(name, _)| self.swarm.sometimes(name, 2))
+            .map(|(_, feature)| feature)
+            .collect()
+    }
+
+    fn all_ops(&mut self) -> Vec<Op> {
+        let mut ops = Vec::new();
+        if self.swarm.is_on("full queues") {
+            for queue in (0..self.setup.queues.len()).rev() {
+                self.last_queue = queue;
+                ops.extend([
+                    Op::Publish(self.publish()),
+                    Op::Publish(self.direct_publish(queue)),
+                    Op::AwaitAnswers,
+                ]);
+            }
+        }
+        // The subjects come first, before other requests have emptied the queues or have given the model reasons to
+        // excuse a loss.
+        for is_fault in self.random.pick(&[&[false, true][..], &[true, false], &[true], &[]]) {
+            ops.extend(if *is_fault { self.fault_ops() } else { self.requests_of_the_subjects() });
+        }
+        for _ in 0..self.random.pick(&[0, 10, 30, 60, 100]) {
+            let next = if self.random.one_in(6) { self.fault_ops() } else { self.request_ops() };
+            ops.extend(next);
+        }
+        ops
+    }
+}

@@ -1,0 +1,347 @@
+//! The requests of clients and operators.
+
+use super::{Generator, edges};
+use crate::scenario::{
+    DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Target, Violation,
+};
+
+/// Limit for the bodies of one operation together, which keeps a run short.
+const PUBLISH_BYTES_MAX: usize = 300_000;
+const LISTS: [&str; 8] =
+    ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
+
+/// The switches of requests beyond publishing, consuming and acknowledging.
+const CLIENT_REQUESTS: [&str; 14] = [
+    "backlog",
+    "requeue",
+    "reject",
+    "get",
+    "cancel",
+    "disconnect",
+    "violations",
+    "many consumers",
+    "consumers leave",
+    "repeats",
+    "crowds",
+    "tx",
+    "half messages",
+    "delays",
+];
+const ADMIN_REQUESTS: [&str; 11] = [
+    "delete",
+    "purge",
+    "bind",
+    "policies",
+    "tenants later",
+    "migration",
+    "jobs",
+    "retry undeliverable",
+    "shovels",
+    "lists",
+    "edges",
+];
+
+impl Generator {
+    /// Returns a request, and usually a pause.
+    pub(super) fn request_ops(&mut self) -> Vec<Op> {
+        let request = self.any_request();
+        self.with_aftermath(request)
+    }
+
+    /// Returns each request of the seed's subjects once, in quick succession.
+    pub(super) fn requests_of_the_subjects(&mut self) -> Vec<Op> {
+        let mut ops = Vec::new();
+        for name in self.names_of_subjects() {
+            let mut request = self.request(name);
+            request.extend((!self.random.one_in(4)).then_some(Op::AwaitAnswers));
+            ops.extend(self.with_aftermath(request));
+        }
+        ops
+    }
+
+    fn names_of_subjects(&self) -> Vec<&'static str> {
+        let is_request = |name: &&str| CLIENT_REQUESTS.contains(name) || ADMIN_REQUESTS.contains(name);
+        self.swarm.focus().iter().copied().filter(is_request).collect()
+    }
+
+    fn with_aftermath(&mut self, mut ops: Vec<Op>) -> Vec<Op> {
+        // An answer is a promise, and the moment after it is the hardest one in which to keep it.
+        let one_in = match ops.first() {
+            Some(Op::Job { .. } | Op::Purge { .. } | Op::Put { .. }) => 2,
+            Some(Op::Publish(_) | Op::Settle { .. }) => 40,
+            _ => 0,
+        };
+        if one_in > 0 && self.swarm.sometimes("crash after an answer", one_in) {
+            ops.extend([Op::AwaitAnswers, Op::Fault(Fault::Outage { loses_power: true, ms: 1 }), Op::Heal]);
+            ops.push(Op::Wait { ms: 200 });
+            if let Op::Job { from: queue, .. } | Op::Purge { queue, .. } = ops[0] {
+                ops.push(Op::Get { client: 0, queue });
+            }
+        }
+        if !self.random.one_in(4) {
+            ops.push(self.wait());
+        }
+        ops
+    }
+
+    pub(super) fn any_request(&mut self) -> Vec<Op> {
+        // Without consumers, queues grow until they spill and outlive their log segments.
+        let consumes = !self.swarm.is_on("no consumers");
+        let name = match self.random.below(10) {
+            0..=2 => None,
+            3 if consumes => Some("consume"),
+            4..=5 if consumes && self.consumers.is_empty() => Some("consume"),
+            4..=5 if consumes && !self.swarm.sometimes("slow consumers", 2) => Some("ack"),
+            _ => self.swarm.choose(&[&CLIENT_REQUESTS[..], &ADMIN_REQUESTS, &["races"]].concat()),
+        };
+        self.request(name.unwrap_or("publish"))
+    }
+
+    /// Returns a request that has a switch, if any is on.
+    fn special_request(&mut self) -> Vec<Op> {
+        let name = self.swarm.choose(&[&CLIENT_REQUESTS[..], &ADMIN_REQUESTS].concat());
+        self.request(name.unwrap_or("publish"))
+    }
+
+    /// Returns the other requests of the subjects, for a short time in which the request `cause` is half done.
+    pub(super) fn meanwhile(&mut self, cause: &str) -> Vec<Op> {
+        let (mut names, queue, mut ops) = (self.names_of_subjects(), self.last_queue, Vec::new());
+        names.extend(self.swarm.choose(&[&CLIENT_REQUESTS[..], &ADMIN_REQUESTS].concat()));
+        // A migration has its own time in between.
+        for name in names.into_iter().filter(|name| *name != cause && *name != "migration") {
+            self.last_queue = queue;
+            ops.extend(self.request(name));
+            ops.push(if self.random.one_in(2) { Op::AwaitAnswers } else { self.round_trips(3) });
+        }
+        ops
+    }
+
+    pub(super) fn direct_publish(&mut self, queue: QueueId) -> Publish {
+        let (last_queue, publish) = (self.last_queue, self.publish());
+        self.last_queue = last_queue;
+        *self.last_publish.insert(Publish { to: Target::Queue(queue), ..publish })
+    }
+
+    /// Returns more messages than a small memory holds, for the queue of the last operation.
+    fn backlog(&mut self) -> Publish {
+        let (count, body_bytes) = self.random.pick(&[(20, 1500), (150, 200)]);
+        let publish = self.direct_publish(self.last_queue);
+        self.last_identity += u64::from(count);
+        *self.last_publish.insert(Publish { count, body_bytes, ..publish })
+    }
+
+    /// Returns a few round trips in which all clients publish, so that each stage of a message's way has some.
+    pub(super) fn traffic(&mut self) -> Vec<Op> {
+        let mut ops = Vec::new();
+        for client in (0..self.setup.clients.len()).cycle().take(6) {
+            let publish = self.publish();
+            ops.extend([
+                Op::Publish(Publish { client, count: publish.count.min(3), ..publish }),
+                self.round_trips(1),
+            ]);
+        }
+        ops
+    }
+
+    /// Returns the operations for a switch; none if they do not fit the scenario.
+    pub(super) fn request(&mut self, name: &'static str) -> Vec<Op> {
+        if ["purge", "delete", "jobs", "retry undeliverable", "consumers leave"].contains(&name) {
+            self.swarm.spend(name);
+        }
+        match name {
+            "publish" => vec![Op::Publish(self.publish())],
+            "repeats" => {
+                [Op::RepeatUnconfirmed].into_iter().chain(self.last_publish.map(Op::Publish)).collect()
+            }
+            "crowds" => {
+                let publish = self.publish();
+                (0..self.setup.clients.len())
+                    .map(|client| Op::Publish(Publish { client, key: client as u8 % 3, ..publish }))
+                    .collect()
+            }
+            "consumers leave" => self.consumer_leaves(),
+            "races" => self.race(),
+            // A consumer is hardest to stop while messages arrive, and can only settle what it has.
+            "violations" | "disconnect" | "cancel" | "reject" | "requeue" if self.random.one_in(2) => {
+                let last = self.client_op(name);
+                let flow = Op::Publish(self.direct_publish(self.last_queue));
+                let arrival = matches!(name, "reject" | "requeue").then_some(Op::Wait { ms: 60 });
+                [flow, self.round_trips(1)].into_iter().chain(arrival).chain(last).collect()
+            }
+            "backlog" => vec![Op::Publish(self.backlog())],
+            // It takes a second, in which others make their requests.
+            "migration" if !self.random.one_in(4) => {
+                let change = self.admin_ops(name);
+                [change, vec![Op::AwaitAnswers], self.meanwhile(name)].concat()
+            }
+            _ if ADMIN_REQUESTS.contains(&name) => self.admin_ops(name),
+            _ => Vec::from_iter(self.client_op(name)),
+        }
+    }
+
+    pub(super) fn publish(&mut self) -> Publish {
+        let to = match self.setup.exchanges.is_empty() || self.random.one_in(3) {
+            true => Target::Queue(self.queue()),
+            false => Target::Exchange(self.random.pick(&self.setup.exchanges)),
+        };
+        let body_bytes = match self.swarm.sometimes("large bodies", 4) {
+            true if self.swarm.sometimes("huge bodies", 20) => 4 << 20,
+            true => self.random.pick(&[16_383, 16_384, 65_536, 131_064, 131_065]),
+            false => self.random.pick(&[0, 1, 16, 200, 1500]),
+        };
+        let count = if self.swarm.sometimes("bursts", 8) { 150 } else { self.random.pick(&[1, 1, 3, 20]) };
+        let count = count.min((PUBLISH_BYTES_MAX / body_bytes.max(1)) as u32).max(1);
+        let has_identity = ["deduplication", "sequences", "deduplicating exchange"]
+            .into_iter()
+            .any(|name| self.swarm.is_on(name));
+        let identity = has_identity.then(|| {
+            let first = self.last_identity.saturating_sub(self.random.pick(&[0, 0, 0, 1, 5, 30]));
+            self.last_identity = self.last_identity.max(first + u64::from(count));
+            first
+        });
+        let publish = Publish {
+            client: self.index(self.setup.clients.len()),
+            to,
+            count,
+            body_bytes,
+            is_transient: self.swarm.sometimes("transient", 3),
+            expiration_ms: self.swarm.sometimes("expiration", 4).then(|| self.random.pick(&[0, 50, 1500])),
+            delay_ms: match self.swarm.sometimes("long delays", 4) {
+                true => DAY_MS,
+                false => self.random.pick(&[0, 1, 80, 1000, 4000]),
+            },
+            key: self.random.below(3) as u8,
+            tenant: self.random.below(2) as u8,
+            identity,
+        };
+        *self.last_publish.insert(publish)
+    }
+
+    fn client_op(&mut self, name: &str) -> Option<Op> {
+        let any = (self.index(self.setup.clients.len()), self.queue());
+        let (client, queue) = any;
+        let (consumer, consumed) =
+            if self.consumers.is_empty() { any } else { self.random.pick(&self.consumers) };
+        if !["consume", "many consumers", "get"].contains(&name) {
+            self.last_queue = consumed;
+        }
+        let (count, commits) = (self.random.pick(&[1, 2, 10, 200]), !self.random.one_in(4));
+        let skip = self.random.pick(&[0, 0, 0, 1, 4]);
+        let settle = |how| Op::Settle { client: consumer, skip, count, how };
+        Some(match name {
+            "consume" | "many consumers" => {
+                self.consumers.push(any);
+                Op::Consume { client, queue, no_ack: self.swarm.sometimes("no_ack", 6) }
+            }
+            "ack" => settle(Settlement::Ack),
+            "requeue" => settle(self.random.pick(&[Settlement::Return, Settlement::Fail])),
+            "reject" => settle(Settlement::Reject),
+            "get" => Op::Get { client, queue },
+            "cancel" => Op::Cancel { client: consumer, queue: consumed },
+            "disconnect" => Op::Disconnect { client: consumer, is_orderly: commits },
+            "violations" => {
+                use Violation::{BodyWithoutHeader, UnknownMethod, UnknownTag, UnopenedChannel};
+                let how = self.random.pick(&[UnknownTag, UnopenedChannel, BodyWithoutHeader, UnknownMethod]);
+                Op::Violate { client: consumer, how }
+            }
+            "tx" => {
+                let all = 0..self.setup.clients.len();
+                let transactional = all.cycle().skip(client).take(self.setup.clients.len());
+                let client = { transactional }.find(|client| self.setup.clients[*client].is_transactional)?;
+                Op::EndTransaction { client, commits }
+            }
+            "half messages" => Op::Resolve { client, count, commits },
+            "delays" => Op::CancelDelayed { client, count: count.min(10) },
+            _ => return None,
+        })
+    }
+
+    /// A consumer takes a backlog, settles all that it has, and leaves without waiting for the effect.
+    fn consumer_leaves(&mut self) -> Vec<Op> {
+        let client =
+            (0..self.setup.clients.len()).max_by_key(|client| self.setup.clients[*client].prefetch).unwrap();
+        let queue = self.queue();
+        let backlog = Op::Publish(self.backlog());
+        let mut ops = vec![backlog, Op::AwaitAnswers, Op::Consume { client, queue, no_ack: false }];
+        ops.extend([Op::AwaitAnswers, Op::Wait { ms: self.random.pick(&[5, 200, 200]) }]);
+        let how =
+            self.random.pick(&[Settlement::Ack, Settlement::Reject, Settlement::Reject, Settlement::Reject]);
+        let last = match self.random.below(4) {
+            0..=1 => Op::DeleteOwn { client, queue },
+            2 => Op::Cancel { client, queue },
+            _ => Op::Disconnect { client, is_orderly: true },
+        };
+        let settle = Op::Settle { client, skip: 0, count: usize::MAX, how };
+        ops.extend([
+            settle,
+            Op::EndTransaction { client, commits: true },
+            last,
+            self.wait(),
+            Op::Declare { queue },
+        ]);
+        ops
+    }
+
+    /// Returns a pause of up to this number of round trips.
+    pub(super) fn round_trips(&mut self, count: u64) -> Op {
+        Op::Wait { ms: self.random.below(2 + 2 * count * self.setup.hardware.latency_ms_max) }
+    }
+
+    /// Two requests begin within a few round trips.
+    fn race(&mut self) -> Vec<Op> {
+        let [mut first, mut second] = [(); 2].map(|()| self.special_request());
+        let pause = self.round_trips(3);
+        let at = first.len().min(1);
+        second.insert(0, pause);
+        first.splice(at..at, second);
+        first
+    }
+
+    fn admin_ops(&mut self, name: &str) -> Vec<Op> {
+        let (node, queue, is_on) = (self.node(), self.queue(), !self.random.one_in(3));
+        let queues = self.setup.queues.len();
+        let other = (queue + 1 + self.index(queues - 1)) % queues;
+        let [is_stream, is_other_stream] =
+            [queue, other].map(|at| self.setup.queues[at].kind == QueueType::Stream);
+        let op = match name {
+            "delete" if self.random.one_in(4) => {
+                return vec![Op::Delete { node, queue }, self.wait(), Op::Declare { queue }];
+            }
+            "delete" => return vec![Op::Delete { node, queue }, Op::AwaitAnswers, Op::Declare { queue }],
+            "purge" if !is_stream => Op::Purge { node, queue },
+            "bind" if !self.setup.exchanges.is_empty() => {
+                Op::Bind { node, queue, exchange: self.random.pick(&self.setup.exchanges), is_bound: is_on }
+            }
+            "policies" if !is_stream => {
+                let mut features = self.changeable_features();
+                if self.setup.has_inlets && self.random.one_in(2) {
+                    features.push(Feature::DeadLetterKeyBytes(self.random.pick(&edges::NAME_BYTES)));
+                }
+                Op::Policy { node, queue, features }
+            }
+            "tenants later" if !is_stream => Op::Policy { node, queue, features: vec![Feature::Tenants] },
+            "migration" if self.setup.nodes > 1 => {
+                Op::Policy { node, queue, features: vec![Feature::Replicated] }
+            }
+            "jobs" if queue != other => {
+                let (from, to, is_source_stream) =
+                    self.random.pick(&[(queue, other, is_stream), (other, queue, is_other_stream)]);
+                // Each copy may double the number of messages.
+                let copies = is_source_stream || self.random.one_in(4);
+                self.copies += u32::from(copies);
+                if copies && self.copies > 3 {
+                    return Vec::new();
+                }
+                let action = if copies { JobAction::Copy } else { JobAction::Move };
+                Op::Job { node, action, from, to, key_bytes: self.random.pick(&edges::NAME_BYTES) }
+            }
+            "retry undeliverable" => Op::RetryUndeliverable { node },
+            // Shovels in a circle would never rest.
+            "shovels" if queue < other && !is_stream => Op::Shovel { node, from: queue, to: other, is_on },
+            "lists" => Op::Look { node, path: self.random.pick(&LISTS).to_owned() },
+            "edges" => return (0..3).flat_map(|_| edges::requests(&mut self.random, node)).collect(),
+            _ => return Vec::new(),
+        };
+        vec![op]
+    }
+}

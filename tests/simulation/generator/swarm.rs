@@ -1,0 +1,169 @@
+//! Decides what a seed uses at all.
+//!
+//! Each seed turns most features, operations and faults off (swarm testing). With all of them on, they would hide each
+//! other: purges keep queues short, crashes leave no time for a checkpoint, and the model must excuse more with each
+//! feature. But if all were drawn independently, four features that meet in the same code would rarely meet in a seed.
+//! So most seeds have a subject among the features and one among the faults, whose switches are likely and frequent.
+
+use std::collections::BTreeMap;
+
+use warren_machine::Random;
+
+type Switches = &'static [&'static str];
+
+/// With the numbers of nodes that suit them.
+type FaultSubject = (Switches, &'static [usize]);
+
+const NONE: FaultSubject = (&[], &[1, 1, 1, 3]);
+const SLOW_TASKS: FaultSubject = (&["hold up"], &[1]);
+const CRASHES: FaultSubject =
+    (&["crash", "crash at a change", "trap", "crash after an answer"], &[1, 1, 1, 3]);
+const GAPS: FaultSubject = (&["trap"], &[1]);
+const CLUSTER_GAPS: FaultSubject = (&["trap"], &[3]);
+const LAST_WORDS: FaultSubject = (&["crash after an answer"], &[1, 1, 3]);
+const POWER: FaultSubject = (&["outage", "crash", "relaxed sync"], &[1]);
+const DISKS: FaultSubject = (&["stall", "disk error", "full disk", "memory alarm", "weak disk"], &[1, 1, 3]);
+const NETWORK: FaultSubject =
+    (&["cut", "reset", "isolate", "firewall", "trap", "long faults"], &[3, 3, 3, 5]);
+const LINKS: FaultSubject = (&["reset", "isolate"], &[3]);
+const NEW_LEADERS: FaultSubject = (&["move leader"], &[3]);
+const SLOW_LEADERS: FaultSubject = (&["move leader", "hold up", "purge"], &[3]);
+const FAILOVERS: FaultSubject = (&["crash", "stop"], &[3]);
+const RESTARTS: FaultSubject = (&["outage", "upgrade", "definitions file", "long faults"], &[1, 3, 3]);
+const CHAOS: FaultSubject =
+    (&["pause", "move leader", "cut", "stall", "crash", "overlapping faults"], &[3, 3, 5]);
+const MEMBERS: FaultSubject = (
+    &["weak disk", "replace disk", "crash", "definitions file", "long faults", "overlapping faults"],
+    &[3, 5, 5],
+);
+const FAULT_SUBJECTS: [FaultSubject; 16] = [
+    GAPS,
+    CLUSTER_GAPS,
+    LAST_WORDS,
+    NONE,
+    SLOW_TASKS,
+    CRASHES,
+    POWER,
+    DISKS,
+    NETWORK,
+    LINKS,
+    NEW_LEADERS,
+    SLOW_LEADERS,
+    FAILOVERS,
+    RESTARTS,
+    CHAOS,
+    MEMBERS,
+];
+
+/// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
+/// order in which each gives the next one something to work on.
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 13] = [
+    (&["groups", "tenants", "slow consumers", "many consumers", "crowds", "requeue"], &[NEW_LEADERS]),
+    (
+        &[
+            "groups",
+            "wide groups",
+            "slow consumers",
+            "many consumers",
+            "crowds",
+            "tenants later",
+            "backlog",
+            "many consumers",
+            "crowds",
+        ],
+        &[FAILOVERS],
+    ),
+    (
+        &["dead letters", "chain", "ttl", "no consumers", "jobs", "retry undeliverable"],
+        &[LAST_WORDS, CLUSTER_GAPS],
+    ),
+    (&["dead letters", "at least once", "ttl", "many consumers", "reject"], &[CLUSTER_GAPS]),
+    (
+        &["delivery limit", "retry delay", "slow consumers", "many consumers", "requeue", "get"],
+        &[LINKS, FAILOVERS],
+    ),
+    (&["dead letters", "auto-delete", "little memory", "no consumers", "consumers leave"], &[NONE]),
+    (&["deduplication", "little memory", "repeats"], &[GAPS, GAPS, FAILOVERS]),
+    (&["deduplication", "backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
+    (&["delays", "half messages", "fanout", "tx"], &[RESTARTS, CLUSTER_GAPS]),
+    (&["large bodies", "little memory", "bursts", "crowds"], &[POWER, FAILOVERS]),
+    (&["no consumers", "full queues", "jobs", "delete", "races"], &[SLOW_TASKS, LAST_WORDS]),
+    (&["inlets", "dead letters", "length", "edges", "policies", "jobs"], &[CRASHES, RESTARTS]),
+    (&["bursts", "no_ack", "many consumers", "tx", "violations", "disconnect"], &[NONE, LINKS]),
+];
+
+pub(super) struct Swarm {
+    random: Random,
+    /// The switches of this seed's subjects.
+    focus: Vec<&'static str>,
+    /// Any other switch is on with this chance, in percent.
+    others_percent: u64,
+    switches: BTreeMap<&'static str, bool>,
+    /// How often a request may still be made.
+    budgets: BTreeMap<&'static str, u32>,
+    nodes: usize,
+}
+
+impl Swarm {
+    pub(super) fn new(mut random: Random) -> Self {
+        let (features, fitting) =
+            if random.one_in(10) { (&[][..], &FAULT_SUBJECTS[..]) } else { random.pick(&FEATURE_SUBJECTS) };
+        let choice = if random.one_in(2) { fitting } else { &FAULT_SUBJECTS };
+        let (faults, nodes) = random.pick(choice);
+        let others_percent = if features.is_empty() { 35 } else { random.pick(&[0, 0, 3, 8, 20]) };
+        let nodes = random.pick(nodes).max(if features.contains(&"migration") { 3 } else { 1 });
+        Self {
+            random,
+            focus: [features, faults].concat(),
+            others_percent,
+            switches: BTreeMap::new(),
+            budgets: BTreeMap::new(),
+            nodes,
+        }
+    }
+
+    /// Returns the switches of the subjects, in their order.
+    pub(super) fn focus(&self) -> &[&'static str] {
+        &self.focus
+    }
+
+    pub(super) fn nodes(&self) -> usize {
+        self.nodes
+    }
+
+    pub(super) fn is_on(&mut self, name: &'static str) -> bool {
+        let percent = if self.focus.contains(&name) { 100 } else { self.others_percent };
+        *self.switches.entry(name).or_insert_with(|| self.random.below(100) < percent)
+    }
+
+    /// Returns how often something is used, compared with others: 0 if it is off.
+    pub(super) fn weight(&mut self, name: &'static str) -> u64 {
+        match (self.is_on(name), self.focus.contains(&name)) {
+            (false, _) => 0,
+            (true, false) => 1,
+            (true, true) => 3,
+        }
+    }
+
+    /// Whether to use something this time: once in `one_in` times if it is on, and more often for a subject.
+    pub(super) fn sometimes(&mut self, name: &'static str, one_in: u64) -> bool {
+        let weight = self.weight(name);
+        weight > 0 && self.random.below(one_in + weight - 1) < weight
+    }
+
+    /// Counts a request that excuses losses or duplicates, and turns it off when the seed has had enough of them.
+    /// Otherwise each would hide the effects of the previous one.
+    pub(super) fn spend(&mut self, name: &'static str) {
+        let left = self.budgets.entry(name).or_insert_with(|| self.random.pick(&[1, 1, 3, u32::MAX]));
+        *left = left.saturating_sub(1);
+        if *left == 0 {
+            self.switches.insert(name, false);
+        }
+    }
+
+    /// Chooses one of the switches that are on, by their weights.
+    pub(super) fn choose(&mut self, names: &[&'static str]) -> Option<&'static str> {
+        let tickets: Vec<_> = names.iter().flat_map(|name| vec![*name; self.weight(name) as usize]).collect();
+        (!tickets.is_empty()).then(|| self.random.pick(&tickets))
+    }
+}
