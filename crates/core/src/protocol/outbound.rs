@@ -27,6 +27,7 @@ pub struct Outbound {
     parts: VecDeque<QueuedPart>,
     /// Encoded size of all queued parts, in bytes.
     parts_bytes: usize,
+    is_sealed: bool,
 }
 
 /// Output to be written before the buffer.
@@ -56,7 +57,8 @@ impl Outbound {
     /// Creates an empty encoder for a peer that accepts frames of up to `frame_max` bytes.
     #[must_use]
     pub fn new(frame_max: u32) -> Self {
-        Self { buf: Vec::new(), body_max: body_max(frame_max), parts: VecDeque::new(), parts_bytes: 0 }
+        let body_max = body_max(frame_max);
+        Self { buf: Vec::new(), body_max, parts: VecDeque::new(), parts_bytes: 0, is_sealed: false }
     }
 
     /// Returns the number of bytes to be written.
@@ -99,9 +101,46 @@ impl Outbound {
 
     /// Queues a body for the content header that was written last, without copying the body.
     pub fn queue_large_body(&mut self, channel: u16, body: Bytes) {
-        self.parts_bytes += self.buf.len() + body.len() + OVERHEAD * body.len().div_ceil(self.body_max);
-        self.parts.push_back(QueuedPart::Frames(std::mem::take(&mut self.buf)));
-        self.parts.push_back(QueuedPart::Body { channel, rest: body });
+        if !self.is_sealed {
+            self.queue_buffer();
+            self.parts_bytes += body.len() + OVERHEAD * body.len().div_ceil(self.body_max);
+            self.parts.push_back(QueuedPart::Body { channel, rest: body });
+        }
+    }
+
+    fn queue_buffer(&mut self) {
+        if !self.buf.is_empty() {
+            self.parts_bytes += self.buf.len();
+            self.parts.push_back(QueuedPart::Frames(std::mem::take(&mut self.buf)));
+        }
+    }
+
+    /// Ends the output with what has been encoded so far. Later calls do nothing.
+    ///
+    /// No frame may follow `connection.close` (AMQP 0-9-1, section 2.2.4), and some clients fail at one. But channels
+    /// remain until their consumers have ended, and confirms, cancellations and deliveries can arrive meanwhile. Their
+    /// encoders need no check of their own: they write to the buffer, and [`Self::discard_late_frames`] empties it.
+    pub fn seal(&mut self) {
+        if !std::mem::replace(&mut self.is_sealed, true) {
+            self.queue_buffer();
+        }
+    }
+
+    /// Drops what was encoded after [`Self::seal`]. The owner calls this before it writes.
+    #[inline]
+    pub fn discard_late_frames(&mut self) {
+        if self.is_sealed {
+            self.buf.clear();
+        }
+    }
+
+    /// Writes `connection.close-ok`, the only method that may follow the seal.
+    pub(super) fn last_method(&mut self, method: &AMQPClass) {
+        self.discard_late_frames();
+        self.method(0, method);
+        if self.is_sealed {
+            self.queue_buffer();
+        }
     }
 
     /// Sets the negotiated frame-max in bytes.

@@ -160,7 +160,7 @@ impl Output {
     }
 
     fn write_limit(&self) -> u64 {
-        self.barriers.front().map_or_else(|| self.output_end(), |(end, _)| *end)
+        self.barriers.front().map_or(u64::MAX, |(end, _)| *end).min(self.output_end())
     }
 
     /// Whether senders of direct replies must wait until the peer reads.
@@ -185,6 +185,7 @@ impl Output {
         while self.barriers.front().is_some_and(|(_, index)| *index <= synced) {
             self.barriers.pop_front();
         }
+        self.frames.discard_late_frames();
         let (limit, mut flushed) = (self.write_limit(), Flushed::default());
         while self.sent_bytes < limit {
             let part = self.frames.next_part();

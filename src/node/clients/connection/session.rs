@@ -345,17 +345,7 @@ impl Session {
         self.publisher.clear_cache();
         self.refresh_time();
         self.connection.fail(error, cause, &mut self.context.output.frames, self.context.steady_ms);
-        self.stop_confirms();
-    }
-
-    /// No frame may follow `connection.close`, but the channels remain until their consumers have ended, and results of
-    /// their publishes can arrive meanwhile. With a new epoch, these count as results for an earlier channel.
-    fn stop_confirms(&mut self) {
-        for number in self.context.channels.numbers().collect::<Vec<_>>() {
-            if let Some(channel) = self.context.channels.get_mut(number) {
-                channel.epoch = channel.epoch.wrapping_add(1);
-            }
-        }
+        self.context.output.frames.seal();
     }
 
     pub(super) async fn close_for_inbound_error(&mut self, error: &InboundError) {
@@ -392,7 +382,7 @@ impl Session {
     /// Cleans up after the protocol machine has closed the connection itself.
     pub(super) async fn release_if_failed(&mut self) {
         if self.was_open && !self.connection.is_running() {
-            self.stop_confirms();
+            self.context.output.frames.seal();
             self.release().await;
         }
     }

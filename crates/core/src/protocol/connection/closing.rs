@@ -167,5 +167,5 @@ pub(super) fn short_text(error: &AmqpError) -> ShortString {
 }
 
 fn put_close_ok(out: &mut Outbound) {
-    out.method(0, &AMQPClass::Connection(AMQPMethod::CloseOk(CloseOk {})));
+    out.last_method(&AMQPClass::Connection(AMQPMethod::CloseOk(CloseOk {})));
 }

@@ -307,6 +307,33 @@ fn after_a_hard_error_inputs_are_ignored_until_close_ok() {
 }
 
 #[test]
+fn only_close_ok_follows_the_seal() {
+    let mut peer = Peer::with_channel();
+    peer.connection.fail(&AmqpError::connection(ReplyCode::FrameError, "bad"), (0, 0), &mut peer.out, 0);
+    peer.out.seal();
+    peer.out.cancel(1, b"late", true);
+    peer.out.queue_large_body(1, bytes::Bytes::from_static(b"late"));
+    peer.send(0, close());
+    peer.out.cancel(1, b"later", true);
+    peer.out.seal();
+    peer.out.discard_late_frames();
+    let mut written = Vec::new();
+    while peer.out.has_parts() {
+        written.extend(peer.out.next_part());
+        peer.out.finish_part();
+    }
+    assert_eq!(peer.out.length(), 0);
+    peer.out.buf = written;
+    assert!(matches!(
+        peer.answers()[..],
+        [
+            (0, AMQPClass::Connection(AMQPMethod::Close(_))),
+            (0, AMQPClass::Connection(AMQPMethod::CloseOk(_)))
+        ]
+    ));
+}
+
+#[test]
 fn inbound_errors_close_the_connection_or_only_the_socket() {
     let mut peer = Peer::running();
     let error = InboundError::Amqp(AmqpError::connection(ReplyCode::FrameError, "bad"), (0, 0));
