@@ -10,6 +10,7 @@ use std::{
 use warren_machine::fs::{File, set_direct};
 
 use super::file::LogFile;
+use crate::unreadable::is_lost_data;
 
 /// Alignment of offsets, lengths and addresses in bytes. No disks with larger blocks are known.
 const BLOCK_BYTES: usize = 4096;
@@ -44,7 +45,11 @@ impl DirectFile {
         let in_block = at % BLOCK_BYTES as u64;
         let used = usize::try_from(in_block).unwrap_or(0);
         let mut direct = Self { file, memory, start, block_offset: at - in_block, used };
-        direct.file.read_exact_at(&mut direct.memory[start..start + used], direct.block_offset)?;
+        match direct.file.read_exact_at(&mut direct.memory[start..start + used], direct.block_offset) {
+            // An unreadable sector is damage, which the scrubber reports. It need not stop the node.
+            Err(error) if is_lost_data(&error) => return Ok(Err(direct.file)),
+            read => read?,
+        }
         if !set_direct(&direct.file, true) {
             return Ok(Err(direct.file));
         }
