@@ -187,6 +187,11 @@ impl KeyedDelivery {
     ) -> Result<Choice, NoChoice> {
         let mut reason = NoChoice::Empty;
         while let Some(lane) = self.round.pop_front() {
+            let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base);
+            debug_assert!(
+                !takes_turns || self.are_first_lanes_examined(queue),
+                "a tenant must not get its turn before older messages whose groups are unknown"
+            );
             let mut result = self.choose_in(queue, lane, is_get, effects);
             let mut last = lane;
             while matches!(result, Err(NoChoice::Empty))
@@ -196,13 +201,8 @@ impl KeyedDelivery {
                 last += 1;
                 result = self.choose_in(queue, last, is_get, effects);
             }
-            let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base);
             match result {
                 Ok(choice) => {
-                    debug_assert!(
-                        !takes_turns || self.are_first_lanes_examined(queue),
-                        "a message must not pass older ones whose groups are unknown"
-                    );
                     if takes_turns {
                         self.round.push_back(lane);
                     } else {
