@@ -54,12 +54,13 @@ fn publish(nodes: &Nodes, index: usize, queue: &str, bodies: &[Vec<u8>]) {
         } else {
             declarations::declare(&channel, queue).await;
         }
+        // A node rejects messages until it knows all declarations, but none after its first confirm.
+        let mut attempts = 0..10;
         for body in bodies {
-            // A node rejects messages until it knows all declarations.
-            let mut attempts = 0..10;
             while !is_confirmed(&channel, queue, body).await {
                 assert!(attempts.next().is_some(), "a message for {queue} is rejected");
             }
+            attempts = 0..0;
         }
     });
 }

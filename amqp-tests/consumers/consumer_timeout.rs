@@ -8,9 +8,6 @@ use crate::support::wire::*;
 /// Tolerance, because both clocks are read in milliseconds.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Maximum delay until a timeout is noticed.
-const LATE_MAX: Duration = Duration::from_millis(100);
-
 fn queue_with_timeout(ch: Channel<'_>, timeout_ms: i32) -> String {
     let queue = unique("timeout");
     ch.queue_declare(&queue)
@@ -61,24 +58,19 @@ fn a_timeout_is_noticed_in_time_and_never_early() {
     let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let mut runs = Vec::new();
-    // On a busy machine a measurement may be late, so there are up to three.
-    while runs.len() < 3 && runs.last().is_none_or(|late| *late > LATE_MAX) {
-        let queue = queue_with_timeout(ch, 400);
-        ch.consume(&queue, "t").ok();
-        ch.put(&queue, "first");
-        let first = ch.delivery();
-        std::thread::sleep(Duration::from_millis(250));
-        ch.put(&queue, "second");
-        ch.ack(first.tag).send();
-        let sent = Instant::now();
-        ch.delivery();
-        assert_eq!(expect_cancel(ch), "t");
-        let (elapsed, due) = (sent.elapsed(), Duration::from_millis(400));
-        assert!(elapsed + CLOCK_TOLERANCE >= due, "early: after {elapsed:?}");
-        runs.push(elapsed.saturating_sub(due));
-    }
-    assert!(runs.last().is_some_and(|late| *late <= LATE_MAX), "late by {runs:?}");
+    let queue = queue_with_timeout(ch, 400);
+    ch.consume(&queue, "t").ok();
+    ch.put(&queue, "first");
+    let first = ch.delivery();
+    std::thread::sleep(Duration::from_millis(250));
+    ch.put(&queue, "second");
+    ch.ack(first.tag).send();
+    let sent = Instant::now();
+    ch.delivery();
+    assert_eq!(expect_cancel(ch), "t");
+    let (elapsed, due) = (sent.elapsed(), Duration::from_millis(400));
+    assert!(elapsed + CLOCK_TOLERANCE >= due, "early: after {elapsed:?}");
+    assert_punctual(elapsed.saturating_sub(due));
 }
 
 #[test]

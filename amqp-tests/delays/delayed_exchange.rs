@@ -9,9 +9,6 @@ use crate::support::wire::*;
 /// Tolerance, because both clocks are read in milliseconds.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Maximum delay of a message beyond its time.
-const LATE_MAX: Duration = Duration::from_millis(100);
-
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 
 /// Declares an auto-delete exchange with delays.
@@ -33,27 +30,20 @@ fn each_message_arrives_when_its_delay_ends() {
     let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let mut runs = Vec::new();
-    // On a busy machine a measurement may be late, so there are up to three.
-    while runs.len() < 3 && runs.last().is_none_or(|late| *late > LATE_MAX) {
-        let (exchange, queue) = declare_direct(ch);
-        ch.consume(&queue, &exchange).no_ack().ok();
-        let start = Instant::now();
-        let delays_ms = [900, 300, 600, 0, 150];
-        for delay_ms in delays_ms {
-            ch.publish(&exchange, "k", delay_ms.to_string()).header("x-delay", delay_ms).send();
-        }
-        let mut worst = Duration::ZERO;
-        for expected in [0, 150, 300, 600, 900] {
-            let text = ch.delivery().text();
-            let (elapsed, due) = (start.elapsed(), Duration::from_millis(expected));
-            assert_eq!(text, expected.to_string());
-            assert!(elapsed + CLOCK_TOLERANCE >= due, "{expected} is early, after {elapsed:?}");
-            worst = worst.max(elapsed.saturating_sub(due));
-        }
-        runs.push(worst);
+    let (exchange, queue) = declare_direct(ch);
+    ch.consume(&queue, &exchange).no_ack().ok();
+    let start = Instant::now();
+    let delays_ms = [900, 300, 600, 0, 150];
+    for delay_ms in delays_ms {
+        ch.publish(&exchange, "k", delay_ms.to_string()).header("x-delay", delay_ms).send();
     }
-    assert!(runs.last().is_some_and(|late| *late <= LATE_MAX), "delays were late by {runs:?}");
+    for expected in [0, 150, 300, 600, 900] {
+        let text = ch.delivery().text();
+        let (elapsed, due) = (start.elapsed(), Duration::from_millis(expected));
+        assert_eq!(text, expected.to_string());
+        assert!(elapsed + CLOCK_TOLERANCE >= due, "{expected} is early, after {elapsed:?}");
+        assert_punctual(elapsed.saturating_sub(due));
+    }
 }
 
 #[test]
@@ -387,7 +377,7 @@ fn delays_survive_a_kill_and_end_in_time() {
         assert_eq!(ch.delivery().text(), delay_ms.to_string());
         let (elapsed, due) = (start.elapsed(), Duration::from_millis(delay_ms));
         assert!(elapsed + CLOCK_TOLERANCE >= due, "{delay_ms} is early, after {elapsed:?}");
-        assert!(elapsed <= due + LATE_MAX * 3, "{delay_ms} arrived after {elapsed:?}");
+        assert!(elapsed <= due + Duration::from_millis(300), "{delay_ms} arrived after {elapsed:?}");
     }
     ch.expect_silence();
     // A clean stop, with a delay that ends while the broker is down.

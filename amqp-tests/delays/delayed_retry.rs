@@ -7,9 +7,6 @@ use crate::support::wire::*;
 /// Tolerance, because both clocks are read in milliseconds.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Maximum delay of a message beyond its time.
-const LATE_MAX: Duration = Duration::from_millis(100);
-
 fn declare_queue(ch: Channel<'_>, arguments: &[(&str, Value)]) -> String {
     let queue = unique("retry");
     let pairs = arguments.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
@@ -49,14 +46,9 @@ fn lateness(ch: Channel<'_>, delays_ms: &[u64]) -> Vec<Duration> {
     late
 }
 
-/// Repeats a measurement up to three times, because it may be late on a busy machine.
-fn assert_in_time(mut measure: impl FnMut() -> Vec<Duration>) {
+fn assert_in_time(measure: impl FnOnce() -> Vec<Duration>) {
     let _alone = alone();
-    let runs: Vec<_> = (0..3)
-        .map(|_| measure().into_iter().max().unwrap_or_default())
-        .scan(false, |done, late| (!std::mem::replace(done, late <= LATE_MAX)).then_some(late))
-        .collect();
-    assert!(runs.last().is_some_and(|late| *late <= LATE_MAX), "retries were late by {runs:?}");
+    measure().into_iter().for_each(assert_punctual);
 }
 
 #[test]
@@ -291,7 +283,7 @@ fn delays_survive_a_kill() {
     assert_eq!((arrived.text().as_str(), delivery_count(&arrived), arrived.redelivered), ("waits", 1, true));
     let due = Duration::from_millis(3000);
     assert!(
-        start.elapsed() + CLOCK_TOLERANCE >= due && start.elapsed() < due + LATE_MAX * 3,
+        start.elapsed() + CLOCK_TOLERANCE >= due && start.elapsed() < due + Duration::from_millis(300),
         "{:?}",
         start.elapsed()
     );

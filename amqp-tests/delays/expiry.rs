@@ -7,9 +7,6 @@ use crate::support::wire::*;
 /// Tolerance, because both clocks are read in milliseconds.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(2);
 
-/// Maximum delay of a message beyond its time.
-const LATE_MAX: Duration = Duration::from_millis(100);
-
 fn ttl_queue(ch: Channel<'_>, ttl_ms: i32) -> String {
     let queue = unique("q");
     ch.queue_declare(&queue).exclusive().arg("x-message-ttl", ttl_ms).ok();
@@ -27,14 +24,9 @@ fn delay_queue(ch: Channel<'_>, target: &str) -> String {
     queue
 }
 
-/// Repeats a measurement up to three times, because it may be late on a busy machine.
-fn assert_in_time(what: &str, mut measure_lateness: impl FnMut() -> Duration) {
+fn assert_in_time(measure_lateness: impl FnOnce() -> Duration) {
     let _alone = alone();
-    let mut runs = Vec::new();
-    while runs.len() < 3 && runs.last().is_none_or(|late| *late > LATE_MAX) {
-        runs.push(measure_lateness());
-    }
-    assert!(runs.last().is_some_and(|late| *late <= LATE_MAX), "{what}: late by {runs:?}");
+    assert_punctual(measure_lateness());
 }
 
 // behaviour 184
@@ -151,7 +143,7 @@ fn unacknowledged_messages_only_expire_after_a_requeue() {
 // behaviours 188, 189
 #[test]
 fn expired_messages_are_dead_lettered_in_time_and_in_order() {
-    assert_in_time("a thousand messages expiring together", || {
+    assert_in_time(|| {
         let conn = Conn::open();
         let (ch, consumer) = (conn.channel(1), conn.channel(2));
         let target = ch.temp_queue();
@@ -178,7 +170,7 @@ fn expired_messages_are_dead_lettered_in_time_and_in_order() {
 // behaviours 186, 188: differs from RabbitMQ on purpose
 #[test]
 fn messages_with_different_ttls_expire_in_time() {
-    assert_in_time("mixed delays", || {
+    assert_in_time(|| {
         let conn = Conn::open();
         let (ch, consumer) = (conn.channel(1), conn.channel(2));
         let target = ch.temp_queue();
@@ -209,7 +201,7 @@ fn messages_with_different_ttls_expire_in_time() {
 // behaviour 189
 #[test]
 fn the_ttl_starts_again_in_each_queue() {
-    assert_in_time("a chain of two queues", || {
+    assert_in_time(|| {
         let conn = Conn::open();
         let ch = conn.channel(1);
         let target = ch.temp_queue();

@@ -257,6 +257,8 @@ fn a_mistake_in_the_files_does_not_create_guest() {
         set_mode(&container, 0o700);
         assert!(container.refusal().contains("Let the user 999 enter"));
         set_mode(&container, 0o755);
+    } else {
+        crate::support::skip::skip("a part of this test needs root");
     }
     container.start();
     assert_eq!(container.http().get("/whoami").0, 401);

@@ -11,10 +11,7 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
 
-use crate::support::wire::{Broker, alone, unique};
-
-/// Maximum delay of a delivery after its due time.
-const LATENESS_MAX: Duration = Duration::from_millis(100);
+use crate::support::wire::{Broker, alone, assert_punctual, unique};
 
 /// Tolerance for early deliveries, because both sides round their clocks to milliseconds.
 const ROUNDING_TOLERANCE: Duration = Duration::from_millis(2);
@@ -30,27 +27,19 @@ struct Names {
 #[test]
 fn messages_with_different_delays_arrive_on_time() {
     let _alone = alone();
-    run_until_punctual(&[1500, 300, 900, 100, 600, 1200, 300, 2000, 50, 700]);
+    run_on_time(&[1500, 300, 900, 100, 600, 1200, 300, 2000, 50, 700]);
 }
 
 // behaviours 188, 191-196
 #[test]
 fn messages_with_equal_delays_arrive_on_time_and_in_order() {
     let _alone = alone();
-    run_until_punctual(&[400; 20]);
+    run_on_time(&[400; 20]);
 }
 
-/// Allows late deliveries in two of three runs, since the machine may be busy. No delivery may ever be early.
-fn run_until_punctual(delays_ms: &[u64]) {
+fn run_on_time(delays_ms: &[u64]) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let mut late = Duration::MAX;
-    for _ in 0..3 {
-        late = runtime.block_on(run(delays_ms)).expect("the client's calls succeed");
-        if late <= LATENESS_MAX {
-            return;
-        }
-    }
-    panic!("the latest message was late by {late:?}");
+    assert_punctual(runtime.block_on(run(delays_ms)).expect("the client's calls succeed"));
 }
 
 /// Publishes and consumes one message per delay. Returns the lateness of the latest delivery.

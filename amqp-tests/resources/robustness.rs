@@ -248,13 +248,11 @@ fn deleted_queues_release_their_memory() {
         ch.method().is((60, 50));
     };
     (0..3).for_each(|_| round());
-    let grown_mib = || {
-        let before = broker.resident_bytes();
-        (0..7).for_each(|_| round());
-        broker.resident_bytes().saturating_sub(before) >> 20
-    };
-    // Buffers of the allocator and the store sometimes grow by as much, but only a leak does so each time.
-    assert!((0..4).any(|_| grown_mib() < 10), "each 7000 queues need at least 10 MiB more");
+    let before = broker.resident_bytes();
+    // Over 28 rounds, a leak stands out from the buffers of the allocator and the store.
+    (0..28).for_each(|_| round());
+    let grown_mib = broker.resident_bytes().saturating_sub(before) >> 20;
+    assert!(grown_mib < 40, "28,000 deleted queues need {grown_mib} MiB");
 }
 
 // behaviour 266

@@ -1,7 +1,7 @@
 //! One user must not stop the others. Each workload runs in a vhost for a short time, while clients in another vhost
 //! measure how long their requests wait. The memory of the broker is limited too.
 //!
-//! The test only requires that no request waits for seconds, because it runs on busy machines. `scripts/bench --tenants`
+//! The test only requires that no request waits for seconds, because it runs on busy machines. `scripts/bench --waits`
 //! sets `WARREN_BENCH_WAITS`, with which the waits are printed, and must also be close to those of the idle broker.
 
 use std::sync::atomic::{AtomicBool, Ordering};
