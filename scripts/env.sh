@@ -162,3 +162,20 @@ stop_broker() {
     done
     kill -9 "$broker" 2>/dev/null || true
 }
+
+# Builds the test $1 for simulated machines, with the feature $2 (simulation), and prints the path of its program.
+build_simulated() {
+    cargo test --locked --profile simulation --no-default-features --features "${2:-simulation}" --test "$1" \
+        --no-run --message-format json-render-diagnostics | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -n 1
+}
+
+# Makes cargo pass flags to the compiler for the crates of the workspace, so that all others need no second build.
+# $1 names the purpose, and the others are the flags.
+instrument() {
+    export RUSTC_WORKSPACE_WRAPPER=$WARREN_CACHE/rustc-for-$1
+    mkdir -p "$WARREN_CACHE"
+    # shellcheck disable=SC2016
+    printf '%s\n' '#!/bin/sh' 'case "$*" in *build_script* | *--print* | *-vV*) exec "$@" ;; esac' "exec \"\$@\" ${*:2}" \
+        >"$RUSTC_WORKSPACE_WRAPPER"
+    chmod +x "$RUSTC_WORKSPACE_WRAPPER"
+}

@@ -28,6 +28,8 @@ enum Purpose {
     None,
     Change(ChangeId),
     Get(Place),
+    /// With the tag of the consumer.
+    Cancel(usize),
     Commit(CommitId, Vec<MessageId>),
     /// The answer must be the end of the channel or connection.
     Violation,
@@ -58,7 +60,8 @@ enum Ending {
 
 struct Consumer {
     place: Place,
-    no_ack: bool,
+    /// With `no_ack`: the messages that it may lose.
+    removal: Option<ChangeId>,
     is_active: bool,
 }
 
@@ -210,8 +213,9 @@ impl Connection {
         let no_ack = no_ack && kind != QueueType::Stream;
         self.call(&wire::consume(&place.name(), &self.consumers.len().to_string(), kind, no_ack));
         model.reads(place, self.number);
-        self.consumers.push(Consumer { place, no_ack, is_active: true });
-        self.open_changes.extend(no_ack.then(|| model.consumes_without_ack(place)));
+        let removal = no_ack.then(|| model.consumes_without_ack(place));
+        self.consumers.push(Consumer { place, removal, is_active: true });
+        self.open_changes.extend(removal);
     }
 
     fn consumes(&self, place: Place) -> bool {
@@ -224,7 +228,14 @@ impl Connection {
             return;
         };
         self.consumers[tag].is_active = false;
-        self.call(&Encoder::method(60, 30).short(tag.to_string()).u8(0));
+        self.request(&Encoder::method(60, 30).short(tag.to_string()).u8(0), Purpose::Cancel(tag));
+    }
+
+    pub(crate) fn cancel_consumers_without_ack(&mut self) {
+        let loses = |consumer: &&Consumer| consumer.is_active && consumer.removal.is_some();
+        while let Some(place) = self.consumers.iter().find(loses).map(|consumer| consumer.place) {
+            self.cancel(place);
+        }
     }
 
     pub(crate) fn get(&mut self, place: Place, model: &mut Model) {
@@ -310,6 +321,8 @@ impl Connection {
             }
             self.abort(model);
         }
+        model
+            .awaits(self.number, self.awaited.as_ref().map(|purpose| matches!(purpose, Purpose::Commit(..))));
     }
 
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<()> {
@@ -398,7 +411,7 @@ impl Connection {
             props,
             body,
         });
-        if consumer.is_some_and(|consumer| self.consumers[consumer].no_ack) {
+        if consumer.is_some_and(|consumer| self.consumers[consumer].removal.is_some()) {
             return model.settled(id, place, Settlement::Ack, self.number, true);
         }
         self.unsettled.insert(tag, (id, place, consumer, crate::model::now()));
@@ -473,6 +486,9 @@ impl Connection {
                 Some(Purpose::Commit(commit, ids)) => {
                     model.committed(commit);
                     ids.into_iter().for_each(|id| model.confirmed(Sent::Message(id), true));
+                }
+                Some(Purpose::Cancel(tag)) => {
+                    self.consumers[tag].removal.into_iter().for_each(|id| model.withdraw(id));
                 }
                 Some(Purpose::Violation) => model.fail(format!("a violation has the answer {method:?}")),
                 Some(Purpose::Close) => self.abort(model),

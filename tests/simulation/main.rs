@@ -18,6 +18,7 @@
 
 // Not `required-features`, with which `cargo test --test '*'` would be an error.
 #![cfg(any(feature = "simulation", feature = "rocksdb"))]
+#![cfg_attr(feature = "fuzz", no_main)]
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test, which prints why")]
 #![expect(
     clippy::cast_possible_truncation,
@@ -37,6 +38,9 @@ mod model;
 mod phases;
 #[path = "../../amqp-tests/support/props.rs"]
 mod props;
+#[cfg(feature = "simulation")]
+#[path = "../fuzz/replay.rs"]
+mod replay;
 mod run;
 mod scenario;
 #[cfg(feature = "simulation")]
@@ -73,7 +77,9 @@ fn random_scenarios_pass() {
         if variable("TRACE").is_some() {
             print!("# seed {seed}\n{}", scenario.to_text());
         }
+        let watchdog = watch(seed);
         let report = phases::run(&scenario);
+        drop(watchdog);
         (confirmed, deliveries) =
             (confirmed + report.result.confirmed, deliveries + report.result.deliveries);
         marks.extend(report.marks);
@@ -98,6 +104,27 @@ fn random_scenarios_pass() {
     assert_eq!(failed, 0, "seeds have failed");
 }
 
+/// Ends the process unless the result is dropped in time. The scheduler cannot notice a loop within one step.
+#[cfg(feature = "simulation")]
+#[expect(clippy::disallowed_methods, reason = "this thread is not part of the simulated world")]
+fn watch(seed: u64) -> std::sync::mpsc::Sender<()> {
+    use std::io::Write;
+    use std::sync::mpsc::{RecvTimeoutError, channel};
+
+    let (sender, receiver) = channel();
+    std::thread::spawn(move || {
+        if receiver.recv_timeout(std::time::Duration::from_secs(300)) == Err(RecvTimeoutError::Timeout) {
+            // The test harness would hold back the output of `println!`.
+            let _ = writeln!(
+                std::io::stdout(),
+                "seed {seed} with a step that never ends fails: see the log of `scripts/simulate --seed {seed}`"
+            );
+            std::process::abort();
+        }
+    });
+    sender
+}
+
 #[test]
 #[cfg(feature = "simulation")]
 fn faults_that_were_found_stay_fixed() {
@@ -106,6 +133,40 @@ fn faults_that_were_found_stay_fixed() {
         Some(format!("{}: {problem}", file.display()))
     };
     assert_eq!(files_in("found").into_iter().filter_map(failing).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+/// Real time is too noisy for this. Delays, times to live and retry delays end in any order, and consumers are waiting.
+#[test]
+#[cfg(feature = "simulation")]
+fn timers_fire_on_time() {
+    for nodes in [1, 3] {
+        let mut scenario = Scenario::from_text(include_str!("timers.jsonl"));
+        scenario.setup.nodes = nodes;
+        let outcome = phases::run(&scenario).result;
+        assert_eq!((outcome.problem, outcome.deliveries), (None, 14));
+        assert!(outcome.late_ms <= 20, "{} ms late with {nodes} nodes", outcome.late_ms);
+    }
+}
+
+/// The fuzz target `operations`: libFuzzer chooses the requests for one node without faults.
+#[cfg(feature = "simulation")]
+fn run_operations(input: &[u8]) {
+    let scenario = generator::from_bytes(input);
+    if let Some(problem) = phases::run(&scenario).result.problem {
+        panic!(
+            "as a file for tests/simulation/found/:\n# {problem}\n{}",
+            shrink::shrink(&scenario, &problem).to_text()
+        );
+    }
+}
+
+#[cfg(feature = "fuzz")]
+libfuzzer_sys::fuzz_target!(|input: &[u8]| run_operations(input));
+
+#[test]
+#[cfg(feature = "simulation")]
+fn operations_that_fuzzing_has_collected_pass() {
+    replay::replay("operations", run_operations);
 }
 
 #[test]
@@ -128,8 +189,10 @@ fn scenarios_pass_with_real_processes() {
     let run = |seed| {
         let scenario =
             if is_rabbitmq { for_rabbitmq(generate(seed)) } else { for_the_program(generate(seed)) };
-        let phases::Outcome { problem, confirmed, deliveries } = phases::run(&scenario).result;
-        println!("seed {seed}: {confirmed} confirmed messages, {deliveries} deliveries");
+        let phases::Outcome { problem, confirmed, deliveries, late_ms } = phases::run(&scenario).result;
+        println!(
+            "seed {seed}: {confirmed} confirmed messages, {deliveries} deliveries, waits of up to {late_ms} ms"
+        );
         Some(format!("seed {seed} with {} nodes fails: {}", scenario.setup.nodes, problem?))
     };
     let first = number("FIRST", 1);

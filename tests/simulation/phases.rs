@@ -5,9 +5,10 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt;
 use serde_json::{Value, json};
 
+use crate::client::Connection;
 use crate::http::Request;
 use crate::machines::{self, FROM_FILE, Report, USER};
-use crate::model::{Place, WORK_MS};
+use crate::model::{Place, WORK_MS, now};
 use crate::run::{Run, resolve};
 use crate::scenario::{ClientSpec, Fault, Feature, Op, QueueSpec, QueueType, Scenario};
 use crate::wire::{self, CHECKS, FOUND};
@@ -18,6 +19,8 @@ const PATIENCE_MS: u64 = 120_000;
 const WAIT_MS_MAX: u64 = 10_000;
 /// Time without a delivery after which the queues are expected to be empty.
 const QUIET_MS: u64 = 1_000;
+/// Time that a large message may need on slow links. Meanwhile the statistics of other nodes may not count it yet.
+const TRANSFER_MS: u64 = 20_000;
 const OBSERVER: ClientSpec = ClientSpec { node: 0, is_transactional: false, prefetch: 100 };
 
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub(crate) struct Outcome {
     pub(crate) problem: Option<String>,
     pub(crate) confirmed: usize,
     pub(crate) deliveries: u64,
+    /// The longest wait of a message that was ready. It shows late timers if consumers have always been waiting.
+    pub(crate) late_ms: u64,
 }
 
 pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
@@ -36,7 +41,12 @@ pub(crate) fn run(scenario: &Scenario) -> Report<Outcome> {
             run.model.fail("a client has panicked, probably at an invalid frame".to_owned());
         }
         let (confirmed, deliveries) = run.model.counts();
-        Outcome { problem: run.model.problem().map(str::to_owned), confirmed, deliveries }
+        Outcome {
+            problem: run.model.problem().map(str::to_owned),
+            confirmed,
+            deliveries,
+            late_ms: run.model.late_ms(),
+        }
     });
     if let Some(panic) = report.panics.first() {
         report.result.problem = Some(format!("panic: {panic}"));
@@ -189,15 +199,36 @@ impl Run {
         self.await_answers().await?;
         let number = self.connect(OBSERVER);
         resolve(&mut self.connections[number], &mut self.model, usize::MAX, true);
+        self.connections.iter_mut().for_each(Connection::cancel_consumers_without_ack);
+        self.await_answers().await?;
+        self.close_all().await?;
+        if !self.setup.is_rabbitmq {
+            self.await_none(Self::unfinished_transfer).await?;
+        }
         for (from, to) in self.shovels.clone() {
             self.execute(&Op::Shovel { node: 0, from, to, is_on: false }).await;
         }
         self.await_answers().await?;
-        self.close_all().await?;
         if self.setup.queues.iter().any(|spec| spec.has(Feature::AutoDelete)) {
             self.wait(WORK_MS + 1).await;
         }
         self.declare_all().await
+    }
+
+    /// Describes a job that has not ended, or a shovel that has not emptied its source.
+    async fn unfinished_transfer(&mut self) -> Option<String> {
+        for (from, to) in self.shovels.clone() {
+            if self.model.must_shovel(from, to)
+                && self.get(&format!("queues/%2F/q{from}")).await?["messages"] != 0
+            {
+                return Some(format!("a shovel does not empty its source: q{from}"));
+            }
+        }
+        let jobs = self.get("jobs").await?;
+        jobs.as_array()?
+            .iter()
+            .find(|job| job["state"] == "running")
+            .map(|job| format!("a job does not end: {job}"))
     }
 
     async fn close_all(&mut self) -> Option<()> {
@@ -213,6 +244,7 @@ impl Run {
         self.inject(Fault::Outage { loses_power: !self.setup.limits.is_sync_relaxed, ms: off_ms }).await;
         self.recover(lasting).await?;
         let after = self.definitions().await?;
+        self.model.check_policies(after["policies"].as_array()?);
         self.model.check(before == after, || {
             format!("a restart has changed the definitions: {before} became {after}")
         });
@@ -230,6 +262,8 @@ impl Run {
 
     /// Consumes all queues and the undeliverable messages, until nothing is left anywhere.
     async fn drain(&mut self) -> Option<()> {
+        self.wait(1).await;
+        self.model.drain_begins();
         let number = self.connect(OBSERVER);
         let queues =
             self.setup.queues.iter().enumerate().map(|(queue, spec)| (Place::Queue(queue), spec.kind));
@@ -238,12 +272,14 @@ impl Run {
         }
         self.connections[number].acknowledge_everything();
         self.wait(self.model.longest_wait_ms()).await;
+        let began = now();
         self.await_none(async |run| {
             let mut before = u64::MAX;
             while std::mem::replace(&mut before, run.model.counts().1) != before && !run.has_failed() {
                 run.wait(QUIET_MS).await;
             }
-            if run.setup.is_rabbitmq { None } else { run.leftovers().await }
+            let leftovers = if run.setup.is_rabbitmq { None } else { run.leftovers().await };
+            leftovers.or_else(|| run.model.missing_message().filter(|_| now() < began + TRANSFER_MS))
         })
         .await?;
         self.close_all().await
@@ -271,14 +307,16 @@ impl Run {
             let left = holder["flow"]["left"]
                 .as_object()
                 .map(|left| left.values().filter_map(Value::as_u64).sum::<u64>());
-            holder["messages"].as_u64().unwrap_or(0) == 0
+            ["messages", "messages_ram", "message_bytes", "message_bytes_ram"]
+                .iter()
+                .all(|key| holder[key].as_u64().unwrap_or(0) == 0)
                 && left.is_some()
                 && holder["flow"]["entered"].as_u64() == left
         };
         let holder = holders.iter().find(|holder| !is_empty(holder))?;
         Some(format!(
-            "messages stay in {}: {} with the flow {}",
-            holder["name"], holder["messages"], holder["flow"]
+            "messages stay in {}: {} with {} bytes in memory and the flow {}",
+            holder["name"], holder["messages"], holder["message_bytes_ram"], holder["flow"]
         ))
     }
 

@@ -315,9 +315,9 @@ impl Run {
                     }
                     false => json!({"filter": {}, "destination_queue": queue_name(to)}),
                 };
-                self.model.asks(Fact::Transfer(action, from, to), true);
-                let job = Some(self.model.asks(Fact::Job(from, to), true));
-                let call = self.call(node, "POST", path, body, is_move.then_some(Fact::Emptied(from)));
+                let job = Some(self.model.asks(Fact::Job(action, from, to), true));
+                let result = if is_move { Fact::Emptied(from) } else { Fact::Copied(from, to) };
+                let call = self.call(node, "POST", path, body, Some(result));
                 (call.job, call.may_be_invalid) = (job, key_bytes > 255);
             }
             Op::RetryUndeliverable { node } => {
@@ -336,10 +336,13 @@ impl Run {
                 });
                 let (method, body) =
                     if is_on { ("PUT", json!({"value": value})) } else { ("DELETE", Value::Null) };
-                let fact = is_on.then_some(Fact::Transfer(JobAction::Move, from, to));
-                self.model.asks(Fact::Shovel(from, to), true);
+                if is_on {
+                    self.model.asks(Fact::Shovel(from, to), true);
+                }
                 self.shovels.insert((from, to));
-                self.call(node, method, format!("parameters/shovel/%2F/s{from}-{to}"), body, fact);
+                let change = Some(self.model.asks(Fact::ShovelIsOn(from, to), is_on));
+                self.call(node, method, format!("parameters/shovel/%2F/s{from}-{to}"), body, None).change =
+                    change;
             }
             Op::Look { node, ref path } => _ = self.call(node, "GET", path.clone(), Value::Null, None),
             Op::Put { node, ref path, ref body } => {
@@ -400,6 +403,9 @@ impl Call {
             response.as_ref().is_some_and(|(status, body)| *status < 500 && body["state"] != "running");
         let done = response.as_ref().and_then(|(_, job)| job["done"].as_u64()).unwrap_or(0);
         self.job.filter(|_| has_ended).into_iter().for_each(|job| model.removed(job, done as u32));
+        if (400..500).contains(&status) {
+            self.change.into_iter().chain(self.job).for_each(|change| model.withdraw(change));
+        }
         // The cluster balances its leaders at any time.
         let asks_to_repeat =
             |body: &Value| ["are running", "is led by"].iter().any(|text| body.to_string().contains(text));

@@ -28,7 +28,7 @@ pub(super) fn export(topology: &Topology) -> Value {
 
 /// Like [`export`], with the passwords of shovels. The result must not leave the process.
 #[must_use]
-pub(in crate::management) fn export_with_passwords(topology: &Topology) -> Value {
+pub fn export_with_passwords(topology: &Topology) -> Value {
     let mut file = export(topology);
     let parameters = file["parameters"].as_array_mut().into_iter().flatten();
     let exported = parameters.filter(|parameter| parameter["component"] == shovel::COMPONENT);

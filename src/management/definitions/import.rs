@@ -43,19 +43,27 @@ pub async fn import(
     only: Option<&str>,
     mode: Mode,
 ) -> Result<ImportReport, String> {
+    if mode == Mode::Import {
+        return import_to(Target::Node(control.clone()), file, only).await;
+    }
+    let copy = Topology::restore(MailboxLayout::single_node(1), control.topology().rows().into_iter());
+    dry_run(&mut copy.map_err(|error| error.to_string())?, file, only).await
+}
+
+/// Like [`import`], but changes only a topology that no node uses. It never has to wait.
+///
+/// # Errors
+/// Like [`import`].
+pub async fn dry_run(copy: &mut Topology, file: &Value, only: Option<&str>) -> Result<ImportReport, String> {
+    import_to(Target::Copy(copy), file, only).await
+}
+
+async fn import_to(mut target: Target<'_>, file: &Value, only: Option<&str>) -> Result<ImportReport, String> {
     let file = sections(file)?;
-    if let Some(vhost) = only.filter(|vhost| !control.topology().has_vhost(vhost)) {
+    if let Some(vhost) = only.filter(|vhost| !target.read(|topology| topology.has_vhost(vhost))) {
         return Err(format!("vhost '{vhost}' does not exist"));
     }
-    let mut target = match mode {
-        Mode::Import => Target::Node(control.clone()),
-        Mode::DryRun => {
-            let rows = control.topology().rows();
-            let copy = Topology::restore(MailboxLayout::single_node(1), rows.into_iter());
-            Target::Copy(Box::new(copy.map_err(|error| error.to_string())?))
-        }
-    };
-    let mut report = ImportReport { dry_run: mode == Mode::DryRun, ..ImportReport::default() };
+    let mut report = ImportReport { dry_run: matches!(target, Target::Copy(_)), ..ImportReport::default() };
     let version = ["rabbitmq_version", "rabbit_version"].iter().find_map(|key| file.get(*key)?.as_str());
     let version = version.unwrap_or_default();
     for section in SECTIONS {
@@ -132,26 +140,29 @@ pub fn read(path: &Path) -> Result<Value, String> {
 }
 
 /// The target of an import.
-enum Target {
+enum Target<'t> {
     Node(Control),
-    Copy(Box<Topology>),
+    Copy(&'t mut Topology),
 }
 
-impl Target {
+impl Target<'_> {
+    fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
+        match self {
+            Self::Node(control) => read(&control.topology()),
+            Self::Copy(topology) => read(topology),
+        }
+    }
+
     /// Returns the virtual hosts whose default queue type is not classic.
     fn vhosts_with_default_type(&self) -> BTreeSet<String> {
-        let with_default_type = |topology: &Topology| {
+        self.read(|topology| {
             let vhosts = topology.vhosts().into_iter();
             let has_default = |name: &str| {
                 let default = topology.vhost_settings(name)?.default_queue_type.as_deref()?;
                 Some(default != "classic")
             };
             vhosts.filter(|name| has_default(name).unwrap_or(false)).map(|name| name.to_string()).collect()
-        };
-        match self {
-            Self::Node(control) => with_default_type(&control.topology()),
-            Self::Copy(topology) => with_default_type(topology),
-        }
+        })
     }
 
     /// Applies the steps of one section. They do not depend on each other, so a node applies them concurrently.

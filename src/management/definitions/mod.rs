@@ -22,8 +22,7 @@ mod step;
 mod users;
 mod vhosts;
 
-pub(super) use export::export_with_passwords;
-pub use export::{limits_parameter, policy_parameter, shovel_parameter};
+pub use export::{export_with_passwords, limits_parameter, policy_parameter, shovel_parameter};
 pub use http::routes;
-pub use import::{Mode, import, import_at_start, read};
+pub use import::{Mode, dry_run, import, import_at_start, read};
 pub use report::{ImportCounts, ImportOutcome, ImportReport, ReportedObject};

@@ -1,8 +1,8 @@
 //! The fuzz targets. None may panic, or allocate much more memory than its input has bytes.
 //!
 //! - `network`: bytes from clients, proxies, other brokers and other nodes
-//! - `values`: tables, JSON, shovels, patterns, and commands that change the topology
-//! - `stored`: bytes from the disk, with checksums that are correct although the content is not
+//! - `values`: tables, JSON, shovels, patterns, commands that change the topology, definitions and settings
+//! - `stored`: bytes for and from the disk, with checksums that are correct although the content is not
 
 mod network;
 mod stored;
@@ -12,15 +12,18 @@ use peak_alloc::PeakAlloc;
 
 pub(crate) type Target = fn(&[u8]);
 
-pub(crate) const ALL: [(&str, Target); 11] = [
+pub(crate) const ALL: [(&str, Target); 14] = [
     ("connection", network::connection),
     ("other-broker", network::other_broker),
     ("envelopes", network::envelopes),
     ("peer", network::peer),
+    ("snapshot", stored::snapshot),
     ("properties", values::properties),
     ("json", values::json),
     ("pattern", values::pattern),
     ("topology", values::topology),
+    ("definitions", values::definitions),
+    ("configuration", values::configuration),
     ("log", stored::log),
     ("records", stored::records),
     ("queue", stored::queue),

@@ -1,5 +1,7 @@
 //! Bytes from the disk. Checksums catch nearly all damage, so these targets begin behind them.
 
+use std::path::Path;
+
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
 use warren::node::SavedMessage;
@@ -8,10 +10,46 @@ use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::queue::{Effect, Options, Queue, QueueCommand, join_parts, records_in_chunk};
 use warren_core::broker::topology::{Change, Topology};
 use warren_core::broker::undeliverable::Undeliverable;
-use warren_storage::{Log, LogOptions, SyncPolicy};
+use warren_machine::control::{self, Conditions};
+use warren_machine::fs;
+use warren_storage::{ColdOptions, ColdStore, Log, LogOptions, SnapshotRestore, SyncPolicy};
 
 const RECORD_HEADER_BYTES: usize = 24;
 const NOW_MS: u64 = 1_000_000;
+
+/// Calls `test` with an empty folder on a simulated disk.
+fn in_folder(test: impl FnOnce(&Path)) {
+    let conditions = Conditions {
+        latency_ms_max: 0,
+        sync_ms_max: 0,
+        socket_buffer_bytes: 0,
+        hold_up_one_in: 0,
+        has_direct_io: false,
+    };
+    control::simulate(0, conditions, async {
+        fs::create_dir_all("/data").unwrap();
+        test(Path::new("/data"));
+    });
+}
+
+/// The pieces of a snapshot from another node, each after its length. They must not damage the store that receives them.
+pub(super) fn snapshot(mut input: &[u8]) {
+    in_folder(|dir| {
+        let open = || ColdStore::open(dir, &ColdOptions::default()).unwrap();
+        let (store, mut restore) = (open(), SnapshotRestore::default());
+        while let Some((length, rest)) = input.split_first() {
+            let piece;
+            (piece, input) = rest.split_at(rest.len().min((*length).into()));
+            restore.write(&store, piece).unwrap();
+        }
+        restore.finish(&store).unwrap();
+        drop((restore, store));
+        let store = open();
+        for queue in store.queues() {
+            store.chunks(queue.unwrap().0).for_each(|chunk| drop(chunk.unwrap()));
+        }
+    });
+}
 
 /// The records of a log segment. A log that has started once, with or without a salvage, must start again.
 pub(super) fn log(input: &[u8]) {
@@ -19,9 +57,13 @@ pub(super) fn log(input: &[u8]) {
     let mut segment = [b"WRNLOG\r\n".as_slice(), &[1, 0, 0, 0, 1, 0, 0, 0, 1], &[0; 15]].concat();
     segment.extend(u64::from(crc32c(&segment)).to_le_bytes());
     segment.extend(with_checksums(input.to_vec()));
-    // Without a disk, the syncs take no time.
-    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    std::fs::write(dir.path().join("0000000000000001.log"), segment).unwrap();
+    in_folder(|dir| {
+        fs::write(dir.join("0000000000000001.log"), segment).unwrap();
+        recover_twice(dir);
+    });
+}
+
+fn recover_twice(dir: &Path) {
     let options = LogOptions { segment_bytes: 8192, sync: SyncPolicy::Os, spare_segments: 0 };
     let recover = |salvage| {
         let mut records = Vec::new();
@@ -29,7 +71,7 @@ pub(super) fn log(input: &[u8]) {
             records.push((entry.shard, entry.index, entry.payload.to_vec()));
             Ok(())
         };
-        Log::recover(dir.path(), &options, &mut replay, salvage).is_ok().then_some(records)
+        Log::recover(dir, &options, &mut replay, salvage).is_ok().then_some(records)
     };
     match recover(false) {
         Some(records) => assert_eq!(recover(false), Some(records)),

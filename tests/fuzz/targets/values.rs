@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use futures_util::FutureExt;
+use warren::config::Config;
+use warren::management::definitions::{dry_run, export_with_passwords};
 use warren_core::broker::arguments::QueueSettings;
 use warren_core::broker::codec;
 use warren_core::broker::ids::MailboxLayout;
@@ -85,4 +88,30 @@ pub(super) fn topology(mut input: &[u8]) {
         topology.rows().iter().map(|row| (row.key().0, row.value())).collect()
     };
     assert!(encoded(&restored) == encoded(&topology), "{:?} became {:?}", topology.rows(), restored.rows());
+}
+
+/// A definitions file. Its export must be a file that gives the same definitions again.
+pub(super) fn definitions(input: &[u8]) {
+    let layout = MailboxLayout::single_node(2);
+    let import = |file| {
+        let mut topology = Topology::new(layout);
+        topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+        dry_run(&mut topology, &file, None).now_or_never().unwrap().ok()?;
+        let stored = |row: &Row| Row::decode(&row.key().0, &row.value()).unwrap();
+        Some(export_with_passwords(&Topology::restore(layout, topology.rows().iter().map(stored)).unwrap()))
+    };
+    let Some(exported) = serde_json::from_slice(input).ok().and_then(import) else { return };
+    assert_eq!(import(exported.clone()), Some(exported));
+}
+
+/// A configuration file.
+pub(super) fn configuration(input: &[u8]) {
+    // Without a disk, the file takes no time.
+    let file =
+        tempfile::NamedTempFile::new_in("/dev/shm").or_else(|_| tempfile::NamedTempFile::new()).unwrap();
+    std::fs::write(file.path(), input).unwrap();
+    match Config::load_with_overlays(Some(file.path()), &[]) {
+        Ok((_, effective)) => drop(effective.to_toml().parse::<toml::Table>().unwrap()),
+        Err(error) => drop(error.to_string()),
+    }
 }

@@ -38,9 +38,34 @@ struct Generator {
 }
 
 pub(crate) fn generate(seed: u64) -> Scenario {
+    let mut generator = new_generator(seed, usize::MAX);
+    let ops = generator.all_ops();
+    Scenario { setup: generator.setup, ops }
+}
+
+/// Makes a scenario for one node without faults. Two bytes choose the setup, and each further three a request and its
+/// values, so that a change of some bytes leaves the other requests as they are.
+#[cfg(feature = "simulation")]
+pub(crate) fn from_bytes(input: &[u8]) -> Scenario {
+    let (seed, requests) = input.split_first_chunk().unwrap_or((&[0; 2], &[]));
+    let (mut generator, mut ops) = (new_generator(u16::from_le_bytes(*seed).into(), 1), Vec::new());
+    let others = ["publish", "publish", "consume", "ack", "wait", "wait", "await"];
+    let names = [&others[..], &requests::CLIENT_REQUESTS, &requests::ADMIN_REQUESTS].concat();
+    for [name, values @ ..] in requests.as_chunks::<3>().0.iter().take(40) {
+        generator.random = Random::new(u16::from_le_bytes(*values).into());
+        match names[usize::from(*name) % names.len()] {
+            "wait" => ops.push(generator.wait()),
+            "await" => ops.push(Op::AwaitAnswers),
+            name => ops.extend(generator.request(name)),
+        }
+    }
+    Scenario { setup: generator.setup, ops }
+}
+
+fn new_generator(seed: u64, nodes_max: usize) -> Generator {
     let mut random = Random::new(seed);
     let mut swarm = Swarm::new(Random::new(random.number()));
-    let nodes = swarm.nodes();
+    let nodes = swarm.nodes().min(nodes_max);
     let setup = Setup {
         seed: random.number(),
         nodes,
@@ -91,8 +116,7 @@ pub(crate) fn generate(seed: u64) -> Scenario {
         consumers,
     };
     generator.set_up();
-    let ops = generator.all_ops();
-    Scenario { setup: generator.setup, ops }
+    generator
 }
 
 impl Generator {

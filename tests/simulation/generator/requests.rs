@@ -11,7 +11,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-const CLIENT_REQUESTS: [&str; 14] = [
+pub(super) const CLIENT_REQUESTS: [&str; 14] = [
     "backlog",
     "requeue",
     "reject",
@@ -27,7 +27,7 @@ const CLIENT_REQUESTS: [&str; 14] = [
     "half messages",
     "delays",
 ];
-const ADMIN_REQUESTS: [&str; 11] = [
+pub(super) const ADMIN_REQUESTS: [&str; 11] = [
     "delete",
     "purge",
     "bind",

@@ -57,7 +57,7 @@ const FAULT_SUBJECTS: [FaultSubject; 16] = [
 
 /// With the faults that their code has to handle. Half of the seeds take one of these, the others any. Requests are in an
 /// order in which each gives the next one something to work on.
-const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 13] = [
+const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 15] = [
     (&["groups", "tenants", "slow consumers", "many consumers", "crowds", "requeue"], &[NEW_LEADERS]),
     (
         &[
@@ -90,6 +90,14 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 13] = [
     (&["no consumers", "full queues", "jobs", "delete", "races"], &[SLOW_TASKS, LAST_WORDS]),
     (&["inlets", "dead letters", "length", "edges", "policies", "jobs"], &[CRASHES, RESTARTS]),
     (&["bursts", "no_ack", "many consumers", "tx", "violations", "disconnect"], &[NONE, LINKS]),
+    (
+        &["streams", "full queues", "shovels", "jobs", "deduplication", "many consumers"],
+        &[FAILOVERS, CRASHES],
+    ),
+    (
+        &["deduplicating exchange", "sequences", "transient", "expiration", "tx", "repeats"],
+        &[CRASHES, CLUSTER_GAPS],
+    ),
 ];
 
 pub(super) struct Swarm {

@@ -244,6 +244,10 @@ async fn serve(
     let limits = FileLimits::acquire();
     let mut node =
         Node::start(config.clone(), false, None, limits, true).await.map_err(|error| error.to_string())?;
+    let work = control::work();
+    // A start is bounded by what it reads. In a cluster, it also takes steps while it waits for the other nodes.
+    let steps = if config.cluster.is_some() { 0 } else { work.steps };
+    assert!(steps + work.disk_changes < 1_000 + work.bytes_read / 100, "a start does too much: {work:?}");
     let control = node.control();
     let import = async move { definitions::import_at_start(&control, &[file]).await };
     if config.cluster.is_none() {

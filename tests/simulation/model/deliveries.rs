@@ -1,9 +1,10 @@
 //! The rules for each delivery.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::history::{WORK_MS, now};
-use super::{Fact, MessageId, Model, Place, Severity, Withdrawal};
+use super::{Fact, MessageId, Model, Place, Severity, Time, Withdrawal};
 use crate::codec::{Value, lookup};
 use crate::props::Props;
 use crate::scenario::{Exchange, Feature, QueueId, QueueType, Target};
@@ -29,16 +30,24 @@ type Lane = (ConsumerId, QueueId, usize, String, Option<u8>, Option<u8>);
 #[derive(Default)]
 pub(super) struct Seen {
     count: u64,
+    /// The longest time between the end of a timer and the delivery of its message.
+    late_ms: u64,
     latest: BTreeMap<Lane, MessageId>,
     /// Messages that have arrived as dead letters, with the queue that they have left, and whether one had no flag.
     dead_letters: BTreeMap<(MessageId, Place, QueueId), bool>,
     offsets: BTreeMap<(QueueId, i64), MessageId>,
     last_offsets: BTreeMap<ConsumerId, i64>,
+    /// Offsets between two deliveries to one consumer. No message may have them.
+    gaps: Vec<(QueueId, Range<i64>)>,
 }
 
 impl Seen {
     pub(super) fn count(&self) -> u64 {
         self.count
+    }
+
+    pub(super) fn late_ms(&self) -> u64 {
+        self.late_ms
     }
 }
 
@@ -57,14 +66,33 @@ impl Model {
             return self
                 .fail(format!("{problem} (message {id} from {place:?}: {:?})", self.messages.get(id)));
         }
+        self.deliveries.late_ms = self.deliveries.late_ms.max(now().saturating_sub(self.due(delivery)));
         let copy = self.messages[id].copies.entry(place).or_default();
         copy.deliveries += 1;
         copy.was_unmarked |= !is_redelivered;
         copy.last_delivered = now();
+        let deaths = if delivery.props.has_header("x-death") { delivery.props.deaths() } else { Vec::new() };
+        copy.died_in.extend(deaths.iter().map(|death| lookup(death, "queue").unwrap().text().to_owned()));
+        copy.was_alive |= deaths.is_empty();
         if !self.leaving.contains(&connection) {
             copy.holder = Some(connection);
         }
         copy.receivers.insert(connection);
+    }
+
+    /// Returns when a message has become ready, if it has passed at most one other queue and met no other obstacle.
+    fn due(&self, delivery: &Delivery) -> Time {
+        let message = &self.messages[delivery.id];
+        let features = || self.setup.queues.iter().flat_map(|spec| &spec.features);
+        match message.copies.get(&delivery.place).and_then(|copy| copy.returned) {
+            Some(returned) => {
+                let retry_ms = features().find_map(|feature| {
+                    if let Feature::RetryDelayMs(ms) = feature { Some(*ms) } else { None }
+                });
+                returned + retry_ms.unwrap_or(0) as u64
+            }
+            None => message.sent + message.delay_ms() + message.spec.expiration_ms.unwrap_or(0),
+        }
     }
 
     fn check_delivery(&mut self, delivery: &Delivery) -> Rule {
@@ -97,6 +125,7 @@ impl Model {
             require(is_marked || !was_unmarked, || "it is repeated without the flag redelivered".to_owned())?;
         } else if !is_stream {
             self.check_repetition(delivery, queue)?;
+            self.check_timers(delivery, queue)?;
             self.check_delivery_count(delivery, queue)?;
             self.check_group(delivery, queue)?;
             self.check_group_order(delivery, queue)?;
@@ -126,7 +155,10 @@ impl Model {
         })?;
         props.headers.iter_mut().for_each(|headers| headers.retain(|(name, _)| !name.starts_with("x-")));
         props.headers.iter_mut().for_each(|headers| headers.sort_by(|a, b| a.0.cmp(&b.0)));
-        props.expiration = None;
+        let expiration = message.spec.expiration_ms.map(|ms| ms.to_string());
+        require(props.expiration.take() == expiration || delivery.props.has_header("x-death"), || {
+            "the expiration has changed".to_owned()
+        })?;
         require(props == wire::lasting_props(delivery.id, message), || {
             format!("the properties have changed: {props:?}")
         })
@@ -183,9 +215,13 @@ impl Model {
         if !is_first_death || self.setup.queues[queue].kind == QueueType::Stream {
             return Ok(());
         }
-        // Copies that have waited for their queue among the undeliverable messages come in any order.
-        let is_in_order =
-            self.history.is_certain(Fact::Exists(queue), self.messages[delivery.id].sent, now());
+        // Copies that have waited among the undeliverable messages come in any order. So do those of two connections.
+        let message = &self.messages[delivery.id];
+        let is_in_order = self.history.is_certain(Fact::Exists(queue), message.sent, now())
+            && message
+                .copies
+                .get(&delivery.place)
+                .is_some_and(|copy| copy.receivers.contains(&delivery.connection));
         let key = (delivery.id, delivery.place, source);
         let is_first =
             self.deliveries.dead_letters.get(&key).is_none_or(|was_unmarked| !was_unmarked && !is_in_order);
@@ -207,6 +243,15 @@ impl Model {
             format!("the offset {offset} was that of message {known}")
         })?;
         let last = self.deliveries.last_offsets.insert((delivery.connection, delivery.consumer), offset);
+        let Seen { gaps, offsets, .. } = &mut self.deliveries;
+        gaps.extend(
+            Some((queue, last.map_or(0, |last| last + 1)..offset)).filter(|(_, gap)| !gap.is_empty()),
+        );
+        let is_taken = |(of, gap): &&(QueueId, Range<i64>)| {
+            *of == queue && offsets.range((queue, gap.start)..(queue, gap.end)).next().is_some()
+        };
+        let skipped = gaps.iter().find(is_taken).filter(|_| is_same_stream);
+        require(skipped.is_none(), || format!("a consumer has skipped offsets of a stream: {skipped:?}"))?;
         let is_increasing = last.is_none_or(|last| last < offset) || self.history.is_disturbed(now(), now());
         require(is_increasing, || format!("the offset {offset} follows {last:?}"))
     }
@@ -219,14 +264,42 @@ impl Model {
         let emptied = message.confirmed.and_then(|confirmed| self.history.emptied_after(queue, confirmed));
         let Some(emptied) = emptied.filter(|_| message.is_routed_at_once()) else { return Ok(()) };
         let may_be_held = self.has_readers(queue, emptied)
-            || self.history.transfers().filter(|(_, from, _)| *from == queue).count()
+            || self.history.transfers(0).filter(|(_, from, _)| *from == queue).count()
                 > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
-        let may_have_returned = self.history.transfers().any(|(.., to)| to == queue)
+        let may_have_returned = self.history.transfers(0).any(|(.., to)| to == queue)
             || self.history.may_have_happened(Fact::Retry, true, 0)
             || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
         // docs/reference/clusters.md: "`queue.declare` does not count these messages, and a purge does not delete them."
         require(may_be_held || may_have_returned || self.is_migrated(queue), || {
             "it is back after its queue was emptied".to_owned()
+        })
+    }
+
+    /// Without a fault, a message is not delivered long after its expiry, nor before the end of its retry delay.
+    fn check_timers(&self, delivery: &Delivery, queue: QueueId) -> Rule {
+        let (message, features) = (&self.messages[delivery.id], &self.setup.queues[queue].features);
+        if self.history.is_disturbed(message.sent, now())
+            || self.may_get_moved_messages(queue)
+            || self.history.policy_features(queue, 0).next().is_some()
+        {
+            return Ok(());
+        }
+        let (copy, mut ttl_ms) = (message.copies.get(&delivery.place), message.spec.expiration_ms);
+        let returned = copy.and_then(|copy| copy.returned.filter(|at| *at >= copy.last_delivered));
+        for feature in features {
+            match (*feature, returned) {
+                (Feature::TtlMs(ms), _) => ttl_ms = Some(ttl_ms.unwrap_or(u64::MAX).min(ms as u64)),
+                // docs/reference/queues-and-exchanges.md: "first delay in milliseconds"
+                (Feature::RetryDelayMs(ms), Some(returned)) => {
+                    let is_due = now() + self.history.clock_error_ms() >= returned + ms as u64;
+                    require(is_due, || "it is back before the end of its retry delay".to_owned())?;
+                }
+                _ => {}
+            }
+        }
+        let expired = message.confirmed.zip(ttl_ms).map(|(stored, ms)| stored + message.delay_ms() + ms);
+        require(expired.is_none_or(|expired| now() <= expired + WORK_MS), || {
+            "it has expired long ago".to_owned()
         })
     }
 
@@ -237,6 +310,10 @@ impl Model {
         require(count <= count_max, || {
             format!("{count} deliveries count as failed, but at most {count_max} have")
         })
+    }
+
+    fn holder_of(&self, copy: &super::Copy) -> Option<usize> {
+        copy.holder.filter(|holder| !self.may_be_leaving(*holder))
     }
 
     /// A message has one consumer at a time, is marked when it is repeated, and is gone after its acknowledgement.
@@ -253,12 +330,15 @@ impl Model {
         let may_arrive_twice =
             !message.is_routed_at_once() || message.spec.to == Target::Exchange(Exchange::Deduplicating);
         // docs/reference/message-groups.md: "When a leader fails, a connection breaks or an acknowledgement times out, the old"
+        // docs/reference/clusters.md: "Consumers first get the old messages, marked as redelivered"
         let is_disturbed = |until| {
             (self.severity > Severity::LeadersMove || may_arrive_twice)
                 && self.history.is_disturbed(message.sent, until)
                 || self.is_migrated(queue)
         };
-        require(copy.holder.is_none() || is_disturbed(now()), || "two consumers have it".to_owned())?;
+        require(self.holder_of(copy).is_none() || is_disturbed(now()), || {
+            "two consumers have it".to_owned()
+        })?;
         let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
         let may_be_unread = self.ended.get(&connection) == Some(&false);
         require(may_be_unread || is_disturbed(acknowledged + WORK_MS), || {
@@ -277,7 +357,7 @@ impl Model {
         }
         let may_hold_many = self.setup.queues[queue].has(Feature::WideGroups).then_some(delivery.connection);
         let is_held = |(id, other): &(MessageId, &super::Message)| {
-            let holder = other.copies.get(&delivery.place).and_then(|copy| copy.holder);
+            let holder = other.copies.get(&delivery.place).and_then(|copy| self.holder_of(copy));
             let is_held = holder.is_some() && holder != may_hold_many;
             is_held && other.spec.key == key && *id != delivery.id
         };
@@ -373,7 +453,7 @@ impl Model {
             let is_remembered = |copy: &super::Copy| {
                 let was_queued = |at| {
                     other.confirmed.is_some_and(|first| first < this.sent)
-                        && copy.acknowledged.is_none_or(|(left, _)| left > at)
+                        && copy.first_acknowledged.is_none_or(|left| left > at)
                 };
                 spec.has(Feature::Deduplication)
                     || spec.has(Feature::Sequences)

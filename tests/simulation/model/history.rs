@@ -23,15 +23,20 @@ pub(crate) enum Fact {
     Policy(QueueId, Vec<Feature>),
     /// A purge, or a consumer with `no_ack`.
     Removal(QueueId),
-    /// A job or a shovel. When it ends is unknown.
-    Transfer(JobAction, QueueId, QueueId),
+    /// A shovel was asked for. For how long it holds messages is unknown.
     Shovel(QueueId, QueueId),
+    /// The definition of a shovel exists.
+    ShovelIsOn(QueueId, QueueId),
     /// A job from one queue to another. It holds messages until it is answered.
-    Job(QueueId, QueueId),
+    Job(JobAction, QueueId, QueueId),
+    /// A job has copied all messages of the first queue.
+    Copied(QueueId, QueueId),
     /// A job has moved all messages out of the queue.
     Emptied(QueueId),
     /// A job that retries undeliverable messages.
     Retry,
+    /// Replaces a request that has certainly had no effect.
+    Nothing,
 }
 
 /// The cause of a change, as far as it tells which operations of a client come before it.
@@ -149,6 +154,13 @@ impl History {
         (self.changes[change].ended, self.changes[change].is_answered) = (Some(now()), is_answered);
     }
 
+    /// Takes back a request that has excused something, unless there was a fault in its time.
+    pub(super) fn withdraw(&mut self, change: ChangeId) {
+        if !self.is_disturbed(self.changes[change].sent, now()) {
+            self.changes[change].fact = Fact::Nothing;
+        }
+    }
+
     pub(super) fn count_removed(&mut self, change: ChangeId, count: u32) {
         self.changes[change].removed = Some(count);
     }
@@ -162,7 +174,7 @@ impl History {
         removals.try_fold((0, 0), |(sum, last), change| {
             let ended = change.ended.filter(|ended| !self.is_disturbed(change.sent, *ended))?;
             let interferes = |other: &Change| match other.fact {
-                Fact::Job(from, _) => {
+                Fact::Job(_, from, _) => {
                     from == queue && other.sent <= ended && self.latest(other) >= change.sent
                 }
                 Fact::Shovel(from, to) => from == queue || to == queue,
@@ -177,11 +189,14 @@ impl History {
     /// to that queue: the queue, the end, and the numbers of messages that the job and the deletion have reported.
     pub(super) fn jobs_into_deleted_queues(&self) -> impl Iterator<Item = (QueueId, Time, u32, u32)> {
         self.changes.iter().filter_map(|job| {
-            let (Fact::Job(_, queue), Some(stored), Some(ended)) = (&job.fact, job.removed, job.ended) else {
+            let (Fact::Job(_, _, queue), Some(stored), Some(ended)) = (&job.fact, job.removed, job.ended)
+            else {
                 return None;
             };
             let concerns_it = |other: &&Change| match other.fact {
-                Fact::Exists(of) | Fact::Removal(of) | Fact::Job(of, _) | Fact::Shovel(of, _) => of == *queue,
+                Fact::Exists(of) | Fact::Removal(of) | Fact::Job(_, of, _) | Fact::Shovel(of, _) => {
+                    of == *queue
+                }
                 _ => false,
             };
             let mut earlier = self.changes.iter().filter(concerns_it).filter(|other| other.sent <= ended);
@@ -288,17 +303,41 @@ impl History {
         answered.filter_map(|change| change.ended).min()
     }
 
-    /// Whether a queue was certainly purged between two times.
-    pub(super) fn is_purged_between(&self, queue: QueueId, after: Time, before: Time) -> bool {
-        self.changes_of(&Fact::Removal(queue), true)
-            .any(|purge| purge.is_answered && purge.sent > after && self.latest(purge) < before)
+    /// Whether a queue was certainly purged or deleted between two times.
+    pub(super) fn has_happened_between(&self, fact: Fact, is_true: bool, after: Time, before: Time) -> bool {
+        self.changes_of(&fact, is_true)
+            .any(|change| change.is_answered && change.sent > after && self.latest(change) < before)
     }
 
-    pub(super) fn transfers(&self) -> impl Iterator<Item = (JobAction, QueueId, QueueId)> {
-        self.changes.iter().filter_map(|change| match change.fact {
-            Fact::Transfer(action, from, to) => Some((action, from, to)),
+    /// Returns the jobs and shovels that may have been at work since a time.
+    pub(super) fn transfers(&self, since: Time) -> impl Iterator<Item = (JobAction, QueueId, QueueId)> {
+        self.changes.iter().filter_map(move |change| match change.fact {
+            Fact::Job(action, from, to) => {
+                let has_ended =
+                    change.ended.is_some_and(|ended| ended < since && !self.is_disturbed(change.sent, ended));
+                (!has_ended).then_some((action, from, to))
+            }
+            Fact::Shovel(from, to) => Some((JobAction::Move, from, to)),
             _ => None,
         })
+    }
+
+    /// Returns source, target, beginning and end of each job that has reported a complete copy.
+    pub(super) fn copies(&self) -> impl Iterator<Item = (QueueId, QueueId, Time, Time)> {
+        self.changes.iter().filter(|change| change.is_answered).filter_map(|change| match change.fact {
+            Fact::Copied(from, to) => Some((from, to, change.sent, change.ended?)),
+            _ => None,
+        })
+    }
+
+    /// Returns the features of the policy that a queue must have now, if that is certain.
+    pub(super) fn certain_policy(&self, queue: QueueId) -> Option<&[Feature]> {
+        let mut policies = self.changes.iter().filter_map(|change| match &change.fact {
+            Fact::Policy(of, features) if *of == queue => Some((change, features.as_slice())),
+            _ => None,
+        });
+        let (last, features) = policies.next_back()?;
+        (last.is_answered && policies.all(|(other, _)| self.latest(other) < last.sent)).then_some(features)
     }
 
     /// Whether all policies of a queue have had the same features.

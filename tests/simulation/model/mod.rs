@@ -88,7 +88,13 @@ struct Copy {
     deliveries: u32,
     /// One of them had no flag `redelivered`.
     was_unmarked: bool,
+    /// One of them had no `x-death`.
+    was_alive: bool,
+    /// The names of the queues in their `x-death`.
+    died_in: BTreeSet<String>,
     last_delivered: Time,
+    /// When a consumer has last given it back.
+    returned: Option<Time>,
     /// Number of times that a consumer has given it back.
     returns: usize,
     /// The connection that has not settled it.
@@ -97,6 +103,8 @@ struct Copy {
     receivers: BTreeSet<usize>,
     /// When which connection has sent an acknowledgement.
     acknowledged: Option<(Time, usize)>,
+    /// Even if the message is delivered again, the first acknowledgement may have removed it.
+    first_acknowledged: Option<Time>,
     rejection: Option<Rejection>,
 }
 
@@ -114,6 +122,10 @@ pub(crate) struct Model {
     readers: BTreeMap<(Place, usize), Time>,
     /// Connections that have ended or are ending.
     leaving: BTreeSet<usize>,
+    /// Connections that await the answer to a request, and whether it is a commit.
+    asking: BTreeMap<usize, bool>,
+    /// When the observer has begun to read all queues, and each stream from its beginning.
+    drain_began: Time,
     /// The worst fault so far.
     severity: Severity,
     problem: Option<String>,
@@ -153,8 +165,10 @@ impl Model {
             ended,
             readers,
             leaving,
+            asking: BTreeMap::new(),
             commits: Vec::new(),
             repeated_below: 0,
+            drain_began: Time::MAX,
             severity: Severity::None,
             problem,
         }
@@ -241,6 +255,7 @@ impl Model {
     /// A node has logged a warning or an error. It may report a loss or damage only if a disk has had a fault.
     pub(crate) fn logged(&mut self, line: &str, has_bad_disk: bool) {
         let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
+        // docs/reference/clusters.md: "that arrive in between are deleted with it"
         // Messages can become dead letters while their queue is deleted with all that is in it. Only a single node
         // decides and executes an automatic deletion in one step.
         let may_race = self.setup.nodes > 1 || self.history.has_requested_deletion();
@@ -277,6 +292,36 @@ impl Model {
         self.history.end(change, false);
     }
 
+    /// A request was refused, or a consumer with `no_ack` has read everything that was sent to it.
+    pub(crate) fn withdraw(&mut self, change: ChangeId) {
+        self.history.withdraw(change);
+    }
+
+    pub(crate) fn drain_begins(&mut self) {
+        self.drain_began = now();
+    }
+
+    /// Whether a shovel must empty its source once no client holds messages.
+    pub(crate) fn must_shovel(&self, from: QueueId, to: QueueId) -> bool {
+        let facts = [Fact::ShovelIsOn(from, to), Fact::Exists(from), Fact::Exists(to)];
+        // Dead letters could return to the source, so that it never becomes empty.
+        facts.into_iter().all(|fact| self.history.is_certain(fact, now(), now()))
+            && !self.may_refuse(to)
+            && !self.setup.queues[from].has(Feature::AutoDelete)
+            && !self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(from))
+    }
+
+    /// Takes the list `policies` of the exported definitions.
+    pub(crate) fn check_policies(&mut self, policies: &[serde_json::Value]) {
+        for queue in 0..self.setup.queues.len() {
+            let Some(features) = self.history.certain_policy(queue) else { continue };
+            let wanted = (!features.is_empty()).then(|| wire::policy(queue, features)["definition"].take());
+            let found = policies.iter().find(|policy| policy["name"] == format!("p{queue}"));
+            let found = found.map(|policy| policy["definition"].clone());
+            self.check(found == wanted, || format!("a policy is {found:?} instead of {wanted:?}"));
+        }
+    }
+
     pub(crate) fn consumes_without_ack(&mut self, place: Place) -> ChangeId {
         let Place::Queue(queue) = place else { unreachable!("undeliverable messages are acknowledged") };
         self.asks(Fact::Removal(queue), true)
@@ -284,12 +329,29 @@ impl Model {
 
     /// The broker has closed a channel or connection.
     pub(crate) fn refused(&mut self, code: u16, text: &str, is_commit: bool) {
-        let has_deletions = (0..self.setup.queues.len())
-            .any(|queue| !self.history.is_certain(Fact::Exists(queue), 0, Time::MAX));
-        let may_be_full = (0..self.setup.queues.len()).any(|queue| self.may_refuse(queue));
-        if !(code == 404 && has_deletions || code == 406 && is_commit && may_be_full) {
+        if !self.may_refuse_with(code, is_commit) {
             self.expect_fault(|| format!("the broker has refused a request with {code} {text}"));
         }
+    }
+
+    fn may_refuse_with(&self, code: u16, is_commit: bool) -> bool {
+        (0..self.setup.queues.len()).any(|queue| match code {
+            404 => !self.history.is_certain(Fact::Exists(queue), 0, Time::MAX),
+            _ => code == 406 && is_commit && self.may_refuse(queue),
+        })
+    }
+
+    /// Notes whether a connection awaits an answer, and if so, whether to a commit.
+    pub(crate) fn awaits(&mut self, connection: usize, is_commit: Option<bool>) {
+        self.asking.remove(&connection);
+        self.asking.extend(is_commit.map(|is_commit| (connection, is_commit)));
+    }
+
+    /// The broker requeues the messages of a channel before it closes it, so others may get them first.
+    fn may_be_leaving(&self, connection: usize) -> bool {
+        let may_be_refused =
+            |is_commit: &bool| [404, 406].iter().any(|code| self.may_refuse_with(*code, *is_commit));
+        self.leaving.contains(&connection) || self.asking.get(&connection).is_some_and(may_be_refused)
     }
 
     pub(crate) fn publishes(&mut self, spec: Publish, connection: usize) -> (MessageId, &Message) {
@@ -421,8 +483,13 @@ impl Model {
         };
         copy.holder = None;
         match how {
-            Settlement::Ack => copy.acknowledged = Some((now(), connection)),
-            Settlement::Return | Settlement::Fail => copy.returns += 1,
+            Settlement::Ack => {
+                copy.acknowledged = Some((now(), connection));
+                copy.first_acknowledged.get_or_insert_with(now);
+            }
+            Settlement::Return | Settlement::Fail => {
+                (copy.returns, copy.returned) = (copy.returns + 1, Some(now()));
+            }
             Settlement::Reject => {
                 let next_change = self.history.next_change();
                 copy.rejection = Some(Rejection { sent: now(), connection, next_change, was_consuming });
@@ -452,6 +519,10 @@ impl Model {
     /// Returns the numbers of confirmed messages and of deliveries.
     pub(crate) fn counts(&self) -> (usize, u64) {
         (self.messages.iter().filter(|message| message.confirmed.is_some()).count(), self.deliveries.count())
+    }
+
+    pub(crate) fn late_ms(&self) -> u64 {
+        self.deliveries.late_ms()
     }
 
     /// Returns the features that a queue may have had since a time, through its arguments or a policy.

@@ -40,7 +40,9 @@ impl Model {
         let mut reasons: Reasons =
             Vec::from_iter(self.features(queue, message.sent).filter_map(|feature| match feature {
                 Feature::TtlMs(_) => Some("expired"),
-                Feature::MaxLength(_) if !spec.has(Feature::RejectPublish) => Some("maxlen"),
+                Feature::MaxLength(limit) if self.may_exceed_length(id, queue, limit as usize) => {
+                    Some("maxlen")
+                }
                 Feature::DeliveryLimit(limit) if failures >= (limit as usize).max(1) => {
                     Some("delivery_limit")
                 }
@@ -62,6 +64,34 @@ impl Model {
         reasons
     }
 
+    /// Whether a length limit may push a message out of its queue, or pass it on instead of taking it.
+    fn may_exceed_length(&self, id: MessageId, queue: QueueId, limit: usize) -> bool {
+        let (message, spec) = (&self.messages[id], &self.setup.queues[queue]);
+        if spec.has(Feature::RejectPublish) || self.may_get_moved_messages(queue) {
+            return !spec.has(Feature::RejectPublish);
+        }
+        let is_taken = message.confirmed.is_some() && message.is_routed_at_once() && !self.is_migrated(queue);
+        let may_enter = |other: &&super::Message| !matches!(other.spec.to, Target::Queue(to) if to != queue);
+        // A fault may repeat delayed and half messages.
+        let may_be_full = self.messages.iter().filter(may_enter).nth(limit).is_some()
+            || self.severity > Severity::None && self.messages.iter().any(|other| !other.is_routed_at_once());
+        may_be_full && !(is_taken && spec.has(Feature::RejectPublishDlx))
+    }
+
+    /// Whether the broker may have kept a message as undeliverable when it has left a queue.
+    ///
+    /// docs/reference/undeliverable-messages.md: "The broker keeps messages that it has confirmed but cannot place."
+    pub(super) fn may_be_unplaceable_from(&self, id: MessageId, queue: QueueId) -> bool {
+        let (reasons, sent) = (self.reasons_to_leave(id, queue), self.messages[id].sent);
+        let Some(target) = self.setup.queues[queue].dead_letter_target() else {
+            return reasons.contains(&"delivery_limit");
+        };
+        let exists = |queue| self.history.is_certain(Fact::Exists(queue), sent, Time::MAX);
+        let has_place =
+            exists(queue) && exists(target) && !self.may_refuse(target) && !self.is_on_cycle(queue);
+        !reasons.is_empty() && !has_place
+    }
+
     /// Returns how many deliveries of a message may have failed: those that a consumer has given back, and one for each
     /// reader that has left, because it need not have seen the message.
     ///
@@ -72,7 +102,7 @@ impl Model {
         }
         let place = Place::Queue(queue);
         let has_left = |(from, connection): &&(Place, usize)| {
-            *from == place && (self.severity == Severity::NodesEnd || self.leaving.contains(connection))
+            *from == place && (self.severity == Severity::NodesEnd || self.may_be_leaving(*connection))
         };
         let returns = self.messages[id].copies.get(&place).map_or(0, |copy| copy.returns);
         returns + self.readers.keys().filter(has_left).count()
@@ -112,7 +142,10 @@ impl Model {
             if reached.insert(queue) {
                 open.extend(self.dead_letter_queue(id, queue));
                 open.extend(
-                    self.history.transfers().filter(|(_, from, _)| *from == queue).map(|(.., to)| to),
+                    self.history
+                        .transfers(self.messages[id].sent)
+                        .filter(|(_, from, _)| *from == queue)
+                        .map(|(.., to)| to),
                 );
             }
         }
@@ -122,6 +155,6 @@ impl Model {
     /// Whether jobs or shovels may add messages to a queue or hold them, so that its order and duplicates prove nothing.
     pub(super) fn has_transfers(&self, queue: QueueId) -> bool {
         self.history.may_have_happened(Fact::Retry, true, 0)
-            || self.history.transfers().any(|(_, from, to)| from == queue || to == queue)
+            || self.history.transfers(0).any(|(_, from, to)| from == queue || to == queue)
     }
 }

@@ -15,6 +15,8 @@ pub(super) struct Commit {
 
 impl Model {
     /// No acknowledged message has returned after a commit that has taken effect.
+    ///
+    /// docs/reference/clusters.md: "So if a node fails, messages can be there twice, but are not lost."
     pub(super) fn check_committed_acks(&mut self) {
         let is_broken = |commit: &Commit| {
             let is_seen = |message: &super::Message| {
@@ -23,7 +25,7 @@ impl Model {
                     && !message.copies.is_empty()
             };
             let has_effect = commit.is_answered || self.messages.iter().any(is_seen);
-            self.checked_acks(commit).find(|(_, is_back)| has_effect && *is_back)
+            self.checked_acks(commit).find(|(_, is_back)| has_effect && *is_back && self.setup.nodes == 1)
         };
         let back = self.commits.iter().find_map(is_broken);
         self.check(back.is_none(), || {
@@ -33,9 +35,10 @@ impl Model {
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
     ///
-    /// docs/reference/clusters.md: "A transaction over replicated queues is atomic in each queue, not over all of them."
+    /// docs/reference/clusters.md: "transaction that acknowledges messages from queues on several nodes."
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, bool)> + 'm {
-        let is_atomic = self.setup.nodes == 1 && !self.setup.limits.is_sync_relaxed;
+        let has_one_source = commit.acks.iter().all(|(_, place)| *place == commit.acks[0].1);
+        let is_atomic = (self.setup.nodes == 1 || has_one_source) && !self.setup.limits.is_sync_relaxed;
         commit.acks.iter().filter(move |_| is_atomic).filter_map(|(id, place)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
             let is_certain = self.setup.queues[queue].kind != QueueType::Stream
@@ -57,7 +60,10 @@ impl Model {
             !message.is_half() && message.delay_ms() == 0 && !message.spec.is_transient
         };
         // docs/reference/ways-into-a-queue.md: "`tx.commit` fails with 406"
-        let may_be_refused = (0..self.setup.queues.len()).any(|queue| self.may_refuse(queue));
+        let may_be_refused = message.transaction.is_some()
+            && (0..self.messages.len())
+                .filter(|other| self.messages[*other].transaction == message.transaction)
+                .any(|other| self.first_queues(other).into_iter().any(|queue| self.may_refuse(queue)));
         if message.transaction.is_none()
             || !is_plain(message)
             || may_be_refused

@@ -95,6 +95,22 @@ pub fn current_host() -> Option<String> {
         .with_borrow(|process| Some(process.as_ref().filter(|process| !process.is_dead())?.host.name.clone()))
 }
 
+/// The work of a process since its start.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Work {
+    /// Turns of its tasks and threads.
+    pub steps: u64,
+    /// Writes, syncs, creations, renames and removals.
+    pub disk_changes: u64,
+    /// From files, without the zeros at the end of each read.
+    pub bytes_read: u64,
+}
+
+/// Returns the work of the process whose code is running.
+pub fn work() -> Work {
+    *locked(&current().work)
+}
+
 pub fn has_panicked() -> bool {
     !locked(&current().host.world.record).panics.is_empty()
 }

@@ -249,7 +249,10 @@ impl File {
 
 impl FileExt for File {
     fn read_at(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
-        locked(&*self.node.file()?).read(into, offset)
+        let count = locked(&*self.node.file()?).read(into, offset)?;
+        locked(&self.process.work).bytes_read +=
+            into[..count].iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
+        Ok(count)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {

@@ -94,6 +94,7 @@ struct Process {
     /// A task blocks until a thread has done something. Time cannot pass then, so the disk takes none.
     is_hurried: AtomicBool,
     threads: Mutex<Vec<Arc<thread::Thread>>>,
+    work: Mutex<control::Work>,
 }
 
 thread_local! {
@@ -147,7 +148,14 @@ impl World {
 impl Process {
     fn new(host: Arc<Host>) -> Arc<Self> {
         let (is_dead, is_paused, is_hurried) = Default::default();
-        Arc::new(Self { host, is_dead, is_paused, is_hurried, threads: Mutex::default() })
+        Arc::new(Self {
+            host,
+            is_dead,
+            is_paused,
+            is_hurried,
+            threads: Mutex::default(),
+            work: Mutex::default(),
+        })
     }
 
     fn is_dead(&self) -> bool {
@@ -164,6 +172,7 @@ impl Process {
 
     /// Crashes if that is due before this change of the disk.
     fn before_disk_change(self: &Arc<Self>) {
+        locked(&self.work).disk_changes += 1;
         let mut trap = locked(&self.host.crash_at_change);
         let Some((left, crash)) = trap.as_mut() else { return };
         if *left > 0 {

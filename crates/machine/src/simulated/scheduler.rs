@@ -168,6 +168,7 @@ impl Scheduler {
         } else if task.not_before.is_none_or(|until| until <= Instant::now()) {
             task.not_before = None;
             drop(state);
+            locked(&process.work).steps += 1;
             let Task { future, waker, .. } = &mut task;
             let poll = process.enter(|| future.as_mut().poll(&mut Context::from_waker(waker)));
             let hold_up = locked(&self.0).hold_up.take();

@@ -199,7 +199,7 @@ impl ShardPositions {
 
     fn last(&self) -> Option<u64> {
         let (first, start) = self.runs.last()?;
-        Some(first + (self.offsets.len() - start) as u64 - 1)
+        Some(first + (self.offsets.len() - start - 1) as u64)
     }
 
     /// Returns the offsets of `from` and of the indexes that follow it without a gap, up to `to`.
