@@ -106,6 +106,7 @@ impl Log {
     ) -> Result<LogWriter, StorageError> {
         create_dir(dir)?;
         let files = SegmentFiles::list(dir)?;
+        files.drafts.iter().try_for_each(|draft| segment::remove(draft))?;
         let state_file = LogState::open(dir)?;
         let known = state_file.read();
         if !files.segments.is_empty() && (known.oldest.is_none() || known.newest.is_none()) {

@@ -100,15 +100,17 @@ fn damaged(path: &Path, reason: &str) -> StorageError {
     StorageError::corrupt(path, 0, format!("the segment header {reason}"))
 }
 
-/// Numbers of the files in a log directory, sorted.
+/// The files in a log directory. Numbers are sorted.
 #[derive(Debug, Default)]
 pub(super) struct SegmentFiles {
     pub(super) segments: Vec<u64>,
     pub(super) spares: Vec<u64>,
+    /// Segments that are being created, or whose creation was interrupted.
+    pub(super) drafts: Vec<PathBuf>,
 }
 
 impl SegmentFiles {
-    /// Lists the directory and removes incomplete segments.
+    /// Changes nothing, because a writer may be running.
     pub(super) fn list(dir: &Path) -> Result<Self, StorageError> {
         let mut files = Self::default();
         for path in list(dir)? {
@@ -118,7 +120,7 @@ impl SegmentFiles {
             match suffix {
                 "log" => files.segments.push(number),
                 "spare" => files.spares.push(number),
-                "tmp" => remove(&path)?,
+                "tmp" => files.drafts.push(path.clone()),
                 _ => {}
             }
         }

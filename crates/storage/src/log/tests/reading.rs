@@ -32,6 +32,17 @@ fn read_error(handle: &LogHandle, shard: u16, indexes: RangeInclusive<u64>) -> S
     handle.read(shard, indexes, usize::MAX).unwrap_err().to_string()
 }
 
+/// If the draft were removed, the writer would fail to rename it, and the node would stop.
+#[test]
+fn reading_a_running_log_leaves_the_draft_of_its_next_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let _running = TestLog::start(recover(dir.path(), &options(4096), false).unwrap().1);
+    let draft = dir.path().join("0000000000000002.tmp");
+    fs::write(&draft, "").unwrap();
+    Log::read_running(dir.path(), &mut |_| Ok(())).unwrap();
+    assert!(draft.exists());
+}
+
 #[test]
 fn synced_records_can_be_read_from_all_segments() {
     let dir = tempfile::tempdir().unwrap();
