@@ -135,6 +135,8 @@ impl ColdBatch {
     ) {
         self.put_descriptor(queue, first_seq, descriptor);
         if is_file(&records) {
+            // A former chunk with this number must not remain, or the next start would remove the file.
+            self.push(ChangeKind::Delete, Family::Data, &keys::chunk(queue, first_seq), &[]);
             let deletions_before = self.deleted_chunks.len();
             self.large_chunks.push(LargeChunk { queue, first: first_seq, front, records, deletions_before });
         } else {

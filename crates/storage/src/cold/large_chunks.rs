@@ -12,6 +12,10 @@
 //! Files of a deleted queue are kept until the deletion is flushed: the log may not contain it yet, and a
 //! crash would restore the descriptors. The same applies to all files if a crash can undo their settlement.
 //! Files without a descriptor are removed at the next start.
+//!
+//! So are files whose chunk is in RocksDB. A replay or a snapshot can divide the same messages differently, so that a
+//! small chunk gets the number of a former large one. A power failure may then bring the removed file back, and it
+//! would hide the chunk that the descriptor describes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -159,10 +163,10 @@ impl Drop for LargeChunkDraft {
 }
 
 impl LargeChunks {
-    /// Lists the files in `dir` and removes those without a descriptor.
+    /// Lists the files in `dir` and removes those that no chunk needs.
     pub(super) fn open(
         dir: PathBuf,
-        has_descriptor: impl Fn(u64, u64) -> Result<bool, StorageError>,
+        needs_file: impl Fn(u64, u64) -> Result<bool, StorageError>,
     ) -> Result<Self, StorageError> {
         create_dir(&dir)?;
         let mut keys = BTreeSet::new();
@@ -170,7 +174,7 @@ impl LargeChunks {
         for file in fs::read_dir(&dir).map_err(StorageError::io("list", &dir))? {
             let path = file.map_err(StorageError::io("list", &dir))?.path();
             match key_of(&path) {
-                Some(key) if has_descriptor(key.0, key.1)? => drop(keys.insert(key)),
+                Some(key) if needs_file(key.0, key.1)? => drop(keys.insert(key)),
                 Some(_) | None => remove(&path)?,
             }
         }
@@ -447,6 +451,26 @@ mod tests {
         let store = open(dir.path());
         let all = [(1, 0), (1, 1), (1, 2), (1, 3), (2, 0)].map(|(queue, first)| found(&store, queue, first));
         assert_eq!((files(dir.path()), all), (2, [None, Some(11), None, Some(99), None]));
+    }
+
+    #[test]
+    fn a_removed_file_that_comes_back_does_not_hide_a_small_chunk() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, mut batch) = (open(dir.path()), ColdBatch::new());
+        batch.put_chunk(1, 0, b"descriptor", b"small");
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        let stale =
+            LargeChunk { queue: 1, first: 0, front: Vec::new(), records: records(1), deletions_before: 0 };
+        write_file(&store.large_chunks.path(1, 0), &stale).unwrap();
+        drop(store);
+        let (store, mut batch) = (open(dir.path()), ColdBatch::new());
+        assert_eq!(store.get_chunk(1, 0).unwrap().unwrap(), b"small".as_slice());
+        put(&mut batch, 1, 0, 2);
+        store.write(batch).unwrap();
+        store.flush().unwrap();
+        drop(store);
+        assert_eq!(found(&open(dir.path()), 1, 0), Some(2), "a large chunk replaces a small one");
     }
 
     #[test]

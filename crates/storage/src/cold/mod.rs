@@ -102,8 +102,13 @@ impl ColdStore {
     }
 
     fn with_engine(engine: impl Engine + 'static, dir: &Path) -> Result<Self, StorageError> {
-        let is_listed = |queue, first| Ok(engine.get(Family::Chunks, &keys::chunk(queue, first))?.is_some());
-        let large_chunks = LargeChunks::open(dir.join("large"), is_listed)?;
+        let needs_file = |queue, first| {
+            let key = keys::chunk(queue, first);
+            // After a failed read the file stays, because it may be the only copy.
+            Ok(engine.get(Family::Chunks, &key)?.is_some()
+                && !matches!(engine.get(Family::Data, &key), Ok(Some(_))))
+        };
+        let large_chunks = LargeChunks::open(dir.join("large"), needs_file)?;
         Ok(Self {
             engine: Box::new(engine),
             dir: dir.to_path_buf(),

@@ -10,6 +10,7 @@ use super::inputs::send_reply;
 use super::log::take_up_to;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ChunkWrite, DueMessages, Queue, QueueCommand};
+use crate::broker::topology::QueueEntry;
 use crate::node::queues::spill::{CheckpointWriter, QueueMemory};
 
 /// Publishers are paused when memory exceeds the limit by this amount (or by the limit, if that is smaller).
@@ -190,9 +191,11 @@ impl Shard {
 
     pub(super) fn chunk_loaded(&mut self, id: QueueId, first: u64, chunk: Option<Bytes>, now_ms: u64) {
         self.cold.end_load();
-        match chunk {
-            Some(chunk) => drop(self.apply(id, QueueCommand::ChunkLoaded(first, chunk), now_ms)),
-            None => self.chunk_lost(id, first, now_ms),
+        let Some(chunk) = chunk else { return self.chunk_lost(id, first, now_ms) };
+        self.apply(id, QueueCommand::ChunkLoaded(first, chunk), now_ms);
+        // A chunk with a correct checksum may still not fit its descriptor. Its queue must not stop in silence.
+        if let Some(slot) = self.slots.get(&id).filter(|slot| slot.queue.is_chunk_lost(first)) {
+            self.report_unreadable(&slot.entry, first);
         }
     }
 
@@ -207,18 +210,21 @@ impl Shard {
         if let Some(slot) =
             self.slots.get(&id).filter(|slot| !slot.is_stopped && slot.queue.needs_chunk(first))
         {
-            let (vhost, queue) = (&*slot.entry.vhost, &*slot.entry.name);
-            if !self.shared.cluster.as_ref().is_some_and(|cluster| cluster.report_unreadable(&slot.entry)) {
-                tracing::error!(
-                    vhost,
-                    queue,
-                    number = id.0,
-                    first,
-                    "messages of a queue are missing or damaged on disk, so its delivery stops at them: restart with \
-                 --salvage to drop only them, or purge or delete the queue"
-                );
-            }
+            self.report_unreadable(&slot.entry, first);
             self.apply(id, QueueCommand::ChunkLost(first), now_ms);
+        }
+    }
+
+    fn report_unreadable(&self, entry: &QueueEntry, first: u64) {
+        if !self.shared.cluster.as_ref().is_some_and(|cluster| cluster.report_unreadable(entry)) {
+            tracing::error!(
+                vhost = &*entry.vhost,
+                queue = &*entry.name,
+                number = entry.id.0,
+                first,
+                "messages of a queue are missing or damaged on disk, so its delivery stops at them: restart with \
+                 --salvage to drop only them, or purge or delete the queue"
+            );
         }
     }
 

@@ -68,6 +68,13 @@ impl Queue {
         segment.is_some_and(Segment::must_be_read)
     }
 
+    /// Whether a chunk was missing or damaged, or did not fit its descriptor.
+    #[must_use]
+    pub fn is_chunk_lost(&self, first: u64) -> bool {
+        let at = self.states.messages.position_of_first(first);
+        at.and_then(|at| self.states.messages.get(at)).is_some_and(|segment| segment.is_lost)
+    }
+
     /// Encodes the row without the ID cache.
     #[must_use]
     pub fn row(&self) -> Vec<u8> {
