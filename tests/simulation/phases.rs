@@ -314,6 +314,7 @@ impl Run {
                 && holder["flow"]["entered"].as_u64() == left
         };
         let holder = holders.iter().find(|holder| !is_empty(holder))?;
+        tracing::debug!(target: "client", pending = self.pending(), "not empty: {holder}");
         Some(format!(
             "messages stay in {}: {} with {} bytes in memory and the flow {}",
             holder["name"], holder["messages"], holder["message_bytes_ram"], holder["flow"]

@@ -2,7 +2,8 @@
 
 use super::{Generator, edges};
 use crate::scenario::{
-    DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Target, Violation,
+    ClientId, DAY_MS, Fault, Feature, JobAction, Op, Publish, QueueId, QueueType, Settlement, Target,
+    Violation,
 };
 
 /// Limit for the bodies of one operation together, which keeps a run short.
@@ -11,7 +12,7 @@ const LISTS: [&str; 8] =
     ["overview", "queues", "exchanges", "connections", "channels", "consumers", "nodes", "definitions"];
 
 /// The switches of requests beyond publishing, consuming and acknowledging.
-pub(super) const CLIENT_REQUESTS: [&str; 14] = [
+pub(super) const CLIENT_REQUESTS: [&str; 15] = [
     "backlog",
     "requeue",
     "reject",
@@ -26,6 +27,7 @@ pub(super) const CLIENT_REQUESTS: [&str; 14] = [
     "tx",
     "half messages",
     "delays",
+    "catch up",
 ];
 pub(super) const ADMIN_REQUESTS: [&str; 11] = [
     "delete",
@@ -52,6 +54,10 @@ impl Generator {
     pub(super) fn requests_of_the_subjects(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
         for name in self.names_of_subjects() {
+            // It has been spent in the middle of an earlier request, and would excuse what has happened there.
+            if !self.swarm.is_on(name) {
+                continue;
+            }
             let mut request = self.request(name);
             request.extend((!self.random.one_in(4)).then_some(Op::AwaitAnswers));
             ops.extend(self.with_aftermath(request));
@@ -68,6 +74,7 @@ impl Generator {
         // An answer is a promise, and the moment after it is the hardest one in which to keep it.
         let one_in = match ops.first() {
             Some(Op::Job { .. } | Op::Purge { .. } | Op::Put { .. }) => 2,
+            _ if ops.iter().any(|op| matches!(op, Op::Settle { count: usize::MAX, .. })) => 2,
             Some(Op::Publish(_) | Op::Settle { .. }) => 40,
             _ => 0,
         };
@@ -124,7 +131,9 @@ impl Generator {
 
     /// Returns more messages than a small memory holds, for the queue of the last operation.
     fn backlog(&mut self) -> Publish {
-        let (count, body_bytes) = self.random.pick(&[(20, 1500), (150, 200)]);
+        let is_large = self.swarm.sometimes("large bodies", 2);
+        let (count, body_bytes) =
+            if is_large { (3, 65_536) } else { self.random.pick(&[(20, 1500), (150, 200)]) };
         let publish = self.direct_publish(self.last_queue);
         self.last_identity += u64::from(count);
         *self.last_publish.insert(Publish { count, body_bytes, ..publish })
@@ -160,6 +169,12 @@ impl Generator {
                     .collect()
             }
             "consumers leave" => self.consumer_leaves(),
+            "catch up" => {
+                let (client, _, mut ops) = self.take_backlog();
+                let ack = Op::Settle { client, skip: 0, count: usize::MAX, how: Settlement::Ack };
+                ops.extend([ack, Op::EndTransaction { client, commits: true }, self.wait()]);
+                ops
+            }
             "races" => self.race(),
             // A consumer is hardest to stop while messages arrive, and can only settle what it has.
             "violations" | "disconnect" | "cancel" | "reject" | "requeue" if self.random.one_in(2) => {
@@ -256,14 +271,20 @@ impl Generator {
         })
     }
 
-    /// A consumer takes a backlog, settles all that it has, and leaves without waiting for the effect.
-    fn consumer_leaves(&mut self) -> Vec<Op> {
+    /// Publishes a backlog, and starts a consumer with the largest prefetch on it.
+    fn take_backlog(&mut self) -> (ClientId, QueueId, Vec<Op>) {
         let client =
             (0..self.setup.clients.len()).max_by_key(|client| self.setup.clients[*client].prefetch).unwrap();
         let queue = self.queue();
         let backlog = Op::Publish(self.backlog());
         let mut ops = vec![backlog, Op::AwaitAnswers, Op::Consume { client, queue, no_ack: false }];
         ops.extend([Op::AwaitAnswers, Op::Wait { ms: self.random.pick(&[5, 200, 200]) }]);
+        (client, queue, ops)
+    }
+
+    /// A consumer takes a backlog, settles all that it has, and leaves without waiting for the effect.
+    fn consumer_leaves(&mut self) -> Vec<Op> {
+        let (client, queue, mut ops) = self.take_backlog();
         let how =
             self.random.pick(&[Settlement::Ack, Settlement::Reject, Settlement::Reject, Settlement::Reject]);
         let last = match self.random.below(4) {

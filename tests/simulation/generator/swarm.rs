@@ -21,7 +21,7 @@ const CRASHES: FaultSubject =
 const GAPS: FaultSubject = (&["trap"], &[1]);
 const CLUSTER_GAPS: FaultSubject = (&["trap"], &[3]);
 const LAST_WORDS: FaultSubject = (&["crash after an answer"], &[1, 1, 3]);
-const POWER: FaultSubject = (&["outage", "crash", "relaxed sync"], &[1]);
+const POWER: FaultSubject = (&["outage", "crash", "relaxed sync", "crash after an answer"], &[1]);
 const DISKS: FaultSubject = (&["stall", "disk error", "full disk", "memory alarm", "weak disk"], &[1, 1, 3]);
 const NETWORK: FaultSubject =
     (&["cut", "reset", "isolate", "firewall", "trap", "long faults"], &[3, 3, 3, 5]);
@@ -86,7 +86,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 15] = [
     (&["deduplication", "little memory", "repeats"], &[GAPS, GAPS, FAILOVERS]),
     (&["deduplication", "backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
     (&["delays", "half messages", "fanout", "tx"], &[RESTARTS, CLUSTER_GAPS]),
-    (&["large bodies", "little memory", "bursts", "crowds"], &[POWER, FAILOVERS]),
+    (&["large bodies", "little memory", "catch up", "bursts", "crowds"], &[POWER, FAILOVERS]),
     (&["no consumers", "full queues", "jobs", "delete", "races"], &[SLOW_TASKS, LAST_WORDS]),
     (&["inlets", "dead letters", "length", "edges", "policies", "jobs"], &[CRASHES, RESTARTS]),
     (&["bursts", "no_ack", "many consumers", "tx", "violations", "disconnect"], &[NONE, LINKS]),
