@@ -11,11 +11,10 @@
 //! A file is synced before RocksDB receives the chunk's descriptor, and removed after RocksDB has deleted it.
 //! Files of a deleted queue are kept until the deletion is flushed: the log may not contain it yet, and a
 //! crash would restore the descriptors. The same applies to all files if a crash can undo their settlement.
-//! Files without a descriptor are removed at the next start.
 //!
-//! So are files whose chunk is in RocksDB. A replay or a snapshot can divide the same messages differently, so that a
-//! small chunk gets the number of a former large one. A power failure may then bring the removed file back, and it
-//! would hide the chunk that the descriptor describes.
+//! A start removes files without a descriptor, and those whose chunk is in RocksDB. A replay or a snapshot can divide the
+//! same messages differently, so that a small chunk gets the number of a former large one. A power failure may then bring
+//! the removed file back, and it would hide the chunk that the descriptor describes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
