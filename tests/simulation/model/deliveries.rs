@@ -473,7 +473,11 @@ impl Model {
     /// ARCHITECTURE.md: "Messages of one publisher in one queue stay in order, except after a requeue."
     fn check_order(&mut self, delivery: &Delivery, queue: QueueId) -> Rule {
         let message = &self.messages[delivery.id];
-        if self.may_mix_lanes(queue) || delivery.is_redelivered || message.is_half() || message.delay_ms() > 0
+        // docs/reference/message-groups.md: "After the policy is removed, later messages can pass them."
+        let had_groups = self.history.policy_features(queue, 0).any(|feature| feature == Feature::Groups)
+            && !self.history.has_one_policy(queue)
+            && (self.setup.queues[queue].kind == QueueType::Quorum || self.is_migrated(queue));
+        if self.may_mix_lanes(queue) || had_groups || delivery.is_redelivered || !message.is_routed_at_once()
         {
             return Ok(());
         }

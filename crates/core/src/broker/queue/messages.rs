@@ -417,12 +417,17 @@ impl Messages {
     }
 
     /// Returns the lane for published messages if the queue ignores priorities.
+    ///
+    /// That is the lane of the default priority, unless a lower one still has messages from before a policy for groups.
+    /// New messages then go behind those, because they would otherwise pass older ones of their own group.
     #[inline]
     pub(super) fn publish_lane(&mut self, options: &Options) -> usize {
         if !self.lanes.is_split() {
             return 0;
         }
-        let priority = options.priorities.map_or(0, |priorities| priorities.of(None));
+        let default = options.priorities.map_or(0, |priorities| priorities.of(None));
+        let has_messages = |priority: &u8| self.lanes.find(*priority).is_some_and(|lane| lane.alive > 0);
+        let priority = (0..default).find(has_messages).unwrap_or(default);
         self.lanes.lane_of_priority(priority)
     }
 
