@@ -340,7 +340,8 @@ impl Model {
             "two consumers have it".to_owned()
         })?;
         let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
-        let may_be_unread = self.ended.get(&connection) == Some(&false);
+        let may_be_refused = self.asking.get(&connection) == Some(&true) && self.may_refuse_with(406, true);
+        let may_be_unread = self.ended.get(&connection) == Some(&false) || may_be_refused;
         require(may_be_unread || is_disturbed(acknowledged + WORK_MS), || {
             "it is back after its acknowledgement".to_owned()
         })
