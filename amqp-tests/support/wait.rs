@@ -35,8 +35,8 @@ pub(crate) fn alone() -> MutexGuard<'static, ()> {
     ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Checks by how much a timer was late. On a busy machine that says little, so the tests allow a second. The simulation
-/// checks the exact times, and `scripts/bench --waits` allows 100 ms.
+/// Checks by how much a timer was late. On a busy machine that says little, so the tests allow a second, and only
+/// `scripts/bench --waits` has a limit of 100 ms. The simulation checks delays, times to live and the first retry delay.
 pub(crate) fn assert_punctual(late: Duration) {
     let limit_ms = if std::env::var_os("WARREN_BENCH_WAITS").is_some() { 100 } else { 1000 };
     assert!(late <= Duration::from_millis(limit_ms), "late by {late:?}");

@@ -6,7 +6,7 @@
 //!
 //! The target `operations` needs a whole node and the model, so it is part of `tests/simulation/`.
 
-// That build has all assertions, small limits, and files in memory.
+// The build for the simulation has all assertions, small limits, and files in memory.
 #![cfg(feature = "simulation")]
 #![cfg_attr(feature = "fuzz", no_main)]
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test, which prints why")]

@@ -104,7 +104,7 @@ fn random_scenarios_pass() {
     assert_eq!(failed, 0, "seeds have failed");
 }
 
-/// Ends the process unless the result is dropped in time. The scheduler cannot notice a loop within one step.
+/// Ends the process unless the returned sender is dropped in time. The scheduler cannot notice a loop within one step.
 #[cfg(feature = "simulation")]
 #[expect(clippy::disallowed_methods, reason = "this thread is not part of the simulated world")]
 fn watch(seed: u64) -> std::sync::mpsc::Sender<()> {
@@ -135,7 +135,7 @@ fn faults_that_were_found_stay_fixed() {
     assert_eq!(files_in("found").into_iter().filter_map(failing).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
-/// Real time is too noisy for this. Delays, times to live and retry delays end in any order, and consumers are waiting.
+/// Delays, times to live and a retry delay end while consumers are waiting. Real time is too noisy for so tight a limit.
 #[test]
 #[cfg(feature = "simulation")]
 fn timers_fire_on_time() {

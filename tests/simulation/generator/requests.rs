@@ -54,7 +54,7 @@ impl Generator {
     pub(super) fn requests_of_the_subjects(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
         for name in self.names_of_subjects() {
-            // It has been spent in the middle of an earlier request, and would excuse what has happened there.
+            // A purge, for instance, may have used up its budget during a migration. Another would excuse any loss there.
             if !self.swarm.is_on(name) {
                 continue;
             }

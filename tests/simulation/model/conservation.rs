@@ -140,8 +140,8 @@ impl Model {
         let (counted, last) = self.history.removed_from(queue)?;
         let may_be_held = self.is_migrated(queue) || self.has_readers(queue, last);
         // In a cluster, moved messages can arrive between the count and the deletion.
-        let may_arrive_late = self.setup.nodes > 1 && self.has_transfers(queue)
-            || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
+        let may_arrive_late =
+            self.setup.nodes > 1 && self.has_transfers(queue) || self.gets_dead_letters(queue);
         (!may_be_held && !may_arrive_late && self.setup.queues[queue].kind != QueueType::Stream)
             .then_some(counted)
     }
@@ -163,8 +163,7 @@ impl Model {
     }
 
     pub(super) fn may_get_moved_messages(&self, queue: QueueId) -> bool {
-        self.has_transfers(queue)
-            || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue))
+        self.has_transfers(queue) || self.gets_dead_letters(queue)
     }
 
     /// Purges and deletions of the queues `unexcused` do not count.
@@ -219,7 +218,7 @@ impl Model {
     fn is_consumed(&self, id: MessageId, queue: QueueId, way: Way) -> bool {
         let Some(copy) = self.messages[id].copies.get(&Place::Queue(queue)) else { return false };
         let is_this_copy = match way {
-            Way::Publish => copy.was_alive,
+            Way::Publish => copy.had_no_death,
             Way::DeadLetter(source) => copy.died_in.contains(&queue_name(source)),
             Way::Twin | Way::Transfer(_) => true,
         };
@@ -236,7 +235,7 @@ impl Model {
             || message.spec.expiration_ms.is_some() && !message.is_routed_at_once()
     }
 
-    fn may_be_removed(&self, id: MessageId, queue: QueueId) -> bool {
+    pub(super) fn may_be_removed(&self, id: MessageId, queue: QueueId) -> bool {
         let sent = self.messages[id].sent;
         self.history.may_have_happened(Fact::Removal(queue), true, sent)
             || self.history.may_have_happened(Fact::Exists(queue), false, sent)

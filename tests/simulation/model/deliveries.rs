@@ -73,7 +73,7 @@ impl Model {
         copy.last_delivered = now();
         let deaths = if delivery.props.has_header("x-death") { delivery.props.deaths() } else { Vec::new() };
         copy.died_in.extend(deaths.iter().map(|death| lookup(death, "queue").unwrap().text().to_owned()));
-        copy.was_alive |= deaths.is_empty();
+        copy.had_no_death |= deaths.is_empty();
         if !self.leaving.contains(&connection) {
             copy.holder = Some(connection);
         }
@@ -268,7 +268,7 @@ impl Model {
                 > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
         let may_have_returned = self.history.transfers(0).any(|(.., to)| to == queue)
             || self.history.may_have_happened(Fact::Retry, true, 0)
-            || self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
+            || self.gets_dead_letters(queue);
         // docs/reference/clusters.md: "`queue.declare` does not count these messages, and a purge does not delete them."
         require(may_be_held || may_have_returned || self.is_migrated(queue), || {
             "it is back after its queue was emptied".to_owned()
@@ -321,7 +321,7 @@ impl Model {
         let message = &self.messages[delivery.id];
         let Some(copy) = message.copies.get(&delivery.place) else { return Ok(()) };
         // A dead letter may have returned to this queue, and the observations are of both.
-        if self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue)) {
+        if self.gets_dead_letters(queue) {
             return Ok(());
         }
         require(delivery.is_redelivered, || "it is repeated without the flag redelivered".to_owned())?;
@@ -340,6 +340,7 @@ impl Model {
             "two consumers have it".to_owned()
         })?;
         let Some((acknowledged, connection)) = copy.acknowledged else { return Ok(()) };
+        // A refused commit returns the messages that it has acknowledged, and they can arrive before its refusal.
         let may_be_refused = self.asking.get(&connection) == Some(&true) && self.may_refuse_with(406, true);
         let may_be_unread = self.ended.get(&connection) == Some(&false) || may_be_refused;
         require(may_be_unread || is_disturbed(acknowledged + WORK_MS), || {
@@ -369,8 +370,7 @@ impl Model {
     /// docs/reference/message-groups.md: "receives it again before later ones"
     fn check_group_order(&self, delivery: &Delivery, queue: QueueId) -> Rule {
         let this = &self.messages[delivery.id];
-        let gets_dead_letters = self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
-        let is_direct = !this.is_half() && this.delay_ms() == 0 && !gets_dead_letters;
+        let is_direct = !this.is_half() && this.delay_ms() == 0 && !self.gets_dead_letters(queue);
         if !self.setup.queues[queue].has(Feature::Groups)
             || !is_direct
             || self.may_mix_lanes(queue)
@@ -403,13 +403,11 @@ impl Model {
         let (message, mut features) = (&self.messages[id], self.features(queue, 0));
         let is_far_from_limit = !features.any(|feature| matches!(feature, Feature::DeliveryLimit(_)))
             && message.copies.get(&Place::Queue(queue)).is_some_and(|copy| copy.deliveries < 10);
-        let is_removed = self.history.may_have_happened(Fact::Removal(queue), true, message.sent)
-            || self.history.may_have_happened(Fact::Exists(queue), false, message.sent);
         let has_reason = self.reasons_to_leave(id, queue).iter().any(|reason| *reason != "delivery_limit");
         message.confirmed.is_some()
             && !message.spec.is_transient
             && is_far_from_limit
-            && !is_removed
+            && !self.may_be_removed(id, queue)
             && !has_reason
     }
 
@@ -428,8 +426,7 @@ impl Model {
         // docs/reference/queues-and-exchanges.md: "Purging a queue forgets all IDs."
         let has_forgotten = self.history.may_have_happened(Fact::Removal(queue), true, 0)
             || !self.history.is_certain(Fact::Exists(queue), 0, now());
-        let gets_dead_letters = self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue));
-        if !spec.drops_duplicates() || has_forgotten || gets_dead_letters {
+        if !spec.drops_duplicates() || has_forgotten || self.gets_dead_letters(queue) {
             return Ok(());
         }
         // docs/reference/queues-and-exchanges.md: "Dead letters, delayed messages and redeliveries never count as duplicates."

@@ -89,7 +89,7 @@ struct Copy {
     /// One of them had no flag `redelivered`.
     was_unmarked: bool,
     /// One of them had no `x-death`.
-    was_alive: bool,
+    had_no_death: bool,
     /// The names of the queues in their `x-death`.
     died_in: BTreeSet<String>,
     last_delivered: Time,
@@ -308,7 +308,7 @@ impl Model {
         facts.into_iter().all(|fact| self.history.is_certain(fact, now(), now()))
             && !self.may_refuse(to)
             && !self.setup.queues[from].has(Feature::AutoDelete)
-            && !self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(from))
+            && !self.gets_dead_letters(from)
     }
 
     /// Takes the list `policies` of the exported definitions.

@@ -121,6 +121,10 @@ impl Model {
         });
     }
 
+    pub(super) fn gets_dead_letters(&self, queue: QueueId) -> bool {
+        self.setup.queues.iter().any(|spec| spec.dead_letter_target() == Some(queue))
+    }
+
     /// Whether the dead letters of a queue can return to it.
     pub(super) fn is_on_cycle(&self, source: QueueId) -> bool {
         let queues = &self.setup.queues;
