@@ -26,7 +26,7 @@ pub(super) fn export(topology: &Topology) -> Value {
     file
 }
 
-/// Like [`export`], with the passwords of shovels. The result must not leave the process.
+/// Exports all definitions, with the passwords of shovels. The result must not leave the process.
 #[must_use]
 pub fn export_with_passwords(topology: &Topology) -> Value {
     let mut file = export(topology);
