@@ -8,6 +8,7 @@ use warren_machine::task;
 use super::failure::{Failure, StartError};
 use super::repair::load_member;
 use crate::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
+use crate::broker::queue::{chunk_fits, part_count};
 use crate::broker::topology::Topology;
 use crate::config::Config;
 use crate::node::cluster::inputs::GroupInput;
@@ -49,8 +50,7 @@ pub(super) fn load(
     }
     let open = |salvage: Option<&mut Salvage>| {
         let Some(salvage) = salvage else { return ColdStore::open(&directory.cold_dir(), cold) };
-        let (store, losses) =
-            ColdStore::salvage(&directory.cold_dir(), cold, crate::broker::queue::part_count)?;
+        let (store, losses) = ColdStore::salvage(&directory.cold_dir(), cold, part_count, chunk_fits)?;
         salvage.add_cold_losses(losses);
         Ok(store)
     };

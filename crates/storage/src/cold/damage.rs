@@ -8,6 +8,9 @@ use crate::{DamageCount, error::StorageError};
 /// Returns the number of parts of a chunk, given the first one. Others have the next keys, without descriptors.
 pub(super) type PartCount = fn(&[u8]) -> u64;
 
+/// Whether a queue can use a chunk, given its descriptor and its parts.
+pub(super) type ChunkCheck = fn(&[u8], &[bytes::Bytes]) -> bool;
+
 /// The result of reading a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkState {

@@ -46,7 +46,7 @@ use super::error::StorageError;
 use super::marks::{SharedMarks, StoreMark};
 use crate::lock;
 use batch::Family;
-use damage::{DamagedChunks, PartCount};
+use damage::{ChunkCheck, DamagedChunks, PartCount};
 use engine::Engine;
 use large_chunks::LargeChunks;
 
@@ -201,27 +201,33 @@ impl ColdStore {
         dir: &Path,
         options: &ColdOptions,
         part_count: PartCount,
+        fits: ChunkCheck,
     ) -> Result<(Self, ColdLosses), StorageError> {
         let (store, losses) = Self::salvage_rows(dir, options, part_count)?;
-        let chunks = store.drop_unreadable_chunks(part_count, &|_| true)?;
+        let chunks = store.drop_unreadable_chunks(part_count, fits, &|_| true)?;
         Ok((store, ColdLosses { chunks, ..losses }))
     }
 
-    /// Returns all chunks with missing or damaged parts. Deletes those of the queues that `is_dropped` selects, so that
-    /// these continue with their next messages.
+    /// Returns all chunks with missing or damaged parts, and those that do not fit their descriptors. Deletes those of the
+    /// queues that `is_dropped` selects, so that these continue with their next messages.
     ///
     /// # Errors
     /// When the store cannot be read or written.
     pub fn drop_unreadable_chunks(
         &self,
         part_count: PartCount,
+        fits: ChunkCheck,
         is_dropped: &dyn Fn(u64) -> bool,
     ) -> Result<Vec<UnreadableChunk>, StorageError> {
         let (mut batch, mut chunks) = (ColdBatch::new(), Vec::new());
         for row in self.rows(Family::Chunks, None) {
             let (key, descriptor) = row?;
             let (queue, first) = keys::split_chunk_key(&key).ok_or_else(|| malformed(Family::Chunks))?;
-            if self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged {
+            let is_unreadable = match self.readable_parts(queue, first, part_count)? {
+                Some(parts) => !fits(&descriptor, &parts),
+                None => self.verify_chunk(queue, first, part_count)? == ChunkState::Damaged,
+            };
+            if is_unreadable {
                 let parts = self.readable_part(queue, first)?.as_deref().map_or(1, part_count);
                 if is_dropped(queue) {
                     (0..parts).for_each(|number| batch.delete_chunk(queue, first.saturating_add(number)));

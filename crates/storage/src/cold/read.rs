@@ -152,9 +152,9 @@ impl ColdStore {
             || Ok::<_, StorageError>(self.row(Family::Chunks, &keys::chunk(queue, first))?.is_some());
         // A snapshot can delete a chunk and write it again, so only a second failure proves damage.
         for _ in 0..2 {
-            if let Some(bytes) = self.readable_bytes(queue, first, part_count)? {
+            if let Some(parts) = self.readable_parts(queue, first, part_count)? {
                 lock(&self.damaged_chunks).remove(queue, first);
-                return Ok(ChunkState::Intact(bytes));
+                return Ok(ChunkState::Intact(parts.iter().map(|part| part.len() as u64).sum()));
             }
             if !exists()? {
                 return Ok(ChunkState::Deleted);
@@ -183,22 +183,17 @@ impl ColdStore {
         lock(&self.damaged_chunks).count()
     }
 
-    /// Returns the length of a chunk, or `None` if a part is missing or damaged.
-    fn readable_bytes(
+    /// Returns the parts of a chunk, or `None` if one is missing or damaged.
+    pub(super) fn readable_parts(
         &self,
         queue: u64,
         first: u64,
         part_count: PartCount,
-    ) -> Result<Option<u64>, StorageError> {
+    ) -> Result<Option<Vec<Bytes>>, StorageError> {
         let Some(first_part) = self.readable_part(queue, first)? else { return Ok(None) };
-        let mut bytes = first_part.len();
-        for number in 1..part_count(&first_part) {
-            let Some(part) = self.readable_part(queue, first.saturating_add(number))? else {
-                return Ok(None);
-            };
-            bytes += part.len();
-        }
-        Ok(Some(bytes as u64))
+        let others = (1..part_count(&first_part))
+            .map(|number| self.readable_part(queue, first.saturating_add(number)));
+        std::iter::once(Ok(Some(first_part))).chain(others).collect()
     }
 
     pub(super) fn readable_part(&self, queue: u64, number: u64) -> Result<Option<Bytes>, StorageError> {

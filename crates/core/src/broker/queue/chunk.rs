@@ -264,6 +264,15 @@ pub fn part_count(first_part: &[u8]) -> u64 {
     parts.map_or(1, |parts| u32::from_le_bytes(*parts).into())
 }
 
+/// Whether the parts of a chunk contain all unsettled messages of its descriptor, so that a queue can load it.
+#[must_use]
+pub fn chunk_fits(descriptor: &[u8], parts: &[Bytes]) -> bool {
+    let chunk = if let [whole] = parts { Some(whole.clone()) } else { join_parts(parts) };
+    Segment::restore(0, descriptor)
+        .zip(chunk)
+        .is_some_and(|(mut segment, chunk)| segment.load(&chunk).is_some())
+}
+
 /// Joins the parts of a chunk. Returns `None` if one is damaged.
 #[must_use]
 pub fn join_parts(parts: &[Bytes]) -> Option<Bytes> {

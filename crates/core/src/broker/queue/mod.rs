@@ -90,7 +90,7 @@ pub use browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, first_before_ends,
     is_before_ends,
 };
-pub use chunk::{ChunkData, join_parts, part_count, records_in_chunk};
+pub use chunk::{ChunkData, chunk_fits, join_parts, part_count, records_in_chunk};
 pub use cold_storage::{ChunkWrite, MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;
 pub use consumers::{ConsumerId, ConsumerSpec};

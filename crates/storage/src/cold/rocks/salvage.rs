@@ -373,7 +373,7 @@ mod tests {
             assert!(matches!(opened, Err(StorageError::DamagedStore { .. })), "{name}: {opened:?}");
         }
         assert!(manifest::has_store(&dir), "{name}");
-        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count, |_, _| true).unwrap();
         let left = content(&store);
         drop(store);
         assert_eq!(content(&ColdStore::open(&dir, &options).unwrap()), left, "{name}");
@@ -450,7 +450,7 @@ mod tests {
         store.flush().unwrap();
         drop(store);
         damage_file(&newest_table(&dir, Family::Data), |bytes| bytes[20] ^= 1);
-        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count, |_, _| true).unwrap();
         let left: Vec<_> = store.chunks(1).map(|chunk| chunk.unwrap().0).collect();
         assert!((950..1000).contains(&left.len()) && left.ends_with(&[998, 999]), "{left:?}");
         assert_eq!(losses.chunks.len(), 1000 - left.len());
@@ -490,7 +490,7 @@ mod tests {
         filled(&dir);
         let tables = [Family::Chunks, Family::Default].map(|family| newest_table(&dir, family));
         tables.iter().for_each(|table| damage_file(table, Vec::clear));
-        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count, |_, _| true).unwrap();
         assert!(losses.is_outdated);
         let chunks = |queue| store.chunks(queue).map(|chunk| chunk.unwrap().0).collect::<Vec<_>>();
         assert_eq!([1, 2, 3].map(chunks), [vec![2], vec![1, 2, 4], vec![]]);
@@ -523,12 +523,12 @@ mod tests {
         let blob_files = files(&dir, "blob").unwrap();
         let obstacle = blob_files[0].with_extension("x.blob");
         fs::create_dir_all(obstacle.join("content")).unwrap();
-        assert!(ColdStore::salvage(&dir, &options, part_count).is_err());
+        assert!(ColdStore::salvage(&dir, &options, part_count, |_, _| true).is_err());
         let damaged_dir = dir.with_extension("damaged");
         fs::remove_dir_all(damaged_dir.join(obstacle.file_name().unwrap())).unwrap();
         assert_eq!((blob_files.len(), files(&damaged_dir, "blob").unwrap().len()), (3, 2));
         assert!(ColdStore::open(&dir, &options).unwrap_err().is_damage());
-        let (store, losses) = ColdStore::salvage(&dir, &options, part_count).unwrap();
+        let (store, losses) = ColdStore::salvage(&dir, &options, part_count, |_, _| true).unwrap();
         assert_eq!(content(&store), all);
         assert!(losses.damage.is_some() && !losses.is_outdated, "{losses:?}");
         assert!(files(&damaged_dir, "blob").unwrap().is_empty());
@@ -542,12 +542,12 @@ mod tests {
         filled(&new_dir);
         let all = content(&ColdStore::open(&new_dir, &ColdOptions::default()).unwrap());
         drop(ColdStore::open(&dir.with_extension("damaged"), &ColdOptions::default()).unwrap());
-        let (store, _) = ColdStore::salvage(&dir, &ColdOptions::default(), part_count).unwrap();
+        let (store, _) = ColdStore::salvage(&dir, &ColdOptions::default(), part_count, |_, _| true).unwrap();
         assert_eq!(content(&store), all);
         drop(store);
         // The damaged store of an earlier salvage does not replace a lost one.
         fs::remove_dir_all(&dir).unwrap();
-        let (store, _) = ColdStore::salvage(&dir, &ColdOptions::default(), part_count).unwrap();
+        let (store, _) = ColdStore::salvage(&dir, &ColdOptions::default(), part_count, |_, _| true).unwrap();
         assert!(content(&store).is_empty());
     }
 }
