@@ -91,6 +91,26 @@ fn consumers_that_acknowledge_in_time_are_not_cancelled() {
 }
 
 #[test]
+fn a_timeout_counts_from_the_oldest_unacknowledged_delivery() {
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let queue = queue_with_timeout(ch, 3_600_000);
+    ch.consume(&queue, "t").ok();
+    let held = ["acknowledged", "oldest", "newest"].map(|text| {
+        broker.advance(1_000_000);
+        ch.put(&queue, text);
+        ch.delivery()
+    });
+    ch.ack(held[0].tag).send();
+    ch.sync();
+    broker.advance(2_540_000);
+    ch.expect_silence();
+    broker.advance(60_000);
+    assert_eq!(expect_cancel(ch), "t");
+}
+
+#[test]
 fn a_late_acknowledgement_is_ignored_once() {
     let conn = Conn::open();
     let ch = conn.channel(1);

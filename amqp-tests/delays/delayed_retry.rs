@@ -7,6 +7,14 @@ use crate::support::wire::*;
 /// Tolerance, because both clocks are read in milliseconds.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(2);
 
+const HOUR_MS: u64 = 3_600_000;
+/// More than the real time that passes during a test, because it counts in addition to the skipped time.
+const MARGIN_MS: u64 = 60_000;
+
+fn hours(count: i32) -> i32 {
+    count * 3_600_000
+}
+
 fn declare_queue(ch: Channel<'_>, arguments: &[(&str, Value)]) -> String {
     let queue = unique("retry");
     let pairs = arguments.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
@@ -29,94 +37,91 @@ fn delivery_count(delivery: &Delivery) -> i64 {
     if props.has_header("x-delivery-count") { props.header("x-delivery-count").int() } else { 0 }
 }
 
-/// Rejects a message after each delivery; returns how late each retry was.
-fn lateness(ch: Channel<'_>, delays_ms: &[u64]) -> Vec<Duration> {
+/// Rejects a message after each delivery, and skips the time until just before and just after each retry.
+fn assert_delays(broker: &Broker, ch: Channel<'_>, queue: &str, delays_h: &[u64]) {
+    ch.consume(queue, "t").ok();
+    ch.put(queue, "m");
     let mut delivery = ch.delivery();
-    let mut late = Vec::new();
-    for (count, delay_ms) in (1..).zip(delays_ms) {
-        let start = Instant::now();
+    for (count, delay_h) in (1..).zip(delays_h) {
         ch.reject(delivery.tag).requeue().send();
+        assert_eq!(ch.counts(queue).0, 0);
+        broker.advance(delay_h * HOUR_MS - MARGIN_MS);
+        ch.expect_silence();
+        broker.advance(MARGIN_MS);
         delivery = ch.delivery();
-        let (arrived, due) = (start.elapsed(), Duration::from_millis(*delay_ms));
-        assert!(arrived + CLOCK_TOLERANCE >= due, "early: after {arrived:?} instead of {due:?}");
         assert_eq!((delivery_count(&delivery), delivery.redelivered), (count, true));
-        late.push(arrived.saturating_sub(due));
     }
-    ch.ack(delivery.tag).send();
-    late
-}
-
-fn assert_in_time(measure: impl FnOnce() -> Vec<Duration>) {
-    let _alone = alone();
-    measure().into_iter().for_each(assert_punctual);
 }
 
 #[test]
-fn delays_grow_linearly_up_to_the_maximum() {
+fn a_retry_is_neither_early_nor_late() {
+    let _alone = alone();
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let queue = declare_linear(ch, "all", 100, 250);
+    let queue = declare_linear(ch, "all", 100, 100);
     ch.consume(&queue, "t").ok();
-    assert_in_time(|| {
-        ch.put(&queue, "m");
-        lateness(ch, &[100, 200, 250, 250])
-    });
+    ch.put(&queue, "m");
+    let (tag, start) = (ch.delivery().tag, Instant::now());
+    ch.reject(tag).requeue().send();
+    ch.delivery();
+    let (arrived, due) = (start.elapsed(), Duration::from_millis(100));
+    assert!(arrived + CLOCK_TOLERANCE >= due, "early: after {arrived:?}");
+    assert_punctual(arrived.saturating_sub(due));
     ch.queue_delete(&queue).ok();
 }
 
 #[test]
+fn delays_grow_linearly_up_to_the_maximum() {
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
+    let ch = conn.channel(1);
+    let queue = declare_linear(ch, "all", hours(2), hours(5));
+    assert_delays(&broker, ch, &queue, &[2, 4, 5, 5]);
+}
+
+#[test]
 fn delays_grow_by_the_multiplier() {
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let ch = conn.channel(1);
     let queue = declare_queue(
         ch,
         &[
             ("x-delayed-retry-type", "failed".into()),
-            ("x-delayed-retry-min", 60.into()),
-            ("x-delayed-retry-max", 300.into()),
+            ("x-delayed-retry-min", hours(2).into()),
+            ("x-delayed-retry-max", hours(10).into()),
             ("x-delayed-retry-multiplier", Value::F64(2.5)),
         ],
     );
-    ch.consume(&queue, "t").ok();
-    assert_in_time(|| {
-        ch.put(&queue, "m");
-        lateness(ch, &[60, 150, 300])
-    });
-    ch.queue_delete(&queue).ok();
+    assert_delays(&broker, ch, &queue, &[2, 5, 10]);
 }
 
 #[test]
 fn jitter_spreads_retries() {
-    let _alone = alone();
-    let conn = Conn::open();
+    let Some(broker) = Broker::temporary() else { return };
+    let conn = broker.connect();
     let ch = conn.channel(1);
     let queue = declare_queue(
         ch,
         &[
             ("x-delayed-retry-type", "all".into()),
-            ("x-delayed-retry-min", 400.into()),
+            ("x-delayed-retry-min", hours(4).into()),
             ("x-delayed-retry-jitter", 50.into()),
         ],
     );
-    for n in 0..40 {
+    for n in 0..100 {
         ch.put(&queue, n.to_string());
     }
     ch.consume(&queue, "t").ok();
-    let last = ch.deliveries(40).pop().expect("40 deliveries");
-    let start = Instant::now();
+    let last = ch.deliveries(100).pop().expect("100 deliveries");
+    ch.cancel("t").ok();
     ch.nack(last.tag).multiple().requeue().send();
-    let arrived: Vec<_> = (0..40).map(|_| (ch.delivery().text(), start.elapsed())).collect();
-    let (first, last) = (arrived[0].1, arrived[39].1);
-    assert!(
-        first + CLOCK_TOLERANCE >= Duration::from_millis(200) && first < Duration::from_millis(350),
-        "{first:?}"
-    );
-    assert!(last > Duration::from_millis(450) && last < Duration::from_millis(900), "{last:?}");
-    assert_ne!(
-        arrived.iter().map(|(text, _)| text.clone()).collect::<Vec<_>>(),
-        (0..40).map(|n| n.to_string()).collect::<Vec<_>>()
-    );
-    ch.queue_delete(&queue).ok();
+    assert_eq!(ch.counts(&queue).0, 0);
+    let ready = [2 * HOUR_MS - MARGIN_MS, HOUR_MS, 2 * HOUR_MS, HOUR_MS + MARGIN_MS].map(|step_ms| {
+        broker.advance(step_ms);
+        ch.counts(&queue).0
+    });
+    assert!(matches!(ready, [0, 1..50, 50..100, 100]), "ready after 2, 3, 5 and 6 hours: {ready:?}");
 }
 
 #[test]
