@@ -135,7 +135,7 @@ impl Model {
     }
 
     /// Whether the broker may have requeued the message and given it to another consumer while this delivery was in
-    /// flight, because its connection is ending, or its node has stopped for a while.
+    /// flight, because its connection is ending, or its node has stopped for a while or has lost its link to the leader.
     fn may_be_overtaken(&self, delivery: &Delivery) -> bool {
         let is_late_first = |copy: &super::Copy| {
             !copy.was_unmarked
@@ -145,7 +145,7 @@ impl Model {
         };
         let copy = self.messages[delivery.id].copies.get(&delivery.place);
         self.leaving.contains(&delivery.connection)
-            || self.severity == Severity::NodesEnd && copy.is_some_and(is_late_first)
+            || self.severity >= Severity::LinksBreak && copy.is_some_and(is_late_first)
     }
 
     fn check_content(&self, delivery: &Delivery) -> Rule {
