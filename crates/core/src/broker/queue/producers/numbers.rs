@@ -100,17 +100,18 @@ impl Producer {
         (self.lowest..self.end).contains(&number) && self.missing_range(number).is_none()
     }
 
-    /// Adds the new numbers `from..to`. Below the highest one they are added one by one.
+    /// Adds the numbers `from..to`.
     pub(in crate::broker::queue) fn record(&mut self, from: u64, to: u64, now_ms: u64) {
         if self.received == 0 {
             (self.lowest, self.end, self.first) = (from, from, from);
         }
-        (from..to.min(self.end)).for_each(|number| self.record_late(number, now_ms));
+        self.record_late(from.max(self.forgotten_below()), to.min(self.end), now_ms);
         if from > self.end {
             self.open_range(self.end, from, now_ms);
-            self.missing.get_or_insert_default().count += from - self.end;
+            let missing = self.missing.get_or_insert_default();
+            missing.count = missing.count.saturating_add(from - self.end);
         }
-        self.received += to.saturating_sub(from.max(self.end));
+        self.received = self.received.saturating_add(to.saturating_sub(from.max(self.end)));
         self.end = self.end.max(to);
         self.last_new_ms = now_ms;
         while let Some(missing) = self.missing.as_mut().filter(|missing| missing.can_forget(now_ms))
@@ -120,24 +121,29 @@ impl Producer {
         }
     }
 
-    fn record_late(&mut self, number: u64, now_ms: u64) {
-        if number < self.forgotten_below() {
+    /// Adds numbers below the highest one. The work depends on the gaps that they touch, not on their count, which a
+    /// damaged record could make arbitrarily large.
+    fn record_late(&mut self, from: u64, to: u64, now_ms: u64) {
+        if from >= to {
             return;
         }
-        if number < self.lowest {
-            self.open_range(number + 1, self.lowest, now_ms);
-            self.lowest = number;
-        } else if let (Some((from, to, since_ms)), Some(missing)) =
-            (self.missing_range(number), &mut self.missing)
+        if from < self.lowest {
+            self.open_range(to, self.lowest, now_ms);
+            self.received = self.received.saturating_add(to.min(self.lowest) - from);
+            self.lowest = from;
+        }
+        while let Some(missing) = &mut self.missing
+            && let Some((&start, &(end, since_ms))) =
+                missing.ranges.range(..to).next_back().filter(|(_, (end, _))| *end > from)
         {
-            missing.ranges.remove(&from);
-            missing.count -= u64::from(number > self.first);
-            self.open_range(from, number, since_ms);
-            self.open_range(number + 1, to, since_ms);
-        } else {
-            return;
+            let filled = start.max(from)..end.min(to);
+            missing.ranges.remove(&start);
+            missing.count =
+                missing.count.saturating_sub(filled.end.saturating_sub(filled.start.max(self.first)));
+            self.received = self.received.saturating_add(filled.end.saturating_sub(filled.start));
+            self.open_range(start, filled.start, since_ms);
+            self.open_range(filled.end, end, since_ms);
         }
-        self.received += 1;
     }
 
     fn open_range(&mut self, from: u64, to: u64, since_ms: u64) {
@@ -251,6 +257,18 @@ impl Producers {
             last_seen_ms: to_unix_ms(producer.last_seen_ms),
         })
     }
+}
+
+#[test]
+fn a_range_of_late_numbers_fills_several_gaps_at_once() {
+    let mut producer = Producer::default();
+    for (from, to) in [(1 << 50, (1 << 50) + 1), (10, 11), (0, 1 << 51), (1 << 52, 1 << 53)] {
+        producer.record(from, to, 0);
+    }
+    assert_eq!(producer.gaps().collect::<Vec<_>>(), [(1 << 51, (1 << 52) - 1, 0)]);
+    producer.record(5, (1 << 52) - 3, 0);
+    assert_eq!((producer.missing_count(), producer.received), (3, (1 << 53) - 3));
+    assert!(producer.has_received(9) && !producer.has_received((1 << 52) - 3));
 }
 
 #[test]
