@@ -190,13 +190,15 @@ impl ColdStorage<'_> {
         self.states.messages.take_spillable(hot.filter(|at| !kept.contains(at)), bytes_to_free)
     }
 
-    /// Returns the segments with the next messages. Segments that only contain withheld messages are skipped.
-    /// Otherwise the segments after them would be loaded, dropped and loaded again.
+    /// Returns the segments with the next messages. Segments that only contain withheld messages are skipped, and
+    /// so are those that wait for the end of a migration. Otherwise the segments after them would be loaded, dropped and
+    /// loaded again without end.
     fn next_segments(&self) -> impl Iterator<Item = SegmentPosition> {
         let is_in_turn = |at: &SegmentPosition| {
-            let cursor = self.states.lanes().get(at.lane).cursor;
-            let segment = self.states.messages.get(*at);
-            segment.is_some_and(|segment| segment.next_alive(cursor.max(segment.first)).is_some())
+            let (lane, segment) = (self.states.lanes().get(at.lane), self.states.messages.get(*at));
+            let waits = self.options.migration == super::MigrationState::InProgress
+                && !self.options.is_migrated_lane(lane.base);
+            !waits && segment.is_some_and(|it| it.next_alive(lane.cursor.max(it.first)).is_some())
         };
         let (in_order, lanes) = match (self.options.settings(), self.memory_pressure) {
             (Features { stream: Some(_), .. }, _) => (0, 0),
