@@ -180,6 +180,13 @@ async fn carry(world: Arc<World>, from: Arc<End>, to: Arc<End>) {
         };
         if is_refused {
             Network::travel(&world, to.address.ip(), from.address.ip()).await;
+            // The reset does not overtake bytes that were sent before it. Those that had no room were never sent.
+            let earlier =
+                Some(locked(&to.state)).filter(|closed| !closed.is_reset).map(|it| it.outgoing.clone());
+            from.change(|state| {
+                let room = buffer_bytes.saturating_sub(state.incoming.len());
+                state.incoming.extend(earlier.into_iter().flatten().take(room));
+            });
             return from.reset();
         }
         let mut count = sent.min(room);
