@@ -9,6 +9,7 @@ pub(in crate::node::cluster) mod test_group;
 
 use crate::node::queues::requests::QueueResponse;
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 
 use test_group::{TestGroup, is_rejected};
 
@@ -79,7 +80,10 @@ fn apply_step(group: &mut TestGroup, step: &TestStep, acked: &mut Vec<u64>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
+        ..ProptestConfig::with_cases(2000)
+    })]
     #[test]
     fn requests_are_executed_once_and_in_order_across_leader_changes(
         steps in prop::collection::vec(step(), 0..120),
