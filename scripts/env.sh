@@ -134,6 +134,19 @@ ensure_python() {
     fi
 }
 
+# Runs Biome, the formatter and linter of the web UI, with these arguments. Installs it with npm first.
+run_biome() {
+    local version=2.6.12 folder
+    folder=$WARREN_CACHE/biome-$version
+    if [ ! -x "$folder/node_modules/.bin/biome" ]; then
+        command -v npm >/dev/null || install_packages npm
+        say "installing Biome $version in $folder"
+        mkdir -p "$folder"
+        npm install --silent --no-audit --no-fund --prefix "$folder" "@biomejs/biome@$version" || fail "npm could not install Biome"
+    fi
+    (cd src/management/ui && "$folder/node_modules/.bin/biome" "$@")
+}
+
 # Starts the built broker on free ports, with data and log in the folder $1, and waits until it is listening. Sets broker
 # (the process ID), address and management.
 start_broker() {

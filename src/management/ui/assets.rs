@@ -82,6 +82,7 @@ pub(super) const ASSETS: &[Asset] = assets![
     "parts/message_view.js",
     "parts/messages.js",
     "parts/pager.js",
+    "parts/pairs.js",
     "parts/permissions.js",
     "parts/publish.js",
     "parts/queue_features.js",

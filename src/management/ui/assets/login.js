@@ -20,12 +20,12 @@ export function showLogin(app, enter, note = '') {
     async function submit(event) {
         event.preventDefault();
         const form = event.target;
-        const valueOf = (name) => form.elements[name].value;
+        const entered = (name) => form.elements[name].value;
         state.isBusy = true;
         state.note = '';
         draw();
         try {
-            await logIn(state.kind === 'password' ? basic(valueOf('user'), valueOf('password')) : bearer(valueOf('token')));
+            await logIn(state.kind === 'password' ? basic(entered('user'), entered('password')) : bearer(entered('token')));
         } catch (error) {
             state.isBusy = false;
             state.note = loginError(error, state.kind);
@@ -42,8 +42,13 @@ export function showLogin(app, enter, note = '') {
 
 function loginError(error, kind) {
     if (error.status === 401 || error.status === 403) {
-        const text = kind === 'password' ? 'Wrong user name or password, or the user has no tag for the management UI.' : 'The token was rejected.';
-        return /not.?auth|unauthor|login failed|not allowed|not_management_user/i.test(error.message) ? text : `${text} (${error.message})`;
+        const text =
+            kind === 'password'
+                ? 'Wrong user name or password, or the user has no tag for the management UI.'
+                : 'The token was rejected.';
+        return /not.?auth|unauthor|login failed|not allowed|not_management_user/i.test(error.message)
+            ? text
+            : `${text} (${error.message})`;
     }
     return error.status ? `Login failed: ${error.message} (${error.status})` : 'The broker does not respond.';
 }
@@ -60,12 +65,37 @@ function view(state, { submit, choose }) {
             h('div', { id: 'login-note', role: 'alert', class: state.note && 'failure' }, state.note),
             isPassword
                 ? [
-                      field('User name', 'login-user', { name: 'user', type: 'text', autocomplete: 'username', autocapitalize: 'none', spellcheck: 'false' }),
-                      field('Password', 'login-password', { name: 'password', type: 'password', autocomplete: 'current-password' }),
+                      field('User name', 'login-user', {
+                          name: 'user',
+                          type: 'text',
+                          autocomplete: 'username',
+                          autocapitalize: 'none',
+                          spellcheck: 'false',
+                      }),
+                      field('Password', 'login-password', {
+                          name: 'password',
+                          type: 'password',
+                          autocomplete: 'current-password',
+                      }),
                   ]
-                : [field('Token', 'login-token', { name: 'token', type: 'password', autocomplete: 'off', spellcheck: 'false' }, 'A JSON Web Token')],
-            h('button', { class: 'button primary', type: 'submit', disabled: state.isBusy }, state.isBusy ? 'Logging in…' : 'Log in'),
-            h('button', { class: 'button plain', type: 'button', on: { click: () => choose(isPassword ? 'token' : 'password') } }, isPassword ? 'Use a token instead' : 'Use a password instead'),
+                : [
+                      field(
+                          'Token',
+                          'login-token',
+                          { name: 'token', type: 'password', autocomplete: 'off', spellcheck: 'false' },
+                          'A JSON Web Token',
+                      ),
+                  ],
+            h(
+                'button',
+                { class: 'button primary', type: 'submit', disabled: state.isBusy },
+                state.isBusy ? 'Logging in…' : 'Log in',
+            ),
+            h(
+                'button',
+                { class: 'button plain', type: 'button', on: { click: () => choose(isPassword ? 'token' : 'password') } },
+                isPassword ? 'Use a token instead' : 'Use a password instead',
+            ),
         ),
     );
 }

@@ -40,7 +40,13 @@ function unreachable(error) {
         h(
             'main',
             { class: 'login' },
-            h('div', { class: 'card' }, h('h1', {}, 'The broker does not respond'), h('p', { class: 'sub' }, error.message), h('p', {}, h('button', { class: 'button primary', type: 'button', on: { click: start } }, 'Try again'))),
+            h(
+                'div',
+                { class: 'card' },
+                h('h1', {}, 'The broker does not respond'),
+                h('p', { class: 'sub' }, error.message),
+                h('p', {}, h('button', { class: 'button primary', type: 'button', on: { click: start } }, 'Try again')),
+            ),
         ),
     );
 }

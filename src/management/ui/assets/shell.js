@@ -71,7 +71,10 @@ async function openPage(segments, query, address) {
             shell.problem = error;
             return draw();
         }
-        open.refresher = refreshing((signal) => load(open, signal), (problem) => onLoaded(open, problem));
+        open.refresher = refreshing(
+            (signal) => load(open, signal),
+            (problem) => onLoaded(open, problem),
+        );
     }
     draw();
     document.title = `${pageTitle(open)} – Warren`;
@@ -104,7 +107,17 @@ function draw() {
     render(
         shell.app,
         h('a', { class: 'skip', href: '#content', on: { click: skip } }, 'Skip to content'),
-        h('div', { class: 'frame', key: 'frame' }, header({ shell, act: { toggleMenu, pause, interval, theme, vhost, refresh, leave: () => shell.leave() }, user: userName() }), menu(open), content(open)),
+        h(
+            'div',
+            { class: 'frame', key: 'frame' },
+            header({
+                shell,
+                act: { toggleMenu, pause, interval, theme, vhost, refresh, leave: () => shell.leave() },
+                user: userName(),
+            }),
+            menu(open),
+            content(open),
+        ),
     );
 }
 
@@ -124,7 +137,14 @@ function menu(open) {
     return h(
         'nav',
         { class: ['side', shell.isMenuOpen && 'open'], id: 'menu', 'aria-label': 'Pages' },
-        Array.from(groups, ([title, pages]) => [h('h2', {}, title), h('ul', {}, pages.map((page) => menuItem(page, current === page.name)))]),
+        Array.from(groups, ([title, pages]) => [
+            h('h2', {}, title),
+            h(
+                'ul',
+                {},
+                pages.map((page) => menuItem(page, current === page.name)),
+            ),
+        ]),
     );
 }
 
@@ -133,25 +153,50 @@ function menuItem(page, isCurrent) {
     return h(
         'li',
         { key: page.name },
-        h('a', { href: link(page.at), 'aria-current': isCurrent && 'page' }, icon(page.icon ?? page.name), h('span', {}, page.title), total > 0 && h('span', { class: 'count' }, count(total))),
+        h(
+            'a',
+            { href: link(page.at), 'aria-current': isCurrent && 'page' },
+            icon(page.icon ?? page.name),
+            h('span', {}, page.title),
+            total > 0 && h('span', { class: 'count' }, count(total)),
+        ),
     );
 }
 
 function content(open) {
-    return h('main', { id: 'content', key: open.address, 'data-page': open.address, 'aria-busy': String(Boolean(open.view) && !open.isLoaded) }, problemNotice(), body(open));
+    return h(
+        'main',
+        {
+            id: 'content',
+            key: open.address,
+            'data-page': open.address,
+            'aria-busy': String(Boolean(open.view) && !open.isLoaded),
+        },
+        problemNotice(),
+        body(open),
+    );
 }
 
 function problemNotice() {
     const { problem } = shell;
     if (!problem) return null;
     // The key prevents that the notice is merged with another element when it appears or disappears.
-    return h('div', { class: 'notice bad', role: 'alert', key: 'problem' }, `Refresh failed: ${problem.message}${problem.request ? ` (${problem.request})` : ''}`);
+    return h(
+        'div',
+        { class: 'notice bad', role: 'alert', key: 'problem' },
+        `Refresh failed: ${problem.message}${problem.request ? ` (${problem.request})` : ''}`,
+    );
 }
 
 function body(open) {
     if (open.view) return open.view.view();
-    const heading = h('h1', { tabindex: -1 }, open.found ? (open.found.page.title ?? open.found.parameters.name) : 'Page not found');
-    if (open.found && !may(open.found.page.needs)) return [h('div', { class: 'title' }, heading), h('p', {}, `This page requires the tag ${open.found.page.needs}.`)];
+    const heading = h(
+        'h1',
+        { tabindex: -1 },
+        open.found ? (open.found.page.title ?? open.found.parameters.name) : 'Page not found',
+    );
+    if (open.found && !may(open.found.page.needs))
+        return [h('div', { class: 'title' }, heading), h('p', {}, `This page requires the tag ${open.found.page.needs}.`)];
     return h('div', { class: 'title' }, heading);
 }
 
@@ -199,7 +244,15 @@ function onKey(event) {
         event.preventDefault();
         return openSearch();
     }
-    if (event.key !== '/' || event.ctrlKey || event.metaKey || event.altKey || /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName) || document.querySelector('dialog[open]')) return;
+    if (
+        event.key !== '/' ||
+        event.ctrlKey ||
+        event.metaKey ||
+        event.altKey ||
+        /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName) ||
+        document.querySelector('dialog[open]')
+    )
+        return;
     const filter = document.querySelector('main input[type="search"]');
     if (!filter) return;
     event.preventDefault();

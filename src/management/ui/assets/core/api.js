@@ -19,7 +19,8 @@ export const path = (...segments) => segments.map(escaped).join('/');
 
 /** Browsers remove these segments from an address, even if escaped, so the request would address another object. */
 function escaped(segment) {
-    if (segment === '.' || segment === '..') throw new Error(`browsers cannot send requests for the name “${segment}”, use the command line`);
+    if (segment === '.' || segment === '..')
+        throw new Error(`browsers cannot send requests for the name “${segment}”, use the command line`);
     return encodeURIComponent(segment);
 }
 
@@ -32,7 +33,11 @@ export const remove = (endpoint, options) => call('DELETE', endpoint, options);
 /** Combines the signal of the caller with a timeout. */
 const withTimeout = (signal, timeoutMs) => AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)].filter(Boolean));
 
-async function call(method, endpoint, { parameters, body, headers, signal, timeoutMs = RESPONSE_TIMEOUT_MS, as = authorization() } = {}) {
+async function call(
+    method,
+    endpoint,
+    { parameters, body, headers, signal, timeoutMs = RESPONSE_TIMEOUT_MS, as = authorization() } = {},
+) {
     const query = new URLSearchParams();
     for (const [name, value] of Object.entries(parameters ?? {})) {
         if (value !== undefined && value !== null && value !== '') query.set(name, value);
@@ -48,7 +53,11 @@ async function call(method, endpoint, { parameters, body, headers, signal, timeo
             // The browser must not show its own login dialog or send saved credentials.
             credentials: 'omit',
             cache: 'no-store',
-            headers: { ...(as ? { authorization: as } : {}), ...(body ? { 'content-type': 'application/json' } : {}), ...headers },
+            headers: {
+                ...(as ? { authorization: as } : {}),
+                ...(body ? { 'content-type': 'application/json' } : {}),
+                ...headers,
+            },
             body: body ? JSON.stringify(body) : undefined,
         });
         content = await read(response);
@@ -73,7 +82,7 @@ async function read(response) {
 }
 
 function reason(response, content) {
-    const detail = typeof content === 'object' && content !== null ? content.reason ?? content.error : content;
+    const detail = typeof content === 'object' && content !== null ? (content.reason ?? content.error) : content;
     const text = typeof detail === 'string' ? detail : detail ? JSON.stringify(detail) : '';
     if (text && text !== 'Not Found' && text.length < 2000) return text.trim();
     return { 401: 'not authorised', 403: 'not allowed', 404: 'object not found' }[response.status] ?? `status ${response.status}`;

@@ -15,7 +15,13 @@ export const RANGES = [
  * Returns query parameters for histories of these kinds: `lengths`, `msg_rates`, `data_rates`, `node_stats`. They include
  * samples before the range, so that a line begins at the left edge. Older samples are further apart than the increment.
  */
-export const historyOf = (...kinds) => Object.fromEntries(kinds.flatMap((kind) => [[`${kind}_age`, (settings.rangeSeconds * 6) / 5], [`${kind}_incr`, 5]]));
+export const historyOf = (...kinds) =>
+    Object.fromEntries(
+        kinds.flatMap((kind) => [
+            [`${kind}_age`, (settings.rangeSeconds * 6) / 5],
+            [`${kind}_incr`, 5],
+        ]),
+    );
 
 /** Converts a counter to its increase per second. The API returns the newest sample first. */
 export function ratePoints(details) {

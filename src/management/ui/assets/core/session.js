@@ -58,7 +58,11 @@ export const userName = () => user?.name ?? '';
 
 function tags() {
     const list = user?.tags ?? [];
-    return Array.isArray(list) ? list : String(list).split(',').map((tag) => tag.trim());
+    return Array.isArray(list)
+        ? list
+        : String(list)
+              .split(',')
+              .map((tag) => tag.trim());
 }
 
 /** The tags that include the permissions of each tag. */

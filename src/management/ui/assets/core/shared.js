@@ -23,7 +23,11 @@ export function forgetVhosts() {
 
 /** Loads the parts of the overview that the header and the menu show on every page. */
 export async function loadShared(signal) {
-    shared.overview = await get('overview', { columns: 'cluster_name,node,object_totals,product_name,product_version,rabbitmq_version,exchange_types' }, { signal });
+    shared.overview = await get(
+        'overview',
+        { columns: 'cluster_name,node,object_totals,product_name,product_version,rabbitmq_version,exchange_types' },
+        { signal },
+    );
 }
 
 /** Deletes all data, because another user may have other permissions. */

@@ -23,14 +23,24 @@ export function topology({ exchanges, queues, bindings, policies }, labelOf) {
     for (const exchange of exchanges) node('exchange', exchange.name, exchange);
     for (const queue of queues) node('queue', queue.name, queue);
     for (const binding of bindings) {
-        if (binding.source !== '') connect(node('exchange', binding.source), node(binding.destination_type, binding.destination), 'binding', labelOf(binding));
+        if (binding.source !== '')
+            connect(
+                node('exchange', binding.source),
+                node(binding.destination_type, binding.destination),
+                'binding',
+                labelOf(binding),
+            );
     }
     for (const exchange of exchanges) {
-        const target = exchange.arguments?.['alternate-exchange'] ?? policies.find(({ name }) => name === exchange.policy)?.definition['alternate-exchange'];
+        const target =
+            exchange.arguments?.['alternate-exchange'] ??
+            policies.find(({ name }) => name === exchange.policy)?.definition['alternate-exchange'];
         if (target !== undefined) connect(node('exchange', exchange.name), node('exchange', target), 'alternate');
     }
     for (const queue of queues) {
-        const [target, key] = ['dead-letter-exchange', 'dead-letter-routing-key'].map((name) => queue.arguments?.[`x-${name}`] ?? queue.effective_policy_definition?.[name]);
+        const [target, key] = ['dead-letter-exchange', 'dead-letter-routing-key'].map(
+            (name) => queue.arguments?.[`x-${name}`] ?? queue.effective_policy_definition?.[name],
+        );
         // The default exchange routes to the queue that the key names.
         if (target === '' && key) connect(node('queue', queue.name), node('queue', key), 'dead-letter');
         else if (target !== undefined) connect(node('queue', queue.name), node('exchange', target), 'dead-letter', key);
@@ -69,7 +79,12 @@ function assignColumns(nodes, edges) {
 
     [...nodes.filter((node) => sourcesOf(node).length === 0), ...nodes].forEach(visit);
     const cells = new Map();
-    for (const node of order) cells.set(node, { node, column: 1 + Math.max(-1, ...sourcesOf(node).map((source) => cells.get(source)?.column ?? -1)), left: [] });
+    for (const node of order)
+        cells.set(node, {
+            node,
+            column: 1 + Math.max(-1, ...sourcesOf(node).map((source) => cells.get(source)?.column ?? -1)),
+            left: [],
+        });
     return cells;
 }
 
@@ -90,7 +105,10 @@ export function arrange(nodes) {
     });
     const cells = [...nodes.map((node) => cellOf.get(node)), ...routes.flatMap((route) => route.cells.slice(1, -1))];
     const columns = [];
-    for (const cell of cells) (columns[cell.column] ??= []).push(cell);
+    for (const cell of cells) {
+        columns[cell.column] ??= [];
+        columns[cell.column].push(cell);
+    }
     // A cell is as close as possible to its neighbours on the left, which avoids most crossings.
     const idealRow = ({ left }) => left.reduce((sum, { row }) => sum + row / left.length, 0);
     for (const column of columns) {

@@ -71,7 +71,8 @@ function patch(old, element, inSvg) {
     }
 }
 
-const isSame = (a, b) => a.tag === b.tag && a.key === b.key && a.make === b.make && (a.text === undefined) === (b.text === undefined);
+const isSame = (a, b) =>
+    a.tag === b.tag && a.key === b.key && a.make === b.make && (a.text === undefined) === (b.text === undefined);
 
 function patchChildren(parent, old, updated, svg) {
     const keyed = new Map();

@@ -19,13 +19,22 @@ export function open(page) {
     }
 
     const view = () => [
-        heading(name, { crumbs: [['Channels', ['channels']], channel && [`Virtual host ${channel.vhost}`]].filter(Boolean), beside: channel && mode(channel), actions: channel && rangePicker(page) }),
+        heading(name, {
+            crumbs: [['Channels', ['channels']], channel && [`Virtual host ${channel.vhost}`]].filter(Boolean),
+            beside: channel && mode(channel),
+            actions: channel && rangePicker(page),
+        }),
         channel === null
             ? loading(page)
             : h(
                   'div',
                   { class: 'stack' },
-                  h('div', { class: 'columns' }, h('div', { class: 'card' }, messageRates(channel.message_stats ?? {}, `channel.${name}`)), card('Details', {}, h('div', { class: 'body' }, details(channel)))),
+                  h(
+                      'div',
+                      { class: 'columns' },
+                      h('div', { class: 'card' }, messageRates(channel.message_stats ?? {}, `channel.${name}`)),
+                      card('Details', {}, h('div', { class: 'body' }, details(channel))),
+                  ),
                   card('Consumers', {}, consumerTable(channel.consumer_details ?? [], { isOfQueue: false })),
               ),
     ];
@@ -36,7 +45,10 @@ export function open(page) {
 const details = (channel) =>
     definitionList([
         ['State', channelState(channel)],
-        channel.connection_details?.name && ['Connection', h('a', { href: link(['connections', channel.connection_details.name]) }, channel.connection_details.name)],
+        channel.connection_details?.name && [
+            'Connection',
+            h('a', { href: link(['connections', channel.connection_details.name]) }, channel.connection_details.name),
+        ],
         ['User', channel.user],
         ['Node', channel.node],
         ['Prefetch', channel.prefetch_count ? count(channel.prefetch_count) : 'no limit'],

@@ -17,32 +17,65 @@ export function open(page) {
 
     async function load(signal) {
         // Other brokers do not have this path.
-        const groups = get('cluster/status', undefined, { signal }).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+        const groups = get('cluster/status', undefined, { signal }).catch((error) =>
+            error.status === 404 ? null : Promise.reject(error),
+        );
         [nodes, cluster] = await Promise.all([get('nodes', undefined, { signal }), groups]);
     }
 
-    const send = (action, name, body, success) => attempt(action, () => post(path('cluster', name), body), success).then(page.reload);
+    const send = (action, name, body, success) =>
+        attempt(action, () => post(path('cluster', name), body), success).then(page.reload);
     const act = {
         rebalance: () => send('Rebalance leaders', 'rebalance', {}, 'Leaders are being rebalanced'),
-        drain: (node) => send(`Drain ${node.name}`, 'drain', { node: node.name, on: !node.is_draining }, node.is_draining ? `${node.name} can lead groups again` : `${node.name} is transferring its leaders`),
+        drain: (node) =>
+            send(
+                `Drain ${node.name}`,
+                'drain',
+                { node: node.name, on: !node.is_draining },
+                node.is_draining ? `${node.name} can lead groups again` : `${node.name} is transferring its leaders`,
+            ),
         async leave(node) {
             const text = 'Its replicas are moved to other nodes, then it stops.';
-            if (await confirm(`Remove ${node.name} from the cluster?`, text, 'Remove', () => post('cluster/leave', { node: node.name, force: false }))) page.reload();
+            if (
+                await confirm(`Remove ${node.name} from the cluster?`, text, 'Remove', () =>
+                    post('cluster/leave', { node: node.name, force: false }),
+                )
+            )
+                page.reload();
         },
         async forget(node) {
-            const text = 'Only for a node that is permanently lost. Data that only it had is lost, and it can never rejoin with its old data directory.';
-            if (await confirm(`Forget ${node.name}?`, text, 'Forget', () => post('cluster/forget', { node: node.name }))) page.reload();
+            const text =
+                'Only for a node that is permanently lost. Data that only it had is lost, and it can never rejoin with its old data directory.';
+            if (await confirm(`Forget ${node.name}?`, text, 'Forget', () => post('cluster/forget', { node: node.name })))
+                page.reload();
         },
         async transfer(group) {
-            const options = group.members.filter((member) => member.node !== group.leader && member.is_voter).map((member) => nameOf(cluster, member.node));
-            const ok = await openDialog({ title: `Transfer leadership of group ${group.group}`, submit: 'Transfer', fields: [{ name: 'node', label: 'Leader', type: 'select', options }], onSubmit: ({ node }) => post('cluster/transfer', { group: group.group, node }) });
+            const options = group.members
+                .filter((member) => member.node !== group.leader && member.is_voter)
+                .map((member) => nameOf(cluster, member.node));
+            const ok = await openDialog({
+                title: `Transfer leadership of group ${group.group}`,
+                submit: 'Transfer',
+                fields: [{ name: 'node', label: 'Leader', type: 'select', options }],
+                onSubmit: ({ node }) => post('cluster/transfer', { group: group.group, node }),
+            });
             if (ok) page.reload();
         },
     };
 
     const view = () => [
-        heading('Cluster', { actions: isAdministrator && cluster?.groups?.length > 0 && button('Rebalance leaders', act.rebalance) }),
-        nodes === null ? loading(page) : h('div', { class: 'stack' }, cluster && summary(cluster), nodeCard(nodes, cluster, isAdministrator && act), cluster?.groups?.length > 0 && [lagCard(cluster), groupCard(cluster, isAdministrator && act)]),
+        heading('Cluster', {
+            actions: isAdministrator && cluster?.groups?.length > 0 && button('Rebalance leaders', act.rebalance),
+        }),
+        nodes === null
+            ? loading(page)
+            : h(
+                  'div',
+                  { class: 'stack' },
+                  cluster && summary(cluster),
+                  nodeCard(nodes, cluster, isAdministrator && act),
+                  cluster?.groups?.length > 0 && [lagCard(cluster), groupCard(cluster, isAdministrator && act)],
+              ),
     ];
 
     return { title: 'Cluster', load, view };
@@ -76,18 +109,43 @@ function nodeStateView(node, status) {
 }
 
 function nodeCard(nodes, cluster, act) {
-    const statusOf = (node) => cluster?.nodes?.find((status) => status.name === node.name || node.name.endsWith(`@${status.name}`));
+    const statusOf = (node) =>
+        cluster?.nodes?.find((status) => status.name === node.name || node.name.endsWith(`@${status.name}`));
     const rows = nodes.map((node) => ({ node, status: statusOf(node), name: node.name }));
     // The cluster status also contains nodes that are down.
-    for (const status of cluster?.nodes ?? []) if (!rows.some((row) => row.status === status)) rows.push({ node: null, status, name: status.name });
+    for (const status of cluster?.nodes ?? [])
+        if (!rows.some((row) => row.status === status)) rows.push({ node: null, status, name: status.name });
     const columns = [
-        { label: 'Name', isHead: true, class: 'clip', cell: ({ node, name }) => (node ? h('a', { href: link(['cluster', name]) }, name) : name) },
-        { label: 'State', cell: ({ node, status }) => h('span', { class: 'tags' }, nodeStateView(node, status), node?.mem_alarm && tag('memory alarm', 'bad'), node?.disk_free_alarm && tag('disk alarm', 'bad')) },
-        cluster?.nodes?.some((status) => status.zone) && { label: 'Zone', rank: 'less', cell: ({ status }) => status?.zone || '–' },
+        {
+            label: 'Name',
+            isHead: true,
+            class: 'clip',
+            cell: ({ node, name }) => (node ? h('a', { href: link(['cluster', name]) }, name) : name),
+        },
+        {
+            label: 'State',
+            cell: ({ node, status }) =>
+                h(
+                    'span',
+                    { class: 'tags' },
+                    nodeStateView(node, status),
+                    node?.mem_alarm && tag('memory alarm', 'bad'),
+                    node?.disk_free_alarm && tag('disk alarm', 'bad'),
+                ),
+        },
+        cluster?.nodes?.some((status) => status.zone) && {
+            label: 'Zone',
+            rank: 'less',
+            cell: ({ status }) => status?.zone || '–',
+        },
         cluster && { label: 'Address', rank: 'less', class: 'mono', cell: ({ status }) => status?.address || '–' },
         cluster && { label: 'Leaders', number: true, cell: ({ status }) => figure(status?.leaders, count) },
         cluster && { label: 'Replicas', number: true, cell: ({ status }) => figure(status?.replicas, count) },
-        { label: 'Memory', rank: 'less', cell: ({ node }) => node && [bytes(node.mem_used), meter(node.mem_used, node.mem_limit, node.mem_alarm)] },
+        {
+            label: 'Memory',
+            rank: 'less',
+            cell: ({ node }) => node && [bytes(node.mem_used), meter(node.mem_used, node.mem_limit, node.mem_alarm)],
+        },
         { label: 'Free disk', rank: 'least', cell: ({ node }) => node && bytes(node.disk_free) },
         { label: 'Uptime', rank: 'least', class: 'nowrap', cell: ({ node }) => duration(node?.uptime) },
         { label: 'Version', rank: 'least', cell: ({ status }) => status?.version || '–' },
@@ -101,25 +159,70 @@ function nodeActions(status, cluster, act) {
     return h(
         'span',
         { class: 'row' },
-        status.is_up && button(status.is_draining ? 'End draining' : 'Drain', () => act.drain(status), { kind: 'small', 'aria-label': `${status.is_draining ? 'End draining' : 'Drain'} ${status.name}`, title: 'A drained node leads no groups' }),
-        status.is_up && !status.is_leaving && button('Remove', () => act.leave(status), { kind: 'small danger', 'aria-label': `Remove ${status.name}` }),
-        !status.is_up && button('Forget', () => act.forget(status), { kind: 'small danger', 'aria-label': `Forget ${status.name}` }),
+        status.is_up &&
+            button(status.is_draining ? 'End draining' : 'Drain', () => act.drain(status), {
+                kind: 'small',
+                'aria-label': `${status.is_draining ? 'End draining' : 'Drain'} ${status.name}`,
+                title: 'A drained node leads no groups',
+            }),
+        status.is_up &&
+            !status.is_leaving &&
+            button('Remove', () => act.leave(status), { kind: 'small danger', 'aria-label': `Remove ${status.name}` }),
+        !status.is_up &&
+            button('Forget', () => act.forget(status), { kind: 'small danger', 'aria-label': `Forget ${status.name}` }),
     );
 }
 
 /** Shows the replicas of each node as small squares, so that lagging ones are visible at a glance. */
 function lagCard(cluster) {
-    const rows = cluster.nodes.map((node) => ({ node, replicas: cluster.groups.map((group) => ({ group, member: group.members.find((member) => member.node === node.node) })).filter(({ member }) => member) }));
+    const rows = cluster.nodes.map((node) => ({
+        node,
+        replicas: cluster.groups
+            .map((group) => ({ group, member: group.members.find((member) => member.node === node.node) }))
+            .filter(({ member }) => member),
+    }));
     return card(
         'Replicas per node',
-        { beside: h('span', { class: 'row hint' }, key('leader', 'leader'), key('good', 'in sync'), key('warn', 'behind'), key('bad', 'node down')) },
-        h('div', { class: 'body stack' }, rows.map(({ node, replicas }) => h('div', { class: 'replicas', key: node.node }, h('strong', {}, node.name), h('span', { class: 'quiet' }, summaryOf(node, replicas)), h('span', { class: 'squares', 'aria-hidden': 'true' }, replicas.map(({ group, member }) => h('span', { class: ['square', colorOf(node, group, member)], key: group.group, title: `group ${group.group}: ${memberState(node, group, member)}` })))))),
+        {
+            beside: h(
+                'span',
+                { class: 'row hint' },
+                key('leader', 'leader'),
+                key('good', 'in sync'),
+                key('warn', 'behind'),
+                key('bad', 'node down'),
+            ),
+        },
+        h(
+            'div',
+            { class: 'body stack' },
+            rows.map(({ node, replicas }) =>
+                h(
+                    'div',
+                    { class: 'replicas', key: node.node },
+                    h('strong', {}, node.name),
+                    h('span', { class: 'quiet' }, summaryOf(node, replicas)),
+                    h(
+                        'span',
+                        { class: 'squares', 'aria-hidden': 'true' },
+                        replicas.map(({ group, member }) =>
+                            h('span', {
+                                class: ['square', colorOf(node, group, member)],
+                                key: group.group,
+                                title: `group ${group.group}: ${memberState(node, group, member)}`,
+                            }),
+                        ),
+                    ),
+                ),
+            ),
+        ),
     );
 }
 
 const key = (kind, text) => h('span', { class: 'check' }, h('span', { class: ['square', kind] }), text);
 
-const colorOf = (node, group, member) => (!node.is_up ? 'bad' : group.leader === node.node ? 'leader' : member.is_in_sync ? 'good' : 'warn');
+const colorOf = (node, group, member) =>
+    !node.is_up ? 'bad' : group.leader === node.node ? 'leader' : member.is_in_sync ? 'good' : 'warn';
 
 function memberState(node, group, member) {
     if (group.leader === node.node) return 'leader';
@@ -137,13 +240,39 @@ function groupCard(cluster, act) {
         { label: 'Group', isHead: true, cell: (group) => (group.group === 0 ? '0 (metadata)' : String(group.group)) },
         { label: 'Leader', cell: (group) => (group.leader ? nameOf(cluster, group.leader) : tag('none', 'bad')) },
         { label: 'Queues', number: true, cell: (group) => (group.group === 0 ? '–' : figure(group.queues, count)) },
-        { label: 'Members', cell: (group) => h('span', { class: 'tags' }, group.members.map((member) => memberTag(cluster, group, member))) },
+        {
+            label: 'Members',
+            cell: (group) =>
+                h(
+                    'span',
+                    { class: 'tags' },
+                    group.members.map((member) => memberTag(cluster, group, member)),
+                ),
+        },
         { label: 'Lag', number: true, cell: (group) => figure(lagOf(group), (lag) => plural(lag, 'entry', 'entries')) },
-        { label: 'Lag in bytes', number: true, rank: 'less', cell: (group) => figure(Math.max(0, ...group.members.map((member) => member.lag_bytes)), bytes) },
+        {
+            label: 'Lag in bytes',
+            number: true,
+            rank: 'less',
+            cell: (group) => figure(Math.max(0, ...group.members.map((member) => member.lag_bytes)), bytes),
+        },
         { label: 'Term', number: true, rank: 'least', cell: (group) => count(group.term) },
-        act && { label: 'Action', rank: 'least', cell: (group) => group.members.filter((member) => member.is_voter).length > 1 && button('Transfer', () => act.transfer(group), { kind: 'small', 'aria-label': `Transfer leadership of group ${group.group}` }) },
+        act && {
+            label: 'Action',
+            rank: 'least',
+            cell: (group) =>
+                group.members.filter((member) => member.is_voter).length > 1 &&
+                button('Transfer', () => act.transfer(group), {
+                    kind: 'small',
+                    'aria-label': `Transfer leadership of group ${group.group}`,
+                }),
+        },
     ];
-    return card('Groups', { beside: h('span', { class: 'hint' }, 'A Raft group replicates its queues to all members') }, table({ caption: 'Groups', rows: cluster.groups, keyOf: (group) => group.group, columns: columns.filter(Boolean) }));
+    return card(
+        'Groups',
+        { beside: h('span', { class: 'hint' }, 'A Raft group replicates its queues to all members') },
+        table({ caption: 'Groups', rows: cluster.groups, keyOf: (group) => group.group, columns: columns.filter(Boolean) }),
+    );
 }
 
 function memberTag(cluster, group, member) {
@@ -151,5 +280,9 @@ function memberTag(cluster, group, member) {
     if (member.is_receiving_snapshot) return tag(`${name}, receiving snapshot`, 'warn');
     if (!member.is_voter) return tag(`${name}, new`, 'warn');
     if (member.node === group.leader) return tag(`${name}, leader`, 'accent');
-    return tag(member.is_in_sync ? name : `${name}, behind`, member.is_in_sync ? 'good' : 'bad', memberState({ node: member.node }, group, member));
+    return tag(
+        member.is_in_sync ? name : `${name}, behind`,
+        member.is_in_sync ? 'good' : 'bad',
+        memberState({ node: member.node }, group, member),
+    );
 }

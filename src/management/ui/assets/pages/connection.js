@@ -17,7 +17,10 @@ export function open(page) {
     let channels = [];
 
     async function load(signal) {
-        [connection, channels] = await Promise.all([get(path('connections', name), historyOf('data_rates'), { signal }), get(`${path('connections', name)}/channels`, undefined, { signal })]);
+        [connection, channels] = await Promise.all([
+            get(path('connections', name), historyOf('data_rates'), { signal }),
+            get(`${path('connections', name)}/channels`, undefined, { signal }),
+        ]);
     }
 
     async function close() {
@@ -25,13 +28,22 @@ export function open(page) {
     }
 
     const view = () => [
-        heading(name, { crumbs: [['Connections', ['connections']], connection && [`Virtual host ${connection.vhost}`]].filter(Boolean), beside: connection && connectionState(connection), actions: connection && [rangePicker(page), button('Close', close, { kind: 'danger' })] }),
+        heading(name, {
+            crumbs: [['Connections', ['connections']], connection && [`Virtual host ${connection.vhost}`]].filter(Boolean),
+            beside: connection && connectionState(connection),
+            actions: connection && [rangePicker(page), button('Close', close, { kind: 'danger' })],
+        }),
         connection === null
             ? loading(page)
             : h(
                   'div',
                   { class: 'stack' },
-                  h('div', { class: 'columns' }, h('div', { class: 'card' }, traffic(connection, `connection.${connection.name}`)), card('Details', {}, h('div', { class: 'body' }, details(connection)))),
+                  h(
+                      'div',
+                      { class: 'columns' },
+                      h('div', { class: 'card' }, traffic(connection, `connection.${connection.name}`)),
+                      card('Details', {}, h('div', { class: 'body' }, details(connection))),
+                  ),
                   card(`Channels (${count(channels.length)})`, { id: 'channels' }, channelTable(channels)),
                   card('Client properties', {}, h('div', { class: 'body' }, clientProperties(connection))),
               ),
@@ -47,7 +59,12 @@ const details = (connection) =>
         ['Node', connection.node],
         ['Protocol', connection.protocol],
         ['Connected at', date(connection.connected_at)],
-        ['TLS', connection.ssl ? tag([connection.ssl_protocol, connection.ssl_cipher].filter(Boolean).join(' ') || 'yes', 'good') : 'no'],
+        [
+            'TLS',
+            connection.ssl
+                ? tag([connection.ssl_protocol, connection.ssl_cipher].filter(Boolean).join(' ') || 'yes', 'good')
+                : 'no',
+        ],
         connection.peer_cert_subject && ['Certificate', connection.peer_cert_subject],
         ['Authentication', connection.auth_mechanism],
         ['Heartbeat', connection.timeout ? `${connection.timeout} s` : 'none'],
@@ -57,4 +74,5 @@ const details = (connection) =>
         ['Sent', bytes(connection.send_oct)],
     ]);
 
-const clientProperties = ({ client_properties: client = {} }) => definitionList(Object.entries(client).map(([name, argument]) => [name, value(argument)]));
+const clientProperties = ({ client_properties: client = {} }) =>
+    definitionList(Object.entries(client).map(([name, argument]) => [name, value(argument)]));

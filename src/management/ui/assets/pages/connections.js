@@ -18,7 +18,8 @@ export function connectionState(connection) {
 /** Returns the name that the client has chosen for its connection. */
 export const clientName = (connection) => connection.user_provided_name ?? connection.client_properties?.connection_name;
 
-const product = ({ client_properties: client = {} }) => [client.product, client.version].filter((text) => typeof text === 'string').join(' ');
+const product = ({ client_properties: client = {} }) =>
+    [client.product, client.version].filter((text) => typeof text === 'string').join(' ');
 
 const COLUMNS = [
     { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (connection) => connection.vhost },
@@ -27,15 +28,30 @@ const COLUMNS = [
         sort: 'name',
         isHead: true,
         class: 'clip',
-        cell: (connection) => [h('a', { href: link(['connections', connection.name]) }, connection.name), clientName(connection) && h('div', { class: 'hint' }, clientName(connection))],
+        cell: (connection) => [
+            h('a', { href: link(['connections', connection.name]) }, connection.name),
+            clientName(connection) && h('div', { class: 'hint' }, clientName(connection)),
+        ],
     },
     { label: 'User', sort: 'user', cell: (connection) => connection.user },
     { label: 'State', sort: 'state', cell: connectionState },
     { label: 'TLS', sort: 'ssl', rank: 'least', cell: (connection) => (connection.ssl ? tag('TLS', 'good') : 'no') },
     { label: 'Client', rank: 'less', cell: product },
     { label: 'Channels', sort: 'channels', number: true, cell: (connection) => count(connection.channels ?? 0) },
-    { label: 'From client', sort: 'recv_oct_details.rate', number: true, rank: 'less', cell: (connection) => figure(connection.recv_oct_details?.rate ?? 0, bytesRate) },
-    { label: 'To client', sort: 'send_oct_details.rate', number: true, rank: 'less', cell: (connection) => figure(connection.send_oct_details?.rate ?? 0, bytesRate) },
+    {
+        label: 'From client',
+        sort: 'recv_oct_details.rate',
+        number: true,
+        rank: 'less',
+        cell: (connection) => figure(connection.recv_oct_details?.rate ?? 0, bytesRate),
+    },
+    {
+        label: 'To client',
+        sort: 'send_oct_details.rate',
+        number: true,
+        rank: 'less',
+        cell: (connection) => figure(connection.send_oct_details?.rate ?? 0, bytesRate),
+    },
     { label: 'Node', sort: 'node', rank: 'least', cell: (connection) => connection.node },
 ];
 
@@ -48,7 +64,10 @@ export function open(page) {
         caption: 'Connections',
         unit: ['connection', 'connections'],
         sort: 'name',
-        picking: { label: (connection) => connection.name, actions: (chosen, clear) => button('Close', () => close(chosen, clear), { kind: 'small danger' }) },
+        picking: {
+            label: (connection) => connection.name,
+            actions: (chosen, clear) => button('Close', () => close(chosen, clear), { kind: 'small danger' }),
+        },
     });
 
     async function close(chosen, clear) {

@@ -17,7 +17,15 @@ const COLUMNS = [
 const nameOf = (consumer) => `${consumer.queue.name} ${consumer.channel_details.user} ${consumerKey(consumer)}`;
 
 export function open(page) {
-    const list = wholeList({ page, caption: 'Consumers', unit: ['consumer', 'consumers'], columns: COLUMNS, keyOf: consumerKey, nameOf, sort: 'queue.name' });
+    const list = wholeList({
+        page,
+        caption: 'Consumers',
+        unit: ['consumer', 'consumers'],
+        columns: COLUMNS,
+        keyOf: consumerKey,
+        nameOf,
+        sort: 'queue.name',
+    });
     let consumers = null;
     return {
         title: 'Consumers',

@@ -11,5 +11,8 @@ export const open = (page) =>
         tab: 'delayed',
         accepts: (exchange) => exchange.type === 'x-delayed-message',
         weight: (exchange) => exchange.messages_delayed,
-        columns: [countColumn('Messages', 'messages_delayed'), { label: 'Next delivery', sort: 'next_deliver_at_ms', cell: (exchange) => date(exchange.next_deliver_at_ms) }],
+        columns: [
+            countColumn('Messages', 'messages_delayed'),
+            { label: 'Next delivery', sort: 'next_deliver_at_ms', cell: (exchange) => date(exchange.next_deliver_at_ms) },
+        ],
     });

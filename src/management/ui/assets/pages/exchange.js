@@ -38,7 +38,11 @@ export function open(page) {
     let followedBindings = [];
 
     async function load(signal) {
-        [exchange] = await Promise.all([get(endpoint, historyOf('msg_rates'), { signal }), outgoing.load(signal), incoming.load(signal)]);
+        [exchange] = await Promise.all([
+            get(endpoint, historyOf('msg_rates'), { signal }),
+            outgoing.load(signal),
+            incoming.load(signal),
+        ]);
         followedBindings = await follow(outgoing.rows() ?? [], signal);
         if (page.query.tab === 'delayed' && isDelayed()) await delayed.load(signal);
         if (page.query.tab === 'transactions' && exchange.transactional) await halves.load(signal, exchange.transactions);
@@ -46,7 +50,8 @@ export function open(page) {
 
     const isDelayed = () => exchange.type === 'x-delayed-message';
 
-    const loadBindings = async (other, signal) => (await bindingPage(`${path('exchanges', vhost, other)}/bindings/source`, signal)).items;
+    const loadBindings = async (other, signal) =>
+        (await bindingPage(`${path('exchanges', vhost, other)}/bindings/source`, signal)).items;
 
     /** Loads the bindings of the exchanges that this one is bound to, breadth first. */
     async function follow(bindings, signal) {
@@ -54,7 +59,13 @@ export function open(page) {
         const found = [];
         let frontier = bindings;
         while (visited.size < FOLLOWED_MAX) {
-            const next = [...new Set(frontier.filter((one) => one.destination_type === 'exchange' && !visited.has(one.destination)).map((one) => one.destination))].slice(0, FOLLOWED_MAX - visited.size);
+            const next = [
+                ...new Set(
+                    frontier
+                        .filter((one) => one.destination_type === 'exchange' && !visited.has(one.destination))
+                        .map((one) => one.destination),
+                ),
+            ].slice(0, FOLLOWED_MAX - visited.size);
             if (next.length === 0) break;
             for (const one of next) visited.add(one);
             frontier = (await Promise.all(next.map((one) => loadBindings(one, signal)))).flat();
@@ -69,12 +80,19 @@ export function open(page) {
 
     const actions = () => [
         rangePicker(page),
-        !exchange.internal && button('Publish a message', () => publish({ vhost, exchange: name, title: `Publish to ${title}` }), { kind: 'primary' }),
+        !exchange.internal &&
+            button('Publish a message', () => publish({ vhost, exchange: name, title: `Publish to ${title}` }), {
+                kind: 'primary',
+            }),
         name !== '' && !name.startsWith('amq.') && button('Delete', drop, { kind: 'danger' }),
     ];
 
     const view = () => [
-        heading(title, { crumbs: [['Exchanges', ['exchanges']], [`Virtual host ${vhost}`]], beside: exchange && features(exchange), actions: exchange && actions() }),
+        heading(title, {
+            crumbs: [['Exchanges', ['exchanges']], [`Virtual host ${vhost}`]],
+            beside: exchange && features(exchange),
+            actions: exchange && actions(),
+        }),
         exchange?.transactions && transactionWarnings(exchange.transactions),
         exchange === null ? loading(page) : body(),
     ];
@@ -84,18 +102,62 @@ export function open(page) {
             isDelayed() && ['delayed', `Delayed (${count(exchange.messages_delayed)})`, delayed.view],
             exchange.transactional && ['transactions', 'Transactions', () => halves.view(exchange.transactions)],
         ];
-        return waiting.some(Boolean) ? tabs(page, [['overview', 'Overview', content], ...waiting], `About exchange ${title}`) : h('div', { class: 'stack' }, content());
+        return waiting.some(Boolean)
+            ? tabs(page, [['overview', 'Overview', content], ...waiting], `About exchange ${title}`)
+            : h('div', { class: 'stack' }, content());
     }
 
     const content = () => [
-        h('div', { class: 'columns' }, h('div', { class: 'card' }, messageRates(exchange.message_stats ?? {}, `exchange.${vhost}.${name}`, 'Message rates', RATES)), card('Details', {}, h('div', { class: 'body' }, details(exchange)))),
+        h(
+            'div',
+            { class: 'columns' },
+            h(
+                'div',
+                { class: 'card' },
+                messageRates(exchange.message_stats ?? {}, `exchange.${vhost}.${name}`, 'Message rates', RATES),
+            ),
+            card('Details', {}, h('div', { class: 'body' }, details(exchange))),
+        ),
         flowCard(exchange),
         name === ''
-            ? card('Bindings', {}, h('div', { class: 'empty' }, 'Every queue is bound to the default exchange with its name as the routing key.'))
+            ? card(
+                  'Bindings',
+                  {},
+                  h('div', { class: 'empty' }, 'Every queue is bound to the default exchange with its name as the routing key.'),
+              )
             : [
-                  card('Binding diagram', { beside: (outgoing.isPart() || incoming.isPart()) && h('span', { class: 'hint' }, 'Only the bindings shown in the tables') }, graph({ vhost, name, title, bindings: [incoming, outgoing].flatMap((side) => side.rows() ?? []).concat(followedBindings) })),
-                  bindingTable({ title: 'From this exchange', bindings: outgoing, end: 'destination', vhost, name, kind: 'exchange', changed: page.reload }),
-                  bindingTable({ title: 'To this exchange', bindings: incoming, end: 'source', vhost, name, kind: 'exchange', changed: page.reload }),
+                  card(
+                      'Binding diagram',
+                      {
+                          beside:
+                              (outgoing.isPart() || incoming.isPart()) &&
+                              h('span', { class: 'hint' }, 'Only the bindings shown in the tables'),
+                      },
+                      graph({
+                          vhost,
+                          name,
+                          title,
+                          bindings: [incoming, outgoing].flatMap((side) => side.rows() ?? []).concat(followedBindings),
+                      }),
+                  ),
+                  bindingTable({
+                      title: 'From this exchange',
+                      bindings: outgoing,
+                      end: 'destination',
+                      vhost,
+                      name,
+                      kind: 'exchange',
+                      changed: page.reload,
+                  }),
+                  bindingTable({
+                      title: 'To this exchange',
+                      bindings: incoming,
+                      end: 'source',
+                      vhost,
+                      name,
+                      kind: 'exchange',
+                      changed: page.reload,
+                  }),
               ],
     ];
 
@@ -109,7 +171,10 @@ const details = (exchange) =>
         ['Auto-delete', exchange.auto_delete ? 'yes' : 'no'],
         ['Internal', exchange.internal ? 'yes' : 'no'],
         ['Policy', exchange.policy || 'none'],
-        exchange.unroutable_keys && ['Unroutable', `${count(exchange.message_stats.unroutable)} matched no queue. Last routing keys: ${exchange.unroutable_keys.map((key) => `"${key}"`).join(', ')}`],
+        exchange.unroutable_keys && [
+            'Unroutable',
+            `${count(exchange.message_stats.unroutable)} matched no queue. Last routing keys: ${exchange.unroutable_keys.map((key) => `"${key}"`).join(', ')}`,
+        ],
         exchange.next_deliver_at_ms && ['Next delivery', date(exchange.next_deliver_at_ms)],
         exchange.transactions && ['Check queue', exchange.transactions.check_queue ?? 'none: new half messages are refused'],
     ]);

@@ -15,11 +15,28 @@ import { each, vhostField } from '../parts/queue_forms.js';
 import { figure } from '../parts/table.js';
 import { done } from '../parts/toast.js';
 
-const perSecond = (label, field) => ({ label, sort: `message_stats.${field}_details.rate`, number: true, rank: 'less', cell: (exchange) => figure(exchange.message_stats?.[`${field}_details`]?.rate ?? 0, rate) });
+const perSecond = (label, field) => ({
+    label,
+    sort: `message_stats.${field}_details.rate`,
+    number: true,
+    rank: 'less',
+    cell: (exchange) => figure(exchange.message_stats?.[`${field}_details`]?.rate ?? 0, rate),
+});
 
 const COLUMNS = [
     { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (exchange) => exchange.vhost },
-    { label: 'Name', sort: 'name', isHead: true, class: 'clip', cell: (exchange) => h('a', { href: link(['exchanges', exchange.vhost, exchange.name || 'amq.default']) }, exchange.name || '(default exchange)') },
+    {
+        label: 'Name',
+        sort: 'name',
+        isHead: true,
+        class: 'clip',
+        cell: (exchange) =>
+            h(
+                'a',
+                { href: link(['exchanges', exchange.vhost, exchange.name || 'amq.default']) },
+                exchange.name || '(default exchange)',
+            ),
+    },
     { label: 'Type', sort: 'type', cell: (exchange) => exchange.type },
     { label: 'Features', rank: 'less', cell: features },
     perSecond('Rate in', 'publish_in'),
@@ -49,7 +66,15 @@ export function open(page) {
         caption: 'Exchanges',
         unit: ['exchange', 'exchanges'],
         sort: 'name',
-        picking: { label: (exchange) => exchange.name || 'the default exchange', actions: (chosen, clear) => button('Delete', () => drop(chosen, clear), { kind: 'small danger', disabled: !chosen.every(isDeletable), title: 'Predeclared exchanges cannot be deleted' }) },
+        picking: {
+            label: (exchange) => exchange.name || 'the default exchange',
+            actions: (chosen, clear) =>
+                button('Delete', () => drop(chosen, clear), {
+                    kind: 'small danger',
+                    disabled: !chosen.every(isDeletable),
+                    title: 'Predeclared exchanges cannot be deleted',
+                }),
+        },
     });
 
     async function drop(chosen, clear) {
@@ -63,13 +88,23 @@ export function open(page) {
         if (declared) go(['exchanges', declared.vhost, declared.name]);
     }
 
-    return { title: 'Exchanges', load: list.load, view: () => [heading('Exchanges', { actions: button('Declare an exchange', declare, { kind: 'primary' }) }), list.view()] };
+    return {
+        title: 'Exchanges',
+        load: list.load,
+        view: () => [heading('Exchanges', { actions: button('Declare an exchange', declare, { kind: 'primary' }) }), list.view()],
+    };
 }
 
 export function deleteExchanges(exchanges) {
     const names = exchanges.length === 1 ? `exchange ${exchanges[0].name}` : `${exchanges.length} exchanges`;
-    return confirm(`Delete ${names}?`, 'Its bindings are deleted too. Channels that publish to it will be closed.', 'Delete', () =>
-        each(exchanges, (exchange) => remove(path('exchanges', exchange.vhost, exchange.name))).then(() => done(`Deleted ${names}`)),
+    return confirm(
+        `Delete ${names}?`,
+        'Its bindings are deleted too. Channels that publish to it will be closed.',
+        'Delete',
+        () =>
+            each(exchanges, (exchange) => remove(path('exchanges', exchange.vhost, exchange.name))).then(() =>
+                done(`Deleted ${names}`),
+            ),
     );
 }
 
@@ -85,14 +120,31 @@ function declareExchange() {
         fields: [
             vhostField(),
             { name: 'name', label: 'Name', type: 'text', required: true },
-            { name: 'type', label: 'Type', type: 'select', options: [...COMMON_TYPES, ...others], help: (type) => TYPE_HELP[type] },
+            {
+                name: 'type',
+                label: 'Type',
+                type: 'select',
+                options: [...COMMON_TYPES, ...others],
+                help: (type) => TYPE_HELP[type],
+            },
             { name: 'durable', label: 'Durable', type: 'checkbox', value: true, help: 'Survives a restart' },
             { name: 'autoDelete', label: 'Auto-delete', type: 'checkbox', help: 'Deleted with its last binding' },
-            { name: 'internal', label: 'Internal', type: 'checkbox', help: 'Clients cannot publish to it, only other exchanges can' },
+            {
+                name: 'internal',
+                label: 'Internal',
+                type: 'checkbox',
+                help: 'Clients cannot publish to it, only other exchanges can',
+            },
             { name: 'arguments', label: 'Arguments', type: 'pairs', known: EXCHANGE_ARGUMENTS },
         ],
         async onSubmit(values) {
-            await put(path('exchanges', values.vhost, values.name), { type: values.type, durable: values.durable, auto_delete: values.autoDelete, internal: values.internal, arguments: toObject(values.arguments) });
+            await put(path('exchanges', values.vhost, values.name), {
+                type: values.type,
+                durable: values.durable,
+                auto_delete: values.autoDelete,
+                internal: values.internal,
+                arguments: toObject(values.arguments),
+            });
             done(`Exchange ${values.name} declared`);
             return { vhost: values.vhost, name: values.name };
         },

@@ -9,7 +9,10 @@ import { heading, queryPicker, vhostOf, vhostPicker } from '../parts/elements.js
 import { messageView } from '../parts/message_view.js';
 
 const TITLE = 'Find a message';
-const PROPERTIES = [['message_id', 'Message ID'], ['correlation_id', 'Correlation ID']];
+const PROPERTIES = [
+    ['message_id', 'Message ID'],
+    ['correlation_id', 'Correlation ID'],
+];
 const MESSAGES_MAX = 100;
 const INCOMPLETE_MAX = 10;
 const BODY_BYTES_MAX = 10000;
@@ -25,7 +28,11 @@ export function open(page) {
         const current = { vhost: vhostOf(page) };
         search = current;
         try {
-            current.result = await post('messages/search', { vhost: current.vhost, [property()]: page.query.id, count: MESSAGES_MAX, truncate: BODY_BYTES_MAX }, { signal });
+            current.result = await post(
+                'messages/search',
+                { vhost: current.vhost, [property()]: page.query.id, count: MESSAGES_MAX, truncate: BODY_BYTES_MAX },
+                { signal },
+            );
         } catch (error) {
             current.error = error;
         }
@@ -44,8 +51,18 @@ export function open(page) {
     }
 
     function content() {
-        if (!page.query.id) return h('div', { class: 'empty' }, 'Searches all queues and delayed messages of a virtual host, without changing them.');
-        if (search?.error) return h('div', { class: 'body' }, h('p', { class: 'failure', role: 'alert' }, `Search failed: ${search.error.message}`));
+        if (!page.query.id)
+            return h(
+                'div',
+                { class: 'empty' },
+                'Searches all queues and delayed messages of a virtual host, without changing them.',
+            );
+        if (search?.error)
+            return h(
+                'div',
+                { class: 'body' },
+                h('p', { class: 'failure', role: 'alert' }, `Search failed: ${search.error.message}`),
+            );
         return search?.result ? resultView(search) : h('div', { class: 'empty' }, 'Searching…');
     }
 
@@ -53,17 +70,40 @@ export function open(page) {
         h(
             'form',
             { class: 'bar', role: 'search', on: { submit } },
-            h('input', { type: 'search', name: 'wanted', value: page.query.id ?? '', placeholder: 'ID of the message', 'aria-label': 'ID of the message', 'aria-keyshortcuts': '/', autocomplete: 'off', spellcheck: 'false' }),
+            h('input', {
+                type: 'search',
+                name: 'wanted',
+                value: page.query.id ?? '',
+                placeholder: 'ID of the message',
+                'aria-label': 'ID of the message',
+                'aria-keyshortcuts': '/',
+                autocomplete: 'off',
+                spellcheck: 'false',
+            }),
             queryPicker('By', 'by', property(), PROPERTIES),
             vhostPicker(page),
             h('button', { class: 'button primary', type: 'submit' }, 'Find'),
         );
 
-    return { title: TITLE, load, onQuery, view: () => [heading(TITLE), h('section', { class: 'card', 'aria-label': TITLE }, form(), content())] };
+    return {
+        title: TITLE,
+        load,
+        onQuery,
+        view: () => [heading(TITLE), h('section', { class: 'card', 'aria-label': TITLE }, form(), content())],
+    };
 }
 
 function resultView({ vhost, result: { messages, scanned, incomplete, timed_out: isTimedOut } }) {
-    const place = ({ queue, delayed_exchange: exchange, transaction_id: transaction }) => h('a', { href: queue ? link(['queues', vhost, queue], { tab: 'messages' }) : link(['exchanges', vhost, exchange], { tab: transaction ? 'transactions' : 'delayed' }) }, queue ? `Queue ${queue}` : `Exchange ${exchange}`);
+    const place = ({ queue, delayed_exchange: exchange, transaction_id: transaction }) =>
+        h(
+            'a',
+            {
+                href: queue
+                    ? link(['queues', vhost, queue], { tab: 'messages' })
+                    : link(['exchanges', vhost, exchange], { tab: transaction ? 'transactions' : 'delayed' }),
+            },
+            queue ? `Queue ${queue}` : `Exchange ${exchange}`,
+        );
     const isPartial = isTimedOut || incomplete.length > 0;
     const reasons = [
         h('strong', {}, isTimedOut ? 'The search reached its time limit' : 'The search is incomplete'),
@@ -71,9 +111,33 @@ function resultView({ vhost, result: { messages, scanned, incomplete, timed_out:
         incomplete.length > INCOMPLETE_MAX && `and ${count(incomplete.length - INCOMPLETE_MAX)} more`,
     ];
     return [
-        isPartial && h('div', { class: 'bar warn' }, h('ul', {}, reasons.map((reason) => reason && h('li', {}, reason)))),
-        h('div', {}, messages.map((message, at) => messageView(message, at, h('strong', { class: 'place' }, place(message))))),
-        messages.length === 0 && h('div', { class: 'empty' }, isPartial ? 'Not found in the scanned messages.' : 'Not found. The message may be acknowledged, expired, unroutable, or in a queue that you may not read.'),
-        h('div', { class: 'bar foot muted', role: 'status' }, `${messages.length === MESSAGES_MAX ? 'The first ' : ''}${plural(messages.length, 'message')} found, ${count(scanned)} scanned`),
+        isPartial &&
+            h(
+                'div',
+                { class: 'bar warn' },
+                h(
+                    'ul',
+                    {},
+                    reasons.map((reason) => reason && h('li', {}, reason)),
+                ),
+            ),
+        h(
+            'div',
+            {},
+            messages.map((message, at) => messageView(message, at, h('strong', { class: 'place' }, place(message)))),
+        ),
+        messages.length === 0 &&
+            h(
+                'div',
+                { class: 'empty' },
+                isPartial
+                    ? 'Not found in the scanned messages.'
+                    : 'Not found. The message may be acknowledged, expired, unroutable, or in a queue that you may not read.',
+            ),
+        h(
+            'div',
+            { class: 'bar foot muted', role: 'status' },
+            `${messages.length === MESSAGES_MAX ? 'The first ' : ''}${plural(messages.length, 'message')} found, ${count(scanned)} scanned`,
+        ),
     ];
 }

@@ -11,6 +11,9 @@ export function open(page) {
         async load(signal) {
             jobs = await get('jobs', undefined, { signal });
         },
-        view: () => [heading('Jobs'), card('Message jobs', {}, jobs === null ? loading(page) : jobTable(jobs, { changed: page.reload }))],
+        view: () => [
+            heading('Jobs'),
+            card('Message jobs', {}, jobs === null ? loading(page) : jobTable(jobs, { changed: page.reload })),
+        ],
     };
 }

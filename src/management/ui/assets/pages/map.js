@@ -35,26 +35,57 @@ export function open(page) {
     function content() {
         const text = (page.query.name ?? '').toLowerCase();
         const matches = map.nodes.filter(({ name }) => name.toLowerCase().includes(text));
-        if (matches.length === 0) return h('div', { class: 'empty' }, text ? 'No exchanges or queues match the filter' : 'No queues or bindings yet');
-        const related = text ? [...new Set([...reachable(matches, 'from'), ...reachable(matches, 'to')])] : components(matches).flat();
+        if (matches.length === 0)
+            return h('div', { class: 'empty' }, text ? 'No exchanges or queues match the filter' : 'No queues or bindings yet');
+        const related = text
+            ? [...new Set([...reachable(matches, 'from'), ...reachable(matches, 'to')])]
+            : components(matches).flat();
         const shown = related.slice(0, NODES_MAX);
         const marked = new Set(text ? matches : []);
         const diagram = (nodes) => mapDiagram(nodes, map.vhost, marked);
         const connected = components(shown.filter(({ edges }) => edges.length > 0));
         const single = shown.filter(({ edges }) => edges.length === 0);
         return [
-            shown.length < related.length && h('div', { class: 'bar warn', key: 'limit' }, `${NODES_MAX} of ${count(related.length)} exchanges and queues are shown. Use the filter to see others.`),
-            connected.length > 0 && h('div', { class: 'graph map', role: 'region', 'aria-label': 'Paths of messages', tabindex: 0, key: 'paths' }, connected.map(diagram)),
-            single.length > 0 && h('div', { class: 'graph map single' }, h('h2', { class: 'hint' }, 'Without bindings'), single.map((node) => diagram([node]))),
+            shown.length < related.length &&
+                h(
+                    'div',
+                    { class: 'bar warn', key: 'limit' },
+                    `${NODES_MAX} of ${count(related.length)} exchanges and queues are shown. Use the filter to see others.`,
+                ),
+            connected.length > 0 &&
+                h(
+                    'div',
+                    { class: 'graph map', role: 'region', 'aria-label': 'Paths of messages', tabindex: 0, key: 'paths' },
+                    connected.map(diagram),
+                ),
+            single.length > 0 &&
+                h(
+                    'div',
+                    { class: 'graph map single' },
+                    h('h2', { class: 'hint' }, 'Without bindings'),
+                    single.map((node) => diagram([node])),
+                ),
         ];
     }
 
     const view = () => [
         heading('Map', { actions: legend() }),
-        h('section', { class: 'card', 'aria-label': 'Map' }, h('div', { class: 'bar', role: 'search' }, filterField(page, 'Filter the map by name'), vhostPicker(page)), map && map.vhost === vhostOf(page) ? content() : loading(page)),
+        h(
+            'section',
+            { class: 'card', 'aria-label': 'Map' },
+            h('div', { class: 'bar', role: 'search' }, filterField(page, 'Filter the map by name'), vhostPicker(page)),
+            map && map.vhost === vhostOf(page) ? content() : loading(page),
+        ),
     ];
 
     return { title: 'Map', load, view };
 }
 
-const legend = () => h('ul', { class: 'map-legend hint', 'aria-label': 'Legend' }, Object.entries({ exchange: 'Exchange', queue: 'Queue', ...EDGE_NAMES }).map(([kind, text]) => h('li', { class: ['check', kind] }, text)));
+const legend = () =>
+    h(
+        'ul',
+        { class: 'map-legend hint', 'aria-label': 'Legend' },
+        Object.entries({ exchange: 'Exchange', queue: 'Queue', ...EDGE_NAMES }).map(([kind, text]) =>
+            h('li', { class: ['check', kind] }, text),
+        ),
+    );

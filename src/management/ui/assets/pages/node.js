@@ -18,29 +18,61 @@ export function open(page) {
         node = await get(path('nodes', name), { ...historyOf('node_stats'), memory: true }, { signal });
     }
 
-    const level = (field, title, unit, limit) => chart({ title, unit, seconds: settings.rangeSeconds, limit, series: [{ name: title, color: 1, points: either(levelPoints(node[`${field}_details`]), record(`node.${name}.${field}`, node[field])), now: node[field] }] });
+    const level = (field, title, unit, limit) =>
+        chart({
+            title,
+            unit,
+            seconds: settings.rangeSeconds,
+            limit,
+            series: [
+                {
+                    name: title,
+                    color: 1,
+                    points: either(levelPoints(node[`${field}_details`]), record(`node.${name}.${field}`, node[field])),
+                    now: node[field],
+                },
+            ],
+        });
 
     const view = () => [
-        heading(name, { crumbs: [['Cluster', ['cluster']]], beside: node && (node.running === false ? state('down', 'bad') : state('up', 'good')), actions: rangePicker(page) }),
+        heading(name, {
+            crumbs: [['Cluster', ['cluster']]],
+            beside: node && (node.running === false ? state('down', 'bad') : state('up', 'good')),
+            actions: rangePicker(page),
+        }),
         node === null ? loading(page) : h('div', { class: 'stack' }, content()),
     ];
 
     const content = () => [
-        (node.mem_alarm || node.disk_free_alarm) && h('div', { class: 'notice bad', role: 'alert', key: 'alarms' }, `${node.mem_alarm ? 'Memory' : 'Disk space'} alarm: publishers are blocked.`),
+        (node.mem_alarm || node.disk_free_alarm) &&
+            h(
+                'div',
+                { class: 'notice bad', role: 'alert', key: 'alarms' },
+                `${node.mem_alarm ? 'Memory' : 'Disk space'} alarm: publishers are blocked.`,
+            ),
         h(
             'div',
             { class: 'columns' },
             [
                 level('mem_used', 'Memory', 'bytes', { name: 'high watermark', value: node.mem_limit }),
                 level('disk_free', 'Free disk space', 'bytes', { name: 'limit', value: node.disk_free_limit }),
-                chart({ title: 'Written to disk', unit: 'bytesRate', seconds: settings.rangeSeconds, series: [rateLine(node, 'io_write_bytes', 'Written', 1, `node.${name}`)] }),
+                chart({
+                    title: 'Written to disk',
+                    unit: 'bytesRate',
+                    seconds: settings.rangeSeconds,
+                    series: [rateLine(node, 'io_write_bytes', 'Written', 1, `node.${name}`)],
+                }),
                 level('fd_used', 'File descriptors', 'count', { name: 'limit', value: node.fd_total }),
             ].map((one) => h('div', { class: 'card', key: one.key }, one)),
         ),
         h('div', { class: 'columns' }, card('Details', {}, h('div', { class: 'body' }, details())), memory()),
     ];
 
-    const ofLimit = (field, limit, format) => [format(node[field]), node[limit] ? ` of ${format(node[limit])}` : '', meter(node[field], node[limit])];
+    const ofLimit = (field, limit, format) => [
+        format(node[field]),
+        node[limit] ? ` of ${format(node[limit])}` : '',
+        meter(node[field], node[limit]),
+    ];
 
     const details = () =>
         definitionList([
@@ -60,7 +92,19 @@ export function open(page) {
         const parts = Object.entries(node.memory ?? {}).filter(([, size]) => typeof size === 'number' && size > 0);
         if (parts.length === 0) return null;
         const rows = parts.map(([part, size]) => ({ part: part.replaceAll('_', ' '), size })).sort((a, b) => b.size - a.size);
-        return card('Memory details', {}, table({ caption: 'Memory details', rows, keyOf: (row) => row.part, columns: [{ label: 'Use', isHead: true, cell: (row) => row.part }, { label: 'Size', number: true, cell: (row) => [bytes(row.size), meter(row.size, rows[0].size)] }] }));
+        return card(
+            'Memory details',
+            {},
+            table({
+                caption: 'Memory details',
+                rows,
+                keyOf: (row) => row.part,
+                columns: [
+                    { label: 'Use', isHead: true, cell: (row) => row.part },
+                    { label: 'Size', number: true, cell: (row) => [bytes(row.size), meter(row.size, rows[0].size)] },
+                ],
+            }),
+        );
     }
 
     return { title: name, load, view };

@@ -46,10 +46,18 @@ export function open(page) {
 }
 
 function chartCards(overview, nodes) {
-    const charts = [messageRates(overview.message_stats, 'overview'), queuedMessages(overview.queue_totals, 'overview'), objects(overview)];
+    const charts = [
+        messageRates(overview.message_stats, 'overview'),
+        queuedMessages(overview.queue_totals, 'overview'),
+        objects(overview),
+    ];
     if (nodes) charts.push(memory(nodes), disk(nodes));
     charts.push(churn(overview));
-    return h('div', { class: 'columns' }, charts.map((one) => h('div', { class: 'card', key: one.key }, one)));
+    return h(
+        'div',
+        { class: 'columns' },
+        charts.map((one) => h('div', { class: 'card', key: one.key }, one)),
+    );
 }
 
 function figures({ queue_totals: totals = {}, message_stats: stats = {}, object_totals: objects = {} }) {
@@ -74,12 +82,33 @@ function alarms(nodes) {
         node.partitions?.length > 0 && `${node.name} cannot reach ${node.partitions.join(', ')}.`,
     ]);
     const texts = all.filter(Boolean);
-    return texts.length > 0 && h('div', { class: 'notice bad', role: 'alert', key: 'alarms' }, h('ul', {}, texts.map((text) => h('li', {}, text))));
+    return (
+        texts.length > 0 &&
+        h(
+            'div',
+            { class: 'notice bad', role: 'alert', key: 'alarms' },
+            h(
+                'ul',
+                {},
+                texts.map((text) => h('li', {}, text)),
+            ),
+        )
+    );
 }
 
 function objects({ object_totals: totals = {} }) {
-    const line = (field, name, color) => ({ name, color, points: [...record(`overview.${field}`, totals[field])], now: totals[field] });
-    return chart({ title: 'Connections', unit: 'count', seconds: settings.rangeSeconds, series: [line('connections', 'Connections', 1), line('channels', 'Channels', 3), line('consumers', 'Consumers', 2)] });
+    const line = (field, name, color) => ({
+        name,
+        color,
+        points: [...record(`overview.${field}`, totals[field])],
+        now: totals[field],
+    });
+    return chart({
+        title: 'Connections',
+        unit: 'count',
+        seconds: settings.rangeSeconds,
+        series: [line('connections', 'Connections', 1), line('channels', 'Channels', 3), line('consumers', 'Consumers', 2)],
+    });
 }
 
 const CHURN = [
@@ -89,22 +118,49 @@ const CHURN = [
 ];
 
 function churn({ churn_rates: rates = {} }) {
-    return chart({ title: 'Churn', unit: 'rate', seconds: settings.rangeSeconds, series: CHURN.map(([field, name, color]) => rateLine(rates, field, name, color, 'overview.churn')) });
+    return chart({
+        title: 'Churn',
+        unit: 'rate',
+        seconds: settings.rangeSeconds,
+        series: CHURN.map(([field, name, color]) => rateLine(rates, field, name, color, 'overview.churn')),
+    });
 }
 
 /** Draws one line per node, for as many nodes as there are colours. */
-const nodeLines = (nodes, field) => nodes.slice(0, 6).map((node, at) => ({ name: node.name, color: at + 1, points: either(levelPoints(node[`${field}_details`]), record(`overview.${field}.${node.name}`, node[field])), now: node[field] }));
+const nodeLines = (nodes, field) =>
+    nodes.slice(0, 6).map((node, at) => ({
+        name: node.name,
+        color: at + 1,
+        points: either(levelPoints(node[`${field}_details`]), record(`overview.${field}.${node.name}`, node[field])),
+        now: node[field],
+    }));
 
 function memory(nodes) {
-    return chart({ title: 'Memory', unit: 'bytes', seconds: settings.rangeSeconds, series: nodeLines(nodes, 'mem_used'), limit: { name: 'high watermark', value: nodes[0]?.mem_limit } });
+    return chart({
+        title: 'Memory',
+        unit: 'bytes',
+        seconds: settings.rangeSeconds,
+        series: nodeLines(nodes, 'mem_used'),
+        limit: { name: 'high watermark', value: nodes[0]?.mem_limit },
+    });
 }
 
 function disk(nodes) {
-    return chart({ title: 'Free disk space', unit: 'bytes', seconds: settings.rangeSeconds, series: nodeLines(nodes, 'disk_free'), limit: { name: 'limit', value: nodes[0]?.disk_free_limit } });
+    return chart({
+        title: 'Free disk space',
+        unit: 'bytes',
+        seconds: settings.rangeSeconds,
+        series: nodeLines(nodes, 'disk_free'),
+        limit: { name: 'limit', value: nodes[0]?.disk_free_limit },
+    });
 }
 
 function nodeTable(nodes) {
-    const ofLimit = (field, limit, format) => (node) => [format(node[field]), h('small', { class: 'muted' }, node[limit] ? ` of ${format(node[limit])}` : ''), meter(node[field], node[limit], node[field] > 0.9 * node[limit])];
+    const ofLimit = (field, limit, format) => (node) => [
+        format(node[field]),
+        h('small', { class: 'muted' }, node[limit] ? ` of ${format(node[limit])}` : ''),
+        meter(node[field], node[limit], node[field] > 0.9 * node[limit]),
+    ];
     return card(
         'Nodes',
         {},
@@ -117,7 +173,13 @@ function nodeTable(nodes) {
                 { label: 'State', cell: nodeState },
                 { label: 'Uptime', cell: (node) => duration(node.uptime), class: 'nowrap' },
                 { label: 'Memory', cell: ofLimit('mem_used', 'mem_limit', bytes) },
-                { label: 'Free disk', cell: (node) => [bytes(node.disk_free), h('small', { class: 'muted' }, node.disk_free_limit ? ` (limit ${bytes(node.disk_free_limit)})` : '')] },
+                {
+                    label: 'Free disk',
+                    cell: (node) => [
+                        bytes(node.disk_free),
+                        h('small', { class: 'muted' }, node.disk_free_limit ? ` (limit ${bytes(node.disk_free_limit)})` : ''),
+                    ],
+                },
                 { label: 'File descriptors', cell: ofLimit('fd_used', 'fd_total', count), rank: 'less' },
                 { label: 'Sockets', cell: ofLimit('sockets_used', 'sockets_total', count), rank: 'least' },
             ],
@@ -127,7 +189,13 @@ function nodeTable(nodes) {
 
 function nodeState(node) {
     if (node.running === false) return state('down', 'bad');
-    return h('span', { class: 'tags' }, state(node.being_drained ? 'draining' : 'up', node.being_drained ? 'warn' : 'good'), node.mem_alarm && tag('memory alarm', 'bad'), node.disk_free_alarm && tag('disk alarm', 'bad'));
+    return h(
+        'span',
+        { class: 'tags' },
+        state(node.being_drained ? 'draining' : 'up', node.being_drained ? 'warn' : 'good'),
+        node.mem_alarm && tag('memory alarm', 'bad'),
+        node.disk_free_alarm && tag('disk alarm', 'bad'),
+    );
 }
 
 function listeners({ listeners: list = [], product_name: product, product_version: version, rabbitmq_version: compatible }) {

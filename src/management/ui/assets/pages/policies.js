@@ -15,8 +15,32 @@ import { done } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
 
 const KINDS = {
-    policies: { singular: 'policy', plural: 'policies', keys: POLICY_KEYS, title: 'Policies', targets: [['all', 'Queues and exchanges'], ['queues', 'Queues'], ['exchanges', 'Exchanges'], ['classic_queues', 'Classic queues'], ['quorum_queues', 'Quorum queues'], ['streams', 'Streams']] },
-    'operator-policies': { singular: 'operator policy', plural: 'operator policies', keys: OPERATOR_POLICY_KEYS, title: 'Operator policies', targets: [['queues', 'Queues'], ['classic_queues', 'Classic queues'], ['quorum_queues', 'Quorum queues'], ['streams', 'Streams']] },
+    policies: {
+        singular: 'policy',
+        plural: 'policies',
+        keys: POLICY_KEYS,
+        title: 'Policies',
+        targets: [
+            ['all', 'Queues and exchanges'],
+            ['queues', 'Queues'],
+            ['exchanges', 'Exchanges'],
+            ['classic_queues', 'Classic queues'],
+            ['quorum_queues', 'Quorum queues'],
+            ['streams', 'Streams'],
+        ],
+    },
+    'operator-policies': {
+        singular: 'operator policy',
+        plural: 'operator policies',
+        keys: OPERATOR_POLICY_KEYS,
+        title: 'Operator policies',
+        targets: [
+            ['queues', 'Queues'],
+            ['classic_queues', 'Classic queues'],
+            ['quorum_queues', 'Quorum queues'],
+            ['streams', 'Streams'],
+        ],
+    },
 };
 
 export function open(page) {
@@ -30,8 +54,19 @@ export function open(page) {
         title: 'Policies',
         load: (signal) => lists[kindNow()].load(signal),
         view: () => [
-            heading('Policies', { actions: mayChange() && button(`Add ${kindNow() === 'policies' ? 'a policy' : 'an operator policy'}`, add, { kind: 'primary' }) }),
-            tabs(page, [['policies', 'Policies', lists.policies.view], ['operator', 'Operator policies', lists['operator-policies'].view]], 'Kinds of policies'),
+            heading('Policies', {
+                actions:
+                    mayChange() &&
+                    button(`Add ${kindNow() === 'policies' ? 'a policy' : 'an operator policy'}`, add, { kind: 'primary' }),
+            }),
+            tabs(
+                page,
+                [
+                    ['policies', 'Policies', lists.policies.view],
+                    ['operator', 'Operator policies', lists['operator-policies'].view],
+                ],
+                'Kinds of policies',
+            ),
         ],
     };
 }
@@ -54,7 +89,12 @@ function policyList(page, kind) {
             { label: 'Applies to', sort: 'apply-to', cell: (policy) => policy['apply-to'] },
             { label: 'Definition', cell: (policy) => h('span', { class: 'tags' }, argumentTags(policy.definition)) },
             { label: 'Priority', sort: 'priority', number: true, cell: (policy) => count(policy.priority) },
-            { label: 'Action', cell: (policy) => mayChange && button('Change', () => edit(page, kind, policy), { kind: 'small', 'aria-label': `Change ${policy.name}` }) },
+            {
+                label: 'Action',
+                cell: (policy) =>
+                    mayChange &&
+                    button('Change', () => edit(page, kind, policy), { kind: 'small', 'aria-label': `Change ${policy.name}` }),
+            },
         ],
         picking: mayChange && {
             label: (policy) => policy.name,
@@ -64,7 +104,13 @@ function policyList(page, kind) {
 
     async function drop(chosen, clear) {
         const policyText = chosen.length === 1 ? `${texts.singular} ${chosen[0].name}` : `${chosen.length} ${texts.plural}`;
-        const ok = await confirm(`Delete ${policyText}?`, 'Its settings no longer apply to matching queues and exchanges.', 'Delete', () => each(chosen, (policy) => remove(path(kind, policy.vhost, policy.name))).then(() => done(`Deleted ${policyText}`)));
+        const ok = await confirm(
+            `Delete ${policyText}?`,
+            'Its settings no longer apply to matching queues and exchanges.',
+            'Delete',
+            () =>
+                each(chosen, (policy) => remove(path(kind, policy.vhost, policy.name))).then(() => done(`Deleted ${policyText}`)),
+        );
         if (!ok) return;
         clear();
         page.reload();
@@ -84,18 +130,47 @@ async function edit(page, kind, policy) {
     const fields = [
         !policy && vhostField(),
         !policy && { name: 'name', label: 'Name', type: 'text', required: true },
-        { name: 'pattern', label: 'Pattern', type: 'text', required: true, value: policy?.pattern ?? '', placeholder: '^orders\\.', help: 'Regular expression for names; ^ matches the beginning, $ the end' },
+        {
+            name: 'pattern',
+            label: 'Pattern',
+            type: 'text',
+            required: true,
+            value: policy?.pattern ?? '',
+            placeholder: '^orders\\.',
+            help: 'Regular expression for names; ^ matches the beginning, $ the end',
+        },
         { name: 'target', label: 'Applies to', type: 'select', options: texts.targets, value: policy?.['apply-to'] },
-        { name: 'priority', label: 'Priority', type: 'number', value: String(policy?.priority ?? 0), help: 'If several policies match, only the one with the highest priority applies' },
-        { name: 'definition', label: 'Definition', type: 'pairs', known: texts.keys, vhost: policy?.vhost, add: 'Add a key', value: policy ? fromObject(policy.definition) : [{ name: '', type: 'text', text: '' }] },
+        {
+            name: 'priority',
+            label: 'Priority',
+            type: 'number',
+            value: String(policy?.priority ?? 0),
+            help: 'If several policies match, only the one with the highest priority applies',
+        },
+        {
+            name: 'definition',
+            label: 'Definition',
+            type: 'pairs',
+            known: texts.keys,
+            vhost: policy?.vhost,
+            add: 'Add a key',
+            value: policy ? fromObject(policy.definition) : [{ name: '', type: 'text', text: '' }],
+        },
     ];
     const ok = await openDialog({
-        title: policy ? `Change ${texts.singular} ${policy.name}` : `Add ${kind === 'policies' ? 'a policy' : 'an operator policy'}`,
+        title: policy
+            ? `Change ${texts.singular} ${policy.name}`
+            : `Add ${kind === 'policies' ? 'a policy' : 'an operator policy'}`,
         submit: policy ? 'Change' : 'Add',
         isWide: true,
         fields: fields.filter(Boolean),
         onSubmit: (values) =>
-            put(path(kind, policy?.vhost ?? values.vhost, policy?.name ?? values.name), { pattern: values.pattern, 'apply-to': values.target, priority: Number(values.priority || 0), definition: toObject(values.definition) }),
+            put(path(kind, policy?.vhost ?? values.vhost, policy?.name ?? values.name), {
+                pattern: values.pattern,
+                'apply-to': values.target,
+                priority: Number(values.priority || 0),
+                definition: toObject(values.definition),
+            }),
     });
     if (!ok) return;
     done(`${texts.title.replace('ies', 'y')} saved`);

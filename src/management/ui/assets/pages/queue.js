@@ -43,19 +43,30 @@ export function open(page) {
         if (await deleteQueues([queue])) go(['queues']);
     }
 
-    const pause = () => attempt('Pause the queue', () => put(`${endpoint}/pause`, {}), 'Queue paused: it accepts messages, but delivers none').then(page.reload);
+    const pause = () =>
+        attempt(
+            'Pause the queue',
+            () => put(`${endpoint}/pause`, {}),
+            'Queue paused: it accepts messages, but delivers none',
+        ).then(page.reload);
     const resume = () => attempt('Resume the queue', () => put(`${endpoint}/resume`, {}), 'Queue resumed').then(page.reload);
 
     const actions = () => [
         rangePicker(page),
-        queue.state === 'paused' ? button('Resume', resume, { kind: 'primary' }) : button('Pause', pause, { title: 'A paused queue accepts messages, but delivers none until it is resumed' }),
+        queue.state === 'paused'
+            ? button('Resume', resume, { kind: 'primary' })
+            : button('Pause', pause, { title: 'A paused queue accepts messages, but delivers none until it is resumed' }),
         !isStream(queue) && button('Purge', purge, { kind: 'danger' }),
         button('Delete', drop, { kind: 'danger' }),
     ];
 
     function view() {
         return [
-            heading(name, { crumbs: [['Queues', ['queues']], [`Virtual host ${vhost}`]], beside: queue && queueTags(queue), actions: queue && actions() }),
+            heading(name, {
+                crumbs: [['Queues', ['queues']], [`Virtual host ${vhost}`]],
+                beside: queue && queueTags(queue),
+                actions: queue && actions(),
+            }),
             queue && featureWarnings(queue),
             queue === null
                 ? loading(page)
@@ -65,8 +76,25 @@ export function open(page) {
                           ['overview', 'Overview', () => overview(queue)],
                           ['messages', 'Messages', messagesTab.view],
                           ...features.list(),
-                          ['bindings', 'Bindings', () => bindingTable({ title: 'Bindings to this queue', bindings, end: 'source', vhost, name, kind: 'queue', changed: page.reload })],
-                          ['consumers', `Consumers (${count(queue.consumers ?? 0)})`, () => card('Consumers', {}, consumerTable(queue.consumer_details ?? [], { isOfQueue: true }))],
+                          [
+                              'bindings',
+                              'Bindings',
+                              () =>
+                                  bindingTable({
+                                      title: 'Bindings to this queue',
+                                      bindings,
+                                      end: 'source',
+                                      vhost,
+                                      name,
+                                      kind: 'queue',
+                                      changed: page.reload,
+                                  }),
+                          ],
+                          [
+                              'consumers',
+                              `Consumers (${count(queue.consumers ?? 0)})`,
+                              () => card('Consumers', {}, consumerTable(queue.consumer_details ?? [], { isOfQueue: true })),
+                          ],
                       ],
                       `About queue ${name}`,
                   ),
@@ -92,8 +120,18 @@ function overview(queue) {
             { name: 'Consumers', text: count(queue.consumers ?? 0) },
         ]),
         isStream(queue) && retentionCard(queue),
-        h('div', { class: 'columns' }, h('div', { class: 'card' }, queuedMessages(queue, key)), h('div', { class: 'card' }, messageRates(stats, key))),
-        h('div', { class: 'columns' }, card('Details', {}, h('div', { class: 'body' }, details(queue))), card('Arguments and policy', {}, h('div', { class: 'body' }, settingsOf(queue)))),
+        h(
+            'div',
+            { class: 'columns' },
+            h('div', { class: 'card' }, queuedMessages(queue, key)),
+            h('div', { class: 'card' }, messageRates(stats, key)),
+        ),
+        h(
+            'div',
+            { class: 'columns' },
+            card('Details', {}, h('div', { class: 'body' }, details(queue))),
+            card('Arguments and policy', {}, h('div', { class: 'body' }, settingsOf(queue))),
+        ),
         flowCard(queue),
     ];
 }
@@ -104,16 +142,42 @@ function details(queue) {
         ['State', queueState(queue)],
         ['Type', queue.type ?? queue.arguments?.['x-queue-type'] ?? 'classic'],
         queue.leader || queue.node ? ['Leader', queue.leader ?? queue.node] : null,
-        queue.members && ['Members', h('span', { class: 'tags' }, queue.members.map((member) => tag(member, queue.online?.includes(member) === false ? 'bad' : 'good', queue.online?.includes(member) === false ? 'offline' : 'online')))],
+        queue.members && [
+            'Members',
+            h(
+                'span',
+                { class: 'tags' },
+                queue.members.map((member) =>
+                    tag(
+                        member,
+                        queue.online?.includes(member) === false ? 'bad' : 'good',
+                        queue.online?.includes(member) === false ? 'offline' : 'online',
+                    ),
+                ),
+            ),
+        ],
         queue.idle_since && !String(queue.idle_since).startsWith('1970') && ['Idle since', String(queue.idle_since)],
         queue.head_message_timestamp && ['Oldest message', date(queue.head_message_timestamp * 1000)],
         queue.oldest_message_age_ms !== undefined && ['Age of oldest message', duration(queue.oldest_message_age_ms)],
-        queue.consumer_utilisation !== undefined && queue.consumers > 0 && ['Consumer capacity', `${Math.round(100 * (queue.consumer_capacity ?? queue.consumer_utilisation ?? 0))} %`],
+        queue.consumer_utilisation !== undefined &&
+            queue.consumers > 0 && [
+                'Consumer capacity',
+                `${Math.round(100 * (queue.consumer_capacity ?? queue.consumer_utilisation ?? 0))} %`,
+            ],
         bodies !== undefined && ['Message bodies', bytes(bodies)],
-        queue.message_bytes_ram !== undefined && ['In memory', `${bytes(queue.message_bytes_ram)} in ${count(queue.messages_ram ?? 0)} messages`],
-        queue.message_bytes_persistent !== undefined && ['Persistent', `${bytes(queue.message_bytes_persistent)} in ${count(queue.messages_persistent ?? 0)} messages`],
+        queue.message_bytes_ram !== undefined && [
+            'In memory',
+            `${bytes(queue.message_bytes_ram)} in ${count(queue.messages_ram ?? 0)} messages`,
+        ],
+        queue.message_bytes_persistent !== undefined && [
+            'Persistent',
+            `${bytes(queue.message_bytes_persistent)} in ${count(queue.messages_persistent ?? 0)} messages`,
+        ],
         queue.memory !== undefined && ['Queue memory', bytes(queue.memory)],
-        queue.owner_pid_details?.name && ['Owner', h('a', { href: link(['connections', queue.owner_pid_details.name]) }, queue.owner_pid_details.name)],
+        queue.owner_pid_details?.name && [
+            'Owner',
+            h('a', { href: link(['connections', queue.owner_pid_details.name]) }, queue.owner_pid_details.name),
+        ],
     ]);
 }
 
@@ -127,7 +191,17 @@ function settingsOf(queue) {
         ['Exclusive', queue.exclusive ? 'yes' : 'no'],
         ['Arguments', tags.length ? h('span', { class: 'tags' }, tags) : none],
         ['Policy', queue.policy ? h('a', { href: link(['policies']) }, queue.policy) : none],
-        ['Operator policy', queue.operator_policy ? h('a', { href: link(['policies'], { tab: 'operator' }) }, queue.operator_policy) : none],
-        Object.keys(effective).length > 0 && ['Effective policy definition', h('span', { class: 'tags' }, Object.entries(effective).map(([key, argument]) => tag(`${key}: ${value(argument)}`)))],
+        [
+            'Operator policy',
+            queue.operator_policy ? h('a', { href: link(['policies'], { tab: 'operator' }) }, queue.operator_policy) : none,
+        ],
+        Object.keys(effective).length > 0 && [
+            'Effective policy definition',
+            h(
+                'span',
+                { class: 'tags' },
+                Object.entries(effective).map(([key, argument]) => tag(`${key}: ${value(argument)}`)),
+            ),
+        ],
     ]);
 }

@@ -12,12 +12,30 @@ import { figure } from '../parts/table.js';
 import { declareQueue, deleteQueues, purgeQueues } from '../parts/queue_forms.js';
 import { queueState, queueTags } from '../parts/queue_tags.js';
 
-const number = (label, field, rank) => ({ label, sort: field, number: true, rank, cell: (queue) => figure(queue[field] ?? 0, count) });
-const perSecond = (label, field, rank) => ({ label, sort: `message_stats.${field}_details.rate`, number: true, rank, cell: (queue) => figure(queue.message_stats?.[`${field}_details`]?.rate ?? 0, rate) });
+const number = (label, field, rank) => ({
+    label,
+    sort: field,
+    number: true,
+    rank,
+    cell: (queue) => figure(queue[field] ?? 0, count),
+});
+const perSecond = (label, field, rank) => ({
+    label,
+    sort: `message_stats.${field}_details.rate`,
+    number: true,
+    rank,
+    cell: (queue) => figure(queue.message_stats?.[`${field}_details`]?.rate ?? 0, rate),
+});
 
 const COLUMNS = [
     { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (queue) => queue.vhost },
-    { label: 'Name', sort: 'name', isHead: true, class: 'clip', cell: (queue) => h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name) },
+    {
+        label: 'Name',
+        sort: 'name',
+        isHead: true,
+        class: 'clip',
+        cell: (queue) => h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name),
+    },
     { label: 'Features', rank: 'less', cell: queueTags },
     { label: 'State', sort: 'state', rank: 'least', cell: queueState },
     number('Ready', 'messages_ready'),
@@ -40,7 +58,14 @@ export function open(page) {
         sort: 'name',
         picking: {
             label: (queue) => queue.name,
-            actions: (chosen, clear) => [button('Purge', () => act(purgeQueues, chosen, clear), { kind: 'small danger', disabled: chosen.some(isStream), title: chosen.some(isStream) && 'Streams cannot be purged' }), button('Delete', () => act(deleteQueues, chosen, clear), { kind: 'small danger' })],
+            actions: (chosen, clear) => [
+                button('Purge', () => act(purgeQueues, chosen, clear), {
+                    kind: 'small danger',
+                    disabled: chosen.some(isStream),
+                    title: chosen.some(isStream) && 'Streams cannot be purged',
+                }),
+                button('Delete', () => act(deleteQueues, chosen, clear), { kind: 'small danger' }),
+            ],
         },
     });
 
@@ -55,5 +80,9 @@ export function open(page) {
         if (declared) go(['queues', declared.vhost, declared.name]);
     }
 
-    return { title: 'Queues', load: list.load, view: () => [heading('Queues', { actions: button('Declare a queue', declare, { kind: 'primary' }) }), list.view()] };
+    return {
+        title: 'Queues',
+        load: list.load,
+        view: () => [heading('Queues', { actions: button('Declare a queue', declare, { kind: 'primary' }) }), list.view()],
+    };
 }

@@ -15,9 +15,18 @@ import { wholeList } from '../parts/whole_list.js';
 const COLORS = { starting: 'warn', running: 'good', blocked: 'warn', terminated: 'bad' };
 
 const OPTIONS = [
-    { name: 'dest-drop-unroutable', type: 'boolean', help: 'Acknowledges messages that match no binding of the destination exchange' },
+    {
+        name: 'dest-drop-unroutable',
+        type: 'boolean',
+        help: 'Acknowledges messages that match no binding of the destination exchange',
+    },
     { name: 'src-prefetch-count', type: 'number', example: '1000', help: 'Maximum number of messages in transfer' },
-    { name: 'src-delete-after', type: 'text', example: 'queue-length', help: 'The shovel deletes itself after this number of messages' },
+    {
+        name: 'src-delete-after',
+        type: 'text',
+        example: 'queue-length',
+        help: 'The shovel deletes itself after this number of messages',
+    },
     { name: 'reconnect-delay', type: 'number', example: '1', help: 'Seconds; 0 never reconnects' },
     { name: 'dest-add-forward-headers', type: 'boolean', help: 'Adds the header x-shovelled' },
     { name: 'dest-on-demand', type: 'boolean', help: 'Moves messages only while the destination queue has free consumers' },
@@ -54,7 +63,8 @@ export function open(page) {
     async function act(chosen, clear, [verb, past], ...suffix) {
         const object = chosen.length === 1 ? `shovel ${chosen[0].name}` : `${chosen.length} shovels`;
         const send = (shovel) => remove(path('shovels', 'vhost', shovel.vhost, shovel.name, ...suffix));
-        if (!(await confirm(`${verb} ${object}?`, 'Messages in transfer are completed first.', verb, () => each(chosen, send)))) return;
+        if (!(await confirm(`${verb} ${object}?`, 'Messages in transfer are completed first.', verb, () => each(chosen, send))))
+            return;
         done(`${past} ${object}`);
         clear();
         page.reload();
@@ -65,7 +75,10 @@ export function open(page) {
         async load(signal) {
             shovels = await get(settings.vhost ? path('shovels', settings.vhost) : 'shovels', undefined, { signal });
         },
-        view: () => [heading('Shovels', { actions: may('policymaker') && button('Add a shovel', () => add(page), { kind: 'primary' }) }), list.view(shovels)],
+        view: () => [
+            heading('Shovels', { actions: may('policymaker') && button('Add a shovel', () => add(page), { kind: 'primary' }) }),
+            list.view(shovels),
+        ],
     };
 }
 
@@ -83,8 +96,22 @@ function endView(shovel, end) {
 function endFields(end, title) {
     const is = (kind) => (values) => values[end] === kind;
     return [
-        { name: `${end}-uri`, label: `${title} URI`, type: 'text', placeholder: 'amqp://user:password@host/vhost', help: 'Empty for this virtual host' },
-        { name: end, label: `${title} type`, type: 'select', options: [['queue', 'Queue'], ['exchange', 'Exchange']] },
+        {
+            name: `${end}-uri`,
+            label: `${title} URI`,
+            type: 'text',
+            placeholder: 'amqp://user:password@host/vhost',
+            help: 'Empty for this virtual host',
+        },
+        {
+            name: end,
+            label: `${title} type`,
+            type: 'select',
+            options: [
+                ['queue', 'Queue'],
+                ['exchange', 'Exchange'],
+            ],
+        },
         { name: `${end}-queue`, label: `${title} queue`, type: 'text', required: true, when: is('queue') },
         { name: `${end}-exchange`, label: `${title} exchange`, type: 'text', required: end === 'src', when: is('exchange') },
         { name: `${end}-exchange-key`, label: `${title} routing key`, type: 'text', when: is('exchange') },
@@ -97,11 +124,21 @@ async function add(page) {
         title: 'Add a shovel',
         submit: 'Add',
         isWide: true,
-        fields: [vhostField(), { name: 'name', label: 'Name', type: 'text', required: true }, ...ends, { name: 'options', label: 'Options', type: 'pairs', known: OPTIONS, add: 'Add an option' }],
+        fields: [
+            vhostField(),
+            { name: 'name', label: 'Name', type: 'text', required: true },
+            ...ends,
+            { name: 'options', label: 'Options', type: 'pairs', known: OPTIONS, add: 'Add an option' },
+        ],
         onSubmit(values) {
             const here = `amqp:///${encodeURIComponent(values.vhost)}`;
             const filled = ends.filter((field) => field.type === 'text' && values[field.name] && (field.when?.(values) ?? true));
-            const value = { 'src-uri': here, 'dest-uri': here, ...Object.fromEntries(filled.map(({ name }) => [name, values[name]])), ...toObject(values.options) };
+            const value = {
+                'src-uri': here,
+                'dest-uri': here,
+                ...Object.fromEntries(filled.map(({ name }) => [name, values[name]])),
+                ...toObject(values.options),
+            };
             return put(path('parameters', 'shovel', values.vhost, values.name), { value });
         },
     });

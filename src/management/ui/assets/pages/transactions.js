@@ -9,13 +9,21 @@ import { waitingExchanges } from '../parts/waiting_exchanges.js';
 
 function inDoubt({ vhost, name, transactions }) {
     const number = transactions?.in_doubt;
-    return number > 0 ? h('a', { class: 'tag bad', href: link(['exchanges', vhost, name], { tab: 'transactions', state: 'in_doubt' }) }, `${count(number)} in doubt`) : figure(number, count);
+    return number > 0
+        ? h(
+              'a',
+              { class: 'tag bad', href: link(['exchanges', vhost, name], { tab: 'transactions', state: 'in_doubt' }) },
+              `${count(number)} in doubt`,
+          )
+        : figure(number, count);
 }
 
 function checkQueue({ vhost, transactions }) {
     const name = transactions?.check_queue;
     if (!name) return '–';
-    return transactions.check_queue_exists ? h('a', { href: link(['queues', vhost, name]) }, name) : [name, ' ', tag('missing', 'bad', 'Transaction checks are lost')];
+    return transactions.check_queue_exists
+        ? h('a', { href: link(['queues', vhost, name]) }, name)
+        : [name, ' ', tag('missing', 'bad', 'Transaction checks are lost')];
 }
 
 export const open = (page) =>
@@ -27,7 +35,12 @@ export const open = (page) =>
         weight: (exchange) => exchange.transactions?.in_doubt,
         columns: [
             { label: 'In doubt', sort: 'transactions.in_doubt', number: true, cell: inDoubt },
-            { label: 'Pending', sort: 'transactions.pending', number: true, cell: (exchange) => figure(exchange.transactions?.pending, count) },
+            {
+                label: 'Pending',
+                sort: 'transactions.pending',
+                number: true,
+                cell: (exchange) => figure(exchange.transactions?.pending, count),
+            },
             { label: 'Check queue', rank: 'least', class: 'clip', cell: checkQueue },
         ],
     });

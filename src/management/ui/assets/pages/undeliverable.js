@@ -12,7 +12,8 @@ import { countColumn } from '../parts/table.js';
 import { failed } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
 
-const HELP = 'The broker keeps confirmed messages that it could not place. Repair the cause, then retry them. You see those from queues and exchanges that you may read.';
+const HELP =
+    'The broker keeps confirmed messages that it could not place. Repair the cause, then retry them. You see those from queues and exchanges that you may read.';
 const SHOWN_MAX = 10;
 /** Counting reads all messages, so the page waits this many times as long as it took before it counts again. */
 const PAUSE_FACTOR = 10;
@@ -20,7 +21,8 @@ const PAUSE_FACTOR = 10;
 const hint = (content) => h('div', { class: 'hint' }, content);
 const endpointOf = (group) => path('undeliverable', group.vhost, group.at_least_once ? 'at-least-once' : 'messages');
 const filterOf = ({ source, source_kind, reason }) => ({ source, source_kind, reason });
-const wayOf = ({ queue, exchange, routing_key: key }) => (queue ? `to queue ${queue}` : `to ${exchange ? `exchange ${exchange}` : 'the default exchange'} with routing key “${key}”`);
+const wayOf = ({ queue, exchange, routing_key: key }) =>
+    queue ? `to queue ${queue}` : `to ${exchange ? `exchange ${exchange}` : 'the default exchange'} with routing key “${key}”`;
 
 export function open(page) {
     let groups = null;
@@ -36,7 +38,15 @@ export function open(page) {
     }
 
     async function run(group, action) {
-        const job = await startJob({ vhost: group.vhost, name: group.source, endpoint: endpointOf(group), action, ids: [], filter: filterOf(group), isUndeliverable: true });
+        const job = await startJob({
+            vhost: group.vhost,
+            name: group.source,
+            endpoint: endpointOf(group),
+            action,
+            ids: [],
+            filter: filterOf(group),
+            isUndeliverable: true,
+        });
         if (!job) return;
         await reportJob(job);
         shown = null;
@@ -55,11 +65,15 @@ export function open(page) {
     }
 
     // The buttons are below the remedy, because a column of their own would not fit on a phone.
-    const actions = (group) => h('div', { class: 'row wraps' },
-        button('Show', () => show(group), { kind: 'small' }),
-        button('Retry', () => run(group, 'retry'), { kind: 'small' }),
-        button('Move', () => run(group, 'move'), { kind: 'small' }),
-        button('Delete', () => run(group, 'delete'), { kind: 'small danger' }));
+    const actions = (group) =>
+        h(
+            'div',
+            { class: 'row wraps' },
+            button('Show', () => show(group), { kind: 'small' }),
+            button('Retry', () => run(group, 'retry'), { kind: 'small' }),
+            button('Move', () => run(group, 'move'), { kind: 'small' }),
+            button('Delete', () => run(group, 'delete'), { kind: 'small danger' }),
+        );
     const reason = (group) => [
         reasonText(group.reason),
         ' ',
@@ -70,18 +84,49 @@ export function open(page) {
     ];
     const columns = [
         { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (group) => group.vhost },
-        { label: 'Source', sort: 'source', isHead: true, class: 'clip narrow', cell: (group) => [group.source, hint(group.source_kind)] },
+        {
+            label: 'Source',
+            sort: 'source',
+            isHead: true,
+            class: 'clip narrow',
+            cell: (group) => [group.source, hint(group.source_kind)],
+        },
         { label: 'Reason and remedy', sort: 'reason', class: 'clip', cell: reason },
         countColumn('Messages', 'count'),
-        { label: 'Newest', sort: 'newest_ms', rank: 'less', class: 'nowrap', cell: (group) => [date(group.newest_ms), hint(`oldest ${date(group.oldest_ms)}`)] },
+        {
+            label: 'Newest',
+            sort: 'newest_ms',
+            rank: 'less',
+            class: 'nowrap',
+            cell: (group) => [date(group.newest_ms), hint(`oldest ${date(group.oldest_ms)}`)],
+        },
     ];
     const keyOf = (group) => JSON.stringify([endpointOf(group), filterOf(group)]);
-    const list = wholeList({ page, caption: 'Undeliverable messages', unit: ['group', 'groups'], columns, keyOf, sort: 'source', nameOf: (group) => group.source });
+    const list = wholeList({
+        page,
+        caption: 'Undeliverable messages',
+        unit: ['group', 'groups'],
+        columns,
+        keyOf,
+        sort: 'source',
+        nameOf: (group) => group.source,
+    });
 
     const view = () => [
         heading('Undeliverable'),
         groups?.some((group) => !group.is_complete) && notice('partial', 'There are more messages than could be counted.'),
-        h('div', { class: 'stack' }, h('p', { class: 'hint' }, HELP), list.view(groups), shown && card(`Oldest messages from ${shown.group.source}`, {}, shown.messages.map((message, at) => messageView(message, at)))),
+        h(
+            'div',
+            { class: 'stack' },
+            h('p', { class: 'hint' }, HELP),
+            list.view(groups),
+            shown &&
+                card(
+                    `Oldest messages from ${shown.group.source}`,
+                    {},
+                    shown.messages.map((message, at) => messageView(message, at)),
+                ),
+        ),
     ];
 
     return { title: 'Undeliverable', load, view };

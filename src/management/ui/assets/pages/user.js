@@ -20,11 +20,21 @@ export function open(page) {
 
     async function load(signal) {
         const options = { signal };
-        [user, permissions, topics, limits] = await Promise.all([get(endpoint, undefined, options), get(`${endpoint}/permissions`, undefined, options), get(`${endpoint}/topic-permissions`, undefined, options), get(path('user-limits', name), undefined, options)]);
+        [user, permissions, topics, limits] = await Promise.all([
+            get(endpoint, undefined, options),
+            get(`${endpoint}/permissions`, undefined, options),
+            get(`${endpoint}/topic-permissions`, undefined, options),
+            get(path('user-limits', name), undefined, options),
+        ]);
     }
 
     async function edit() {
-        const ok = await openDialog({ title: `Change user ${name}`, submit: 'Change', fields: userForm(user), onSubmit: (values) => put(endpoint, userBody(values, user)) });
+        const ok = await openDialog({
+            title: `Change user ${name}`,
+            submit: 'Change',
+            fields: userForm(user),
+            onSubmit: (values) => put(endpoint, userBody(values, user)),
+        });
         if (!ok) return;
         done(`User ${name} updated`);
         page.reload();
@@ -35,13 +45,22 @@ export function open(page) {
     }
 
     const view = () => [
-        heading(name, { crumbs: [['Users', ['users']]], beside: user && userTags(user), actions: user && [button('Password and tags', edit), button('Delete', drop, { kind: 'danger' })] }),
+        heading(name, {
+            crumbs: [['Users', ['users']]],
+            beside: user && userTags(user),
+            actions: user && [button('Password and tags', edit), button('Delete', drop, { kind: 'danger' })],
+        }),
         user === null
             ? loading(page)
             : h(
                   'div',
                   { class: 'stack' },
-                  permissions.length === 0 && h('div', { class: 'notice', key: 'closed' }, 'This user has no permissions and cannot access any virtual host.'),
+                  permissions.length === 0 &&
+                      h(
+                          'div',
+                          { class: 'notice', key: 'closed' },
+                          'This user has no permissions and cannot access any virtual host.',
+                      ),
                   permissionTable({ permissions, user: name, changed: page.reload }),
                   topicPermissionTable({ permissions: topics, user: name, changed: page.reload }),
                   limitTable({ kind: 'user-limits', name, limits, changed: page.reload }),

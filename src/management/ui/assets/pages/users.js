@@ -19,9 +19,15 @@ const TAGS = [
 const TAG_NAMES = TAGS.map(([name]) => name);
 
 /** Returns the tags, which are a list or a string, depending on the version. */
-export const tagsOf = (user) => (Array.isArray(user.tags) ? user.tags : String(user.tags ?? '').split(',')).map((one) => one.trim()).filter(Boolean);
+export const tagsOf = (user) =>
+    (Array.isArray(user.tags) ? user.tags : String(user.tags ?? '').split(',')).map((one) => one.trim()).filter(Boolean);
 
-export const userTags = (user) => h('span', { class: 'tags' }, tagsOf(user).map((one) => tag(one, one === 'administrator' ? 'accent' : '')));
+export const userTags = (user) =>
+    h(
+        'span',
+        { class: 'tags' },
+        tagsOf(user).map((one) => tag(one, one === 'administrator' ? 'accent' : '')),
+    );
 
 export function open(page) {
     let users = null;
@@ -33,12 +39,28 @@ export function open(page) {
         sort: 'name',
         keyOf: (user) => user.name,
         columns: [
-            { label: 'Name', sort: 'name', isHead: true, class: 'clip', cell: (user) => h('a', { href: link(['users', user.name]) }, user.name) },
+            {
+                label: 'Name',
+                sort: 'name',
+                isHead: true,
+                class: 'clip',
+                cell: (user) => h('a', { href: link(['users', user.name]) }, user.name),
+            },
             { label: 'Tags', cell: userTags },
-            { label: 'Password', cell: (user) => (user.password_hash ? 'set' : tag('none', '', 'Cannot log in with a password')) },
-            { label: 'Hash', rank: 'less', cell: (user) => (user.hashing_algorithm ?? '').replace('rabbit_password_hashing_', '') },
+            {
+                label: 'Password',
+                cell: (user) => (user.password_hash ? 'set' : tag('none', '', 'Cannot log in with a password')),
+            },
+            {
+                label: 'Hash',
+                rank: 'less',
+                cell: (user) => (user.hashing_algorithm ?? '').replace('rabbit_password_hashing_', ''),
+            },
         ],
-        picking: { label: (user) => user.name, actions: (chosen, clear) => button('Delete', () => drop(chosen, clear), { kind: 'small danger' }) },
+        picking: {
+            label: (user) => user.name,
+            actions: (chosen, clear) => button('Delete', () => drop(chosen, clear), { kind: 'small danger' }),
+        },
     });
 
     async function drop(chosen, clear) {
@@ -63,7 +85,9 @@ export function open(page) {
 
 export function deleteUsers(users) {
     const userText = users.length === 1 ? `user ${users[0].name}` : plural(users.length, 'user');
-    return confirm(`Delete ${userText}?`, 'Their permissions are deleted and their connections are closed.', 'Delete', () => each(users, (user) => remove(path('users', user.name))).then(() => done(`Deleted ${userText}`)));
+    return confirm(`Delete ${userText}?`, 'Their permissions are deleted and their connections are closed.', 'Delete', () =>
+        each(users, (user) => remove(path('users', user.name))).then(() => done(`Deleted ${userText}`)),
+    );
 }
 
 const passwordFields = [
@@ -72,20 +96,54 @@ const passwordFields = [
 ];
 
 /** Returns the fields of the form. An existing `user` can keep the current password. */
-export const userForm = (user) => [
-    !user && { name: 'name', label: 'User name', type: 'text', required: true },
-    { name: 'kind', label: 'Login', type: 'select', options: [user && ['keep', 'Keep current'], ['password', 'Password'], ['none', 'No password: certificate or token only']].filter(Boolean) },
-    ...passwordFields,
-    { name: 'tags', label: 'Tags', type: 'checks', options: TAGS, value: user ? tagsOf(user).filter((one) => TAG_NAMES.includes(one)) : [] },
-    { name: 'others', label: 'Other tags', type: 'text', value: user ? tagsOf(user).filter((one) => !TAG_NAMES.includes(one)).join(', ') : '', help: 'Separated by commas' },
-].filter(Boolean);
+export const userForm = (user) =>
+    [
+        !user && { name: 'name', label: 'User name', type: 'text', required: true },
+        {
+            name: 'kind',
+            label: 'Login',
+            type: 'select',
+            options: [
+                user && ['keep', 'Keep current'],
+                ['password', 'Password'],
+                ['none', 'No password: certificate or token only'],
+            ].filter(Boolean),
+        },
+        ...passwordFields,
+        {
+            name: 'tags',
+            label: 'Tags',
+            type: 'checks',
+            options: TAGS,
+            value: user ? tagsOf(user).filter((one) => TAG_NAMES.includes(one)) : [],
+        },
+        {
+            name: 'others',
+            label: 'Other tags',
+            type: 'text',
+            value: user
+                ? tagsOf(user)
+                      .filter((one) => !TAG_NAMES.includes(one))
+                      .join(', ')
+                : '',
+            help: 'Separated by commas',
+        },
+    ].filter(Boolean);
 
 /** Returns the request body for the values of the form. */
 export function userBody(values, user) {
     if (values.kind === 'password' && values.password !== values.again) throw new Error('The passwords do not match');
-    const tags = [...values.tags, ...values.others.split(',').map((one) => one.trim()).filter(Boolean)].join(',');
+    const tags = [
+        ...values.tags,
+        ...values.others
+            .split(',')
+            .map((one) => one.trim())
+            .filter(Boolean),
+    ].join(',');
     if (values.kind === 'password') return { tags, password: values.password };
-    return user && values.kind === 'keep' ? { tags, password_hash: user.password_hash ?? '', hashing_algorithm: user.hashing_algorithm } : { tags, password_hash: '' };
+    return user && values.kind === 'keep'
+        ? { tags, password_hash: user.password_hash ?? '', hashing_algorithm: user.hashing_algorithm }
+        : { tags, password_hash: '' };
 }
 
 const addUser = () =>

@@ -22,7 +22,9 @@ export function open(page) {
     async function load(signal) {
         vhost = await get(endpoint, historyOf('lengths', 'msg_rates', 'data_rates'), { signal });
         if (!isAdministrator) return;
-        const paths = [`${endpoint}/permissions`, `${endpoint}/topic-permissions`, path('vhost-limits', name)].map((one) => get(one, undefined, { signal }));
+        const paths = [`${endpoint}/permissions`, `${endpoint}/topic-permissions`, path('vhost-limits', name)].map((one) =>
+            get(one, undefined, { signal }),
+        );
         const [permissions, topics, limits, users] = await Promise.all([...paths, get('users', { columns: 'name' }, { signal })]);
         rights = { permissions, topics, limits, users: users.map((user) => user.name).sort() };
     }
@@ -31,16 +33,52 @@ export function open(page) {
         if (await deleteVhost(vhost)) go(['vhosts']);
     }
 
-    const trace = () => attempt('Change tracing', () => put(endpoint, { ...metadataOf(vhost), tracing: !vhost.tracing }), vhost.tracing ? 'Tracing disabled' : 'Tracing enabled: messages are copied to amq.rabbitmq.trace').then(page.reload);
+    const trace = () =>
+        attempt(
+            'Change tracing',
+            () => put(endpoint, { ...metadataOf(vhost), tracing: !vhost.tracing }),
+            vhost.tracing ? 'Tracing disabled' : 'Tracing enabled: messages are copied to amq.rabbitmq.trace',
+        ).then(page.reload);
 
-    const protect = () => attempt('Protect from deletion', () => post(`${endpoint}/deletion/protection`, {}), 'Virtual host protected from deletion').then(page.reload);
-    const unprotect = () => attempt('Remove deletion protection', () => remove(`${endpoint}/deletion/protection`), 'Deletion protection removed').then(page.reload);
-    const deletion = () => (vhost.protected_from_deletion ? [button('Unprotect', unprotect, { title: 'Allow deletion' })] : [button('Protect', protect, { title: 'Prevent deletion until the protection is removed' }), button('Delete', drop, { kind: 'danger' })]);
+    const protect = () =>
+        attempt(
+            'Protect from deletion',
+            () => post(`${endpoint}/deletion/protection`, {}),
+            'Virtual host protected from deletion',
+        ).then(page.reload);
+    const unprotect = () =>
+        attempt(
+            'Remove deletion protection',
+            () => remove(`${endpoint}/deletion/protection`),
+            'Deletion protection removed',
+        ).then(page.reload);
+    const deletion = () =>
+        vhost.protected_from_deletion
+            ? [button('Unprotect', unprotect, { title: 'Allow deletion' })]
+            : [
+                  button('Protect', protect, { title: 'Prevent deletion until the protection is removed' }),
+                  button('Delete', drop, { kind: 'danger' }),
+              ];
 
-    const actions = () => [rangePicker(page), h('a', { class: 'button', href: link(['map'], { vhost: name }) }, 'Map'), isAdministrator && button(vhost.tracing ? 'Stop tracing' : 'Trace', trace, { title: 'Copy all published and delivered messages to amq.rabbitmq.trace' }), isAdministrator && deletion()];
+    const actions = () => [
+        rangePicker(page),
+        h('a', { class: 'button', href: link(['map'], { vhost: name }) }, 'Map'),
+        isAdministrator &&
+            button(vhost.tracing ? 'Stop tracing' : 'Trace', trace, {
+                title: 'Copy all published and delivered messages to amq.rabbitmq.trace',
+            }),
+        isAdministrator && deletion(),
+    ];
 
     const view = () => [
-        heading(name, { crumbs: [['Virtual hosts', ['vhosts']]], beside: [vhost?.tracing && tag('tracing', 'warn'), vhost?.protected_from_deletion && tag('protected', 'accent', 'Protected from deletion')], actions: vhost && actions() }),
+        heading(name, {
+            crumbs: [['Virtual hosts', ['vhosts']]],
+            beside: [
+                vhost?.tracing && tag('tracing', 'warn'),
+                vhost?.protected_from_deletion && tag('protected', 'accent', 'Protected from deletion'),
+            ],
+            actions: vhost && actions(),
+        }),
         vhost === null ? loading(page) : h('div', { class: 'stack' }, content()),
     ];
 
@@ -48,7 +86,11 @@ export function open(page) {
         h(
             'div',
             { class: 'columns' },
-            [queuedMessages(vhost, `vhost.${name}`), messageRates(vhost.message_stats ?? {}, `vhost.${name}`), traffic(vhost, `vhost.${name}`)].map((one) => h('div', { class: 'card', key: one.key }, one)),
+            [
+                queuedMessages(vhost, `vhost.${name}`),
+                messageRates(vhost.message_stats ?? {}, `vhost.${name}`),
+                traffic(vhost, `vhost.${name}`),
+            ].map((one) => h('div', { class: 'card', key: one.key }, one)),
             card('Details', {}, h('div', { class: 'body' }, details(vhost))),
         ),
         rights && [

@@ -12,8 +12,20 @@ import { done } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
 import { forgetVhosts } from '../core/shared.js';
 
-const number = (label, field, rank) => ({ label, sort: field, number: true, rank, cell: (vhost) => figure(vhost[field] ?? 0, count) });
-const perSecond = (label, field) => ({ label, sort: `message_stats.${field}_details.rate`, number: true, rank: 'less', cell: (vhost) => figure(vhost.message_stats?.[`${field}_details`]?.rate ?? 0, rate) });
+const number = (label, field, rank) => ({
+    label,
+    sort: field,
+    number: true,
+    rank,
+    cell: (vhost) => figure(vhost[field] ?? 0, count),
+});
+const perSecond = (label, field) => ({
+    label,
+    sort: `message_stats.${field}_details.rate`,
+    number: true,
+    rank: 'less',
+    cell: (vhost) => figure(vhost.message_stats?.[`${field}_details`]?.rate ?? 0, rate),
+});
 
 export function open(page) {
     let vhosts = null;
@@ -25,9 +37,28 @@ export function open(page) {
         sort: 'name',
         keyOf: (vhost) => vhost.name,
         columns: [
-            { label: 'Name', sort: 'name', isHead: true, class: 'clip', cell: (vhost) => [h('a', { href: link(['vhosts', vhost.name]) }, vhost.name), vhost.description && h('div', { class: 'hint' }, vhost.description)] },
+            {
+                label: 'Name',
+                sort: 'name',
+                isHead: true,
+                class: 'clip',
+                cell: (vhost) => [
+                    h('a', { href: link(['vhosts', vhost.name]) }, vhost.name),
+                    vhost.description && h('div', { class: 'hint' }, vhost.description),
+                ],
+            },
             { label: 'State', cell: vhostState },
-            { label: 'Tags', rank: 'less', cell: (vhost) => h('span', { class: 'tags' }, (vhost.tags ?? []).map((one) => tag(one)), vhost.tracing && tag('tracing', 'warn')) },
+            {
+                label: 'Tags',
+                rank: 'less',
+                cell: (vhost) =>
+                    h(
+                        'span',
+                        { class: 'tags' },
+                        (vhost.tags ?? []).map((one) => tag(one)),
+                        vhost.tracing && tag('tracing', 'warn'),
+                    ),
+            },
             number('Ready', 'messages_ready'),
             number('Unacked', 'messages_unacknowledged'),
             number('Total', 'messages', 'least'),
@@ -46,7 +77,10 @@ export function open(page) {
         async load(signal) {
             vhosts = await get('vhosts', undefined, { signal });
         },
-        view: () => [heading('Virtual hosts', { actions: may('administrator') && button('Add a virtual host', add, { kind: 'primary' }) }), list.view(vhosts)],
+        view: () => [
+            heading('Virtual hosts', { actions: may('administrator') && button('Add a virtual host', add, { kind: 'primary' }) }),
+            list.view(vhosts),
+        ],
     };
 }
 
@@ -64,10 +98,24 @@ const addVhost = () =>
             { name: 'name', label: 'Name', type: 'text', required: true },
             { name: 'description', label: 'Description', type: 'text' },
             { name: 'tags', label: 'Tags', type: 'text', help: 'Separated by commas' },
-            { name: 'type', label: 'Default queue type', type: 'select', options: [['', 'Default of the broker'], ['classic', 'Classic'], ['quorum', 'Quorum'], ['stream', 'Stream']] },
+            {
+                name: 'type',
+                label: 'Default queue type',
+                type: 'select',
+                options: [
+                    ['', 'Default of the broker'],
+                    ['classic', 'Classic'],
+                    ['quorum', 'Quorum'],
+                    ['stream', 'Stream'],
+                ],
+            },
         ],
         async onSubmit(values) {
-            await put(path('vhosts', values.name), { description: values.description, tags: values.tags, ...(values.type ? { default_queue_type: values.type } : {}) });
+            await put(path('vhosts', values.name), {
+                description: values.description,
+                tags: values.tags,
+                ...(values.type ? { default_queue_type: values.type } : {}),
+            });
             forgetVhosts();
             done(`Virtual host ${values.name} added`);
             return values.name;
@@ -77,8 +125,19 @@ const addVhost = () =>
 export const deleteVhost = (vhost) =>
     openDialog({
         title: `Delete virtual host ${vhost.name}?`,
-        text: h('p', {}, `This deletes all its queues with ${plural(vhost.messages ?? 0, 'message')}, exchanges, bindings, policies and permissions, and closes all its connections.`),
-        fields: [{ name: 'name', label: 'Enter its name to confirm', type: 'text', check: (text) => (text === vhost.name ? '' : 'The name does not match') }],
+        text: h(
+            'p',
+            {},
+            `This deletes all its queues with ${plural(vhost.messages ?? 0, 'message')}, exchanges, bindings, policies and permissions, and closes all its connections.`,
+        ),
+        fields: [
+            {
+                name: 'name',
+                label: 'Enter its name to confirm',
+                type: 'text',
+                check: (text) => (text === vhost.name ? '' : 'The name does not match'),
+            },
+        ],
         submit: 'Delete',
         isDanger: true,
         async onSubmit() {

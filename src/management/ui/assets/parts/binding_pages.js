@@ -28,6 +28,17 @@ export function pagedBindings({ page, endpoint, name }) {
 
     const rows = () => result?.items ?? null;
     const isPart = () => result?.page_count > 1;
-    const foot = () => isPart() && h('div', { class: 'bar foot' }, h('span', { class: 'muted', role: 'status' }, `${count(result.items.length)} of ${plural(result.total_count, 'binding')}`), pager(result.page, result.page_count, (to) => updateQuery({ [name]: to === 1 ? '' : to })));
+    const foot = () =>
+        isPart() &&
+        h(
+            'div',
+            { class: 'bar foot' },
+            h(
+                'span',
+                { class: 'muted', role: 'status' },
+                `${count(result.items.length)} of ${plural(result.total_count, 'binding')}`,
+            ),
+            pager(result.page, result.page_count, (to) => updateQuery({ [name]: to === 1 ? '' : to })),
+        );
     return { load, rows, isPart, foot };
 }

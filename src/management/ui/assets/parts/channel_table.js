@@ -11,13 +11,37 @@ export function channelState(channel) {
     return state(name, name === 'running' ? 'good' : /block|flow/.test(name) ? 'warn' : '');
 }
 
-export const mode = (channel) => h('span', { class: 'tags' }, channel.confirm && tag('confirms', 'accent', 'Publisher confirms enabled'), channel.transactional && tag('tx', 'accent', 'Transactional'));
+export const mode = (channel) =>
+    h(
+        'span',
+        { class: 'tags' },
+        channel.confirm && tag('confirms', 'accent', 'Publisher confirms enabled'),
+        channel.transactional && tag('tx', 'accent', 'Transactional'),
+    );
 
-const number = (label, field, rank) => ({ label, sort: field, number: true, rank, cell: (channel) => figure(channel[field] ?? 0, count) });
-const perSecond = (label, field, rank) => ({ label, sort: `message_stats.${field}_details.rate`, number: true, rank, cell: (channel) => figure(channel.message_stats?.[`${field}_details`]?.rate ?? 0, rate) });
+const number = (label, field, rank) => ({
+    label,
+    sort: field,
+    number: true,
+    rank,
+    cell: (channel) => figure(channel[field] ?? 0, count),
+});
+const perSecond = (label, field, rank) => ({
+    label,
+    sort: `message_stats.${field}_details.rate`,
+    number: true,
+    rank,
+    cell: (channel) => figure(channel.message_stats?.[`${field}_details`]?.rate ?? 0, rate),
+});
 
 export const CHANNEL_COLUMNS = [
-    { label: 'Channel', sort: 'name', isHead: true, class: 'clip', cell: (channel) => h('a', { href: link(['channels', channel.name]) }, channel.name) },
+    {
+        label: 'Channel',
+        sort: 'name',
+        isHead: true,
+        class: 'clip',
+        cell: (channel) => h('a', { href: link(['channels', channel.name]) }, channel.name),
+    },
     { label: 'User', sort: 'user', rank: 'least', cell: (channel) => channel.user },
     { label: 'Mode', rank: 'less', cell: mode },
     { label: 'State', sort: 'state', cell: channelState },
@@ -30,4 +54,11 @@ export const CHANNEL_COLUMNS = [
     perSecond('Ack', 'ack', 'less'),
 ];
 
-export const channelTable = (channels) => table({ caption: 'Channels', columns: CHANNEL_COLUMNS, rows: channels, keyOf: (channel) => channel.name, empty: 'No channels' });
+export const channelTable = (channels) =>
+    table({
+        caption: 'Channels',
+        columns: CHANNEL_COLUMNS,
+        rows: channels,
+        keyOf: (channel) => channel.name,
+        empty: 'No channels',
+    });

@@ -52,7 +52,9 @@ function makeChart(first) {
     };
     const observer = new ResizeObserver(([entry]) => {
         const style = getComputedStyle(node);
-        const width = Math.round(entry.contentRect.width) || Math.round(node.clientWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight));
+        const width =
+            Math.round(entry.contentRect.width) ||
+            Math.round(node.clientWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight));
         if (width > 0 && width !== state.width) {
             state.width = width;
             draw();
@@ -77,10 +79,26 @@ function view(state, act) {
     const text = UNITS[unit].text;
     const summary = `${title}: ${series.map((line) => `${line.name} ${text(current(line))}`).join(', ')}`;
     return [
-        h('figcaption', {}, h('h2', {}, title), h('div', { class: 'legend' }, series.map((line) => legendItem(line, state, act, text)))),
+        h(
+            'figcaption',
+            {},
+            h('h2', {}, title),
+            h(
+                'div',
+                { class: 'legend' },
+                series.map((line) => legendItem(line, state, act, text)),
+            ),
+        ),
         h(
             'svg',
-            { role: 'img', tabindex: 0, 'aria-label': summary, viewBox: `0 0 ${state.width} ${HEIGHT}`, preserveAspectRatio: 'none', on: { pointermove: act.move, pointerdown: act.move, pointerleave: act.leave, blur: act.leave, keydown: act.key } },
+            {
+                role: 'img',
+                tabindex: 0,
+                'aria-label': summary,
+                viewBox: `0 0 ${state.width} ${HEIGHT}`,
+                preserveAspectRatio: 'none',
+                on: { pointermove: act.move, pointerdown: act.move, pointerleave: act.leave, blur: act.leave, keydown: act.key },
+            },
             axes(frame, state),
             limitLine(frame, state),
             // The first line is drawn last, on top of the others.
@@ -96,7 +114,13 @@ const current = (line) => (line.now !== undefined ? line.now : line.points.at(-1
 function legendItem(line, state, act, text) {
     return h(
         'button',
-        { type: 'button', key: line.name, 'aria-pressed': String(!state.hidden.has(line.name)), 'aria-label': `${line.name}: ${text(current(line))}`, on: { click: () => act.toggle(line.name) } },
+        {
+            type: 'button',
+            key: line.name,
+            'aria-pressed': String(!state.hidden.has(line.name)),
+            'aria-label': `${line.name}: ${text(current(line))}`,
+            on: { click: () => act.toggle(line.name) },
+        },
         h('span', { class: ['swatch', `c${line.color}`] }),
         line.name,
         h('b', {}, text(current(line))),
@@ -117,7 +141,15 @@ function scale(state, shown) {
     const ticks = niceTicks(withLimit, UNITS[properties.unit].isBinary);
     const top = ticks.at(-1);
     const inner = { width: width - LEFT - RIGHT, height: HEIGHT - TOP - BOTTOM };
-    return { from, to, ticks, top, x: (t) => LEFT + ((t - from) / (to - from)) * inner.width, y: (v) => TOP + inner.height * (1 - v / top), width };
+    return {
+        from,
+        to,
+        ticks,
+        top,
+        x: (t) => LEFT + ((t - from) / (to - from)) * inner.width,
+        y: (v) => TOP + inner.height * (1 - v / top),
+        width,
+    };
 }
 
 /** Returns three or four round values from zero to at least `most`. */
@@ -127,7 +159,9 @@ export function niceTicks(max, isBinary = false) {
     const stepMin = (isBinary ? Math.max(max, min) : max) / 3;
     const base = isBinary ? 2 : 10;
     const power = base ** Math.floor(Math.log(stepMin) / Math.log(base) + 1e-9);
-    const step = (isBinary ? [1, 2] : [1, 2, 2.5, 5, 10]).map((factor) => factor * power).find((value) => value >= stepMin - 1e-9 && (isBinary || power >= 10 || Number.isInteger(value) || max < 1));
+    const step = (isBinary ? [1, 2] : [1, 2, 2.5, 5, 10])
+        .map((factor) => factor * power)
+        .find((value) => value >= stepMin - 1e-9 && (isBinary || power >= 10 || Number.isInteger(value) || max < 1));
     const ticks = [0];
     while (ticks.at(-1) < max || ticks.length < 2) ticks.push(ticks.length * step);
     return ticks;
@@ -137,19 +171,34 @@ function axes(frame, state) {
     const unit = UNITS[state.properties.unit];
     const horizontal = frame.ticks.map((value) => {
         const y = Math.round(frame.y(value));
-        return [h('line', { class: 'grid', x1: LEFT, x2: frame.width - RIGHT, y1: y, y2: y }), h('text', { class: 'axis', x: LEFT - 6, y: y + 3.5, 'text-anchor': 'end' }, unit.axis(value))];
+        return [
+            h('line', { class: 'grid', x1: LEFT, x2: frame.width - RIGHT, y1: y, y2: y }),
+            h('text', { class: 'axis', x: LEFT - 6, y: y + 3.5, 'text-anchor': 'end' }, unit.axis(value)),
+        ];
     });
     const parts = frame.width < 420 ? 2 : 4;
     const times = Array.from({ length: parts + 1 }, (_, at) => frame.from + ((frame.to - frame.from) * at) / parts);
     const anchor = (at) => (at === 0 ? 'start' : at === parts ? 'end' : 'middle');
-    return [horizontal, times.map((t, at) => h('text', { class: 'axis', x: frame.x(t), y: HEIGHT - 4, 'text-anchor': anchor(at) }, format.clock(t, state.properties.seconds <= 600)))];
+    return [
+        horizontal,
+        times.map((t, at) =>
+            h(
+                'text',
+                { class: 'axis', x: frame.x(t), y: HEIGHT - 4, 'text-anchor': anchor(at) },
+                format.clock(t, state.properties.seconds <= 600),
+            ),
+        ),
+    ];
 }
 
 function limitLine(frame, state) {
     const { limit } = state.properties;
     if (!limit?.value || limit.value > frame.top) return null;
     const y = frame.y(limit.value);
-    return [h('line', { class: 'limit', x1: LEFT, x2: frame.width - RIGHT, y1: y, y2: y }), h('text', { class: 'axis', x: frame.width - RIGHT, y: y - 4, 'text-anchor': 'end' }, limit.name)];
+    return [
+        h('line', { class: 'limit', x1: LEFT, x2: frame.width - RIGHT, y1: y, y2: y }),
+        h('text', { class: 'axis', x: frame.width - RIGHT, y: y - 4, 'text-anchor': 'end' }, limit.name),
+    ];
 }
 
 function lineOf(line, frame, isFilled) {
@@ -158,8 +207,18 @@ function lineOf(line, frame, isFilled) {
     const runs = runsOf(points);
     const place = (point) => `${frame.x(point.t).toFixed(1)},${frame.y(point.v).toFixed(1)}`;
     const path = runs.map((run) => (run.length === 1 ? `M${place(run[0])}h0.01` : `M${run.map(place).join('L')}`)).join('');
-    const area = runs.map((run) => `M${frame.x(run[0].t).toFixed(1)},${frame.y(0)}L${run.map(place).join('L')}L${frame.x(run.at(-1).t).toFixed(1)},${frame.y(0)}Z`).join('');
-    return h('g', { class: `c${line.color}`, key: line.name }, isFilled && h('path', { class: 'area', d: area }), h('path', { d: path }));
+    const area = runs
+        .map(
+            (run) =>
+                `M${frame.x(run[0].t).toFixed(1)},${frame.y(0)}L${run.map(place).join('L')}L${frame.x(run.at(-1).t).toFixed(1)},${frame.y(0)}Z`,
+        )
+        .join('');
+    return h(
+        'g',
+        { class: `c${line.color}`, key: line.name },
+        isFilled && h('path', { class: 'area', d: area }),
+        h('path', { d: path }),
+    );
 }
 
 /** Returns the points in the range, and an interpolated one at its left edge. */
@@ -186,7 +245,11 @@ function runsOf(points) {
 function readAt(frame, shown, state) {
     if (state.at === null || state.at < -0.02 || state.at > 1.02) return null;
     const t = frame.from + Math.min(1, Math.max(0, state.at)) * (frame.to - frame.from);
-    const near = (line) => line.points.reduce((best, point) => (point.t >= frame.from && (!best || Math.abs(point.t - t) < Math.abs(best.t - t)) ? point : best), null);
+    const near = (line) =>
+        line.points.reduce(
+            (best, point) => (point.t >= frame.from && (!best || Math.abs(point.t - t) < Math.abs(best.t - t)) ? point : best),
+            null,
+        );
     const values = shown.map((line) => ({ line, point: near(line) })).filter(({ point }) => point);
     return values.length ? { t: values[0].point.t, values } : null;
 }
@@ -195,7 +258,12 @@ function cross(frame, shown, state) {
     const read = readAt(frame, shown, state);
     if (!read) return null;
     const x = frame.x(read.t);
-    return [h('line', { class: 'cross', x1: x, x2: x, y1: TOP, y2: HEIGHT - BOTTOM }), read.values.map(({ line, point }) => h('g', { class: `c${line.color}` }, h('circle', { cx: frame.x(point.t), cy: frame.y(point.v), r: 3.5 })))];
+    return [
+        h('line', { class: 'cross', x1: x, x2: x, y1: TOP, y2: HEIGHT - BOTTOM }),
+        read.values.map(({ line, point }) =>
+            h('g', { class: `c${line.color}` }, h('circle', { cx: frame.x(point.t), cy: frame.y(point.v), r: 3.5 })),
+        ),
+    ];
 }
 
 function reading(frame, shown, state, text) {
@@ -209,6 +277,18 @@ function reading(frame, shown, state, text) {
         'div',
         { class: 'tip', role: 'status', key: `tip-${read.t}`, ref: place },
         h('div', { class: 'muted' }, format.clock(read.t)),
-        h('table', { role: 'presentation' }, read.values.map(({ line, point }) => h('tr', {}, h('td', {}, h('span', { class: ['swatch', `c${line.color}`] })), h('td', {}, line.name), h('td', { class: 'number' }, text(point.v))))),
+        h(
+            'table',
+            { role: 'presentation' },
+            read.values.map(({ line, point }) =>
+                h(
+                    'tr',
+                    {},
+                    h('td', {}, h('span', { class: ['swatch', `c${line.color}`] })),
+                    h('td', {}, line.name),
+                    h('td', { class: 'number' }, text(point.v)),
+                ),
+            ),
+        ),
     );
 }

@@ -33,7 +33,12 @@ const ALWAYS = new Set(['publish', 'deliver_get', 'ack', 'publish_in', 'publish_
 
 export function messageRates(stats, key, title = 'Message rates', fields = RATE_FIELDS) {
     const shown = fields.filter(([field]) => ALWAYS.has(field) || stats?.[field] > 0);
-    return chart({ title, unit: 'rate', seconds: settings.rangeSeconds, series: shown.map(([field, name, color]) => rateLine(stats ?? {}, field, name, color, key)) });
+    return chart({
+        title,
+        unit: 'rate',
+        seconds: settings.rangeSeconds,
+        series: shown.map(([field, name, color]) => rateLine(stats ?? {}, field, name, color, key)),
+    });
 }
 
 export function queuedMessages(totals, key, title = 'Queued messages') {
@@ -41,9 +46,19 @@ export function queuedMessages(totals, key, title = 'Queued messages') {
         title,
         unit: 'count',
         seconds: settings.rangeSeconds,
-        series: [levelLine(totals, 'messages_ready', 'Ready', 2, key), levelLine(totals, 'messages_unacknowledged', 'Unacked', 3, key), levelLine(totals, 'messages', 'Total', 5, key)],
+        series: [
+            levelLine(totals, 'messages_ready', 'Ready', 2, key),
+            levelLine(totals, 'messages_unacknowledged', 'Unacked', 3, key),
+            levelLine(totals, 'messages', 'Total', 5, key),
+        ],
     });
 }
 
 /** Bytes received from clients and sent to them. */
-export const traffic = (counters, key) => chart({ title: 'Traffic', unit: 'bytesRate', seconds: settings.rangeSeconds, series: [rateLine(counters, 'recv_oct', 'Received', 1, key), rateLine(counters, 'send_oct', 'Sent', 3, key)] });
+export const traffic = (counters, key) =>
+    chart({
+        title: 'Traffic',
+        unit: 'bytesRate',
+        seconds: settings.rangeSeconds,
+        series: [rateLine(counters, 'recv_oct', 'Received', 1, key), rateLine(counters, 'send_oct', 'Sent', 3, key)],
+    });

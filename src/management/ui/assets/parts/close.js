@@ -11,11 +11,20 @@ export function closeConnections(connections) {
     const connectionText = connections.length === 1 ? 'connection' : plural(connections.length, 'connection');
     return openDialog({
         title: `Close ${connections.length === 1 ? `connection ${connections[0].name}` : connectionText}?`,
-        text: h('p', {}, 'This closes its channels and consumers. Unacknowledged messages are redelivered. Most clients reconnect immediately.'),
+        text: h(
+            'p',
+            {},
+            'This closes its channels and consumers. Unacknowledged messages are redelivered. Most clients reconnect immediately.',
+        ),
         fields: [{ name: 'reason', label: 'Reason', type: 'text', value: 'Closed via management', help: 'Sent to the client' }],
         submit: 'Close',
         isDanger: true,
         // Headers allow only ASCII characters.
-        onSubmit: ({ reason }) => each(connections, (connection) => remove(path('connections', connection.name), { headers: reason ? { 'X-Reason': reason.replace(/[^\x20-\x7e]/g, '?') } : {} })).then(() => done(`Closed ${connectionText}`)),
+        onSubmit: ({ reason }) =>
+            each(connections, (connection) =>
+                remove(path('connections', connection.name), {
+                    headers: reason ? { 'X-Reason': reason.replace(/[^\x20-\x7e]/g, '?') } : {},
+                }),
+            ).then(() => done(`Closed ${connectionText}`)),
     });
 }

@@ -6,14 +6,45 @@ import { count } from '../core/format.js';
 import { state, tag } from './elements.js';
 import { table } from './table.js';
 
-export const CHANNEL_COLUMN = { label: 'Channel', sort: 'channel_details.name', class: 'clip', cell: ({ channel_details: channel }) => (channel?.name ? h('a', { href: link(['channels', channel.name]) }, channel.name) : '–') };
-export const QUEUE_COLUMN = { label: 'Queue', sort: 'queue.name', class: 'clip narrow', cell: ({ queue }) => (queue ? h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name) : '–') };
+export const CHANNEL_COLUMN = {
+    label: 'Channel',
+    sort: 'channel_details.name',
+    class: 'clip',
+    cell: ({ channel_details: channel }) =>
+        channel?.name ? h('a', { href: link(['channels', channel.name]) }, channel.name) : '–',
+};
+export const QUEUE_COLUMN = {
+    label: 'Queue',
+    sort: 'queue.name',
+    class: 'clip narrow',
+    cell: ({ queue }) => (queue ? h('a', { href: link(['queues', queue.vhost, queue.name]) }, queue.name) : '–'),
+};
 
 export const CONSUMER_COLUMNS = [
     { label: 'Consumer tag', sort: 'consumer_tag', class: 'clip', cell: (consumer) => consumer.consumer_tag },
-    { label: 'Ack required', sort: 'ack_required', rank: 'least', cell: (consumer) => (consumer.ack_required ? 'yes' : tag('no', 'warn', 'Automatic acknowledgement when a message is sent')) },
-    { label: 'Prefetch', sort: 'prefetch_count', rank: 'least', number: true, cell: (consumer) => (consumer.prefetch_count ? count(consumer.prefetch_count) : 'no limit') },
-    { label: 'State', sort: 'active', cell: (consumer) => [consumer.active === false ? state(consumer.activity_status ?? 'waiting', 'warn') : state('active', 'good'), ' ', consumer.exclusive && tag('exclusive')] },
+    {
+        label: 'Ack required',
+        sort: 'ack_required',
+        rank: 'least',
+        cell: (consumer) =>
+            consumer.ack_required ? 'yes' : tag('no', 'warn', 'Automatic acknowledgement when a message is sent'),
+    },
+    {
+        label: 'Prefetch',
+        sort: 'prefetch_count',
+        rank: 'least',
+        number: true,
+        cell: (consumer) => (consumer.prefetch_count ? count(consumer.prefetch_count) : 'no limit'),
+    },
+    {
+        label: 'State',
+        sort: 'active',
+        cell: (consumer) => [
+            consumer.active === false ? state(consumer.activity_status ?? 'waiting', 'warn') : state('active', 'good'),
+            ' ',
+            consumer.exclusive && tag('exclusive'),
+        ],
+    },
 ];
 
 export const consumerKey = (consumer) => `${consumer.channel_details?.name} ${consumer.consumer_tag}`;

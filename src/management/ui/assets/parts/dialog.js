@@ -38,12 +38,22 @@ export function openDialog({ title, text, fields = [], submit, isDanger, isWide,
             'form',
             { on: { submit: send }, novalidate: true },
             h('header', {}, h('h2', { id: `${id}-title` }, title)),
-            h('div', { class: 'body' }, text && h('div', {}, text), form.view(), h('div', { role: 'alert', class: state.failure && 'failure', hidden: !state.failure }, state.failure)),
+            h(
+                'div',
+                { class: 'body' },
+                text && h('div', {}, text),
+                form.view(),
+                h('div', { role: 'alert', class: state.failure && 'failure', hidden: !state.failure }, state.failure),
+            ),
             h(
                 'footer',
                 {},
                 h('button', { class: 'button', type: 'button', on: { click: () => node.close() } }, 'Cancel'),
-                h('button', { class: ['button primary', isDanger && 'danger'], type: 'submit', disabled: state.isBusy }, state.isBusy ? 'Working…' : submit),
+                h(
+                    'button',
+                    { class: ['button primary', isDanger && 'danger'], type: 'submit', disabled: state.isBusy },
+                    state.isBusy ? 'Working…' : submit,
+                ),
             ),
         );
     }
@@ -52,7 +62,9 @@ export function openDialog({ title, text, fields = [], submit, isDanger, isWide,
     document.body.append(node);
     node.showModal();
     // The focus is on Cancel for destructive actions.
-    node.querySelector(isDanger && fields.length === 0 ? 'footer button' : '.body input, .body select, .body textarea, footer button')?.focus();
+    node.querySelector(
+        isDanger && fields.length === 0 ? 'footer button' : '.body input, .body select, .body textarea, footer button',
+    )?.focus();
     return new Promise((resolve) => {
         node.addEventListener('close', () => {
             node.remove();

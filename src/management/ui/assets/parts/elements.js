@@ -12,7 +12,16 @@ export function heading(title, { crumbs, beside, actions } = {}) {
     return h(
         'div',
         { class: 'title' },
-        crumbs && h('nav', { class: 'crumbs', 'aria-label': 'Breadcrumbs' }, h('ul', {}, crumbs.map(([text, segments]) => h('li', {}, segments ? h('a', { href: link(segments) }, text) : text)))),
+        crumbs &&
+            h(
+                'nav',
+                { class: 'crumbs', 'aria-label': 'Breadcrumbs' },
+                h(
+                    'ul',
+                    {},
+                    crumbs.map(([text, segments]) => h('li', {}, segments ? h('a', { href: link(segments) }, text) : text)),
+                ),
+            ),
         h('h1', { tabindex: -1 }, title),
         beside,
         actions && h('div', { class: 'actions' }, actions),
@@ -20,7 +29,12 @@ export function heading(title, { crumbs, beside, actions } = {}) {
 }
 
 export function card(title, { actions, beside, label, id } = {}, ...content) {
-    return h('section', { class: 'card', 'aria-label': label ?? title, id, key: id ?? title }, h('header', {}, h('h2', {}, title), beside, actions && h('div', { class: 'actions' }, actions)), content);
+    return h(
+        'section',
+        { class: 'card', 'aria-label': label ?? title, id, key: id ?? title },
+        h('header', {}, h('h2', {}, title), beside, actions && h('div', { class: 'actions' }, actions)),
+        content,
+    );
 }
 
 /** A warning above the content of a page. */
@@ -29,20 +43,42 @@ export const notice = (key, text) => h('div', { class: 'notice', role: 'status',
 /** Placeholder while data is loading. */
 export const loading = (page) => h('div', { class: 'empty' }, page.hasFailed ? 'No data.' : 'Loading…');
 
-export const button = (text, click, { kind = '', disabled, title, ...rest } = {}) => h('button', { class: ['button', kind], type: 'button', disabled, title, on: { click }, ...rest }, text);
+export const button = (text, click, { kind = '', disabled, title, ...rest } = {}) =>
+    h('button', { class: ['button', kind], type: 'button', disabled, title, on: { click }, ...rest }, text);
 
 export const tag = (text, kind = '', title) => h('span', { class: ['tag', kind], title }, text);
 
 /** A coloured dot and a word; the colour alone would not be accessible. */
-export const state = (text, kind) => h('span', { class: 'state' }, h('span', { class: ['dot', kind], 'aria-hidden': 'true' }), text);
+export const state = (text, kind) =>
+    h('span', { class: 'state' }, h('span', { class: ['dot', kind], 'aria-hidden': 'true' }), text);
 
 /** A list of names and values in two columns. Pairs without a value are omitted. */
-export const definitionList = (pairs) => h('dl', { class: 'facts' }, pairs.filter(Boolean).map(([name, ...given]) => given[0] !== undefined && given[0] !== null && [h('dt', {}, name), h('dd', {}, given)]));
+export const definitionList = (pairs) =>
+    h(
+        'dl',
+        { class: 'facts' },
+        pairs
+            .filter(Boolean)
+            .map(([name, ...given]) => given[0] !== undefined && given[0] !== null && [h('dt', {}, name), h('dd', {}, given)]),
+    );
 
-export const tiles = (list) => h('dl', { class: 'tiles' }, list.map(({ name, text, more, color, href }) => h('div', { class: 'card tile' }, h('dt', {}, color && h('span', { class: ['swatch', `c${color}`] }), href ? h('a', { href }, name) : name), h('dd', {}, text, more && [' ', h('span', { class: 'more' }, more)]))));
+export const tiles = (list) =>
+    h(
+        'dl',
+        { class: 'tiles' },
+        list.map(({ name, text, more, color, href }) =>
+            h(
+                'div',
+                { class: 'card tile' },
+                h('dt', {}, color && h('span', { class: ['swatch', `c${color}`] }), href ? h('a', { href }, name) : name),
+                h('dd', {}, text, more && [' ', h('span', { class: 'more' }, more)]),
+            ),
+        ),
+    );
 
 /** The arguments of a declared object as tags. */
-export const argumentTags = (given) => Object.entries(given ?? {}).map(([name, content]) => h('span', { class: 'tag', key: name }, `${name}: ${value(content)}`));
+export const argumentTags = (given) =>
+    Object.entries(given ?? {}).map(([name, content]) => h('span', { class: 'tag', key: name }, `${name}: ${value(content)}`));
 
 /** Selects the time range of the charts on a page. */
 export function rangePicker(page) {
@@ -51,24 +87,62 @@ export function rangePicker(page) {
         page.redraw();
         page.reload();
     };
-    return h('label', { class: 'check muted' }, 'Charts', h('select', { value: String(settings.rangeSeconds), on: { change: pick } }, RANGES.map(([seconds, name]) => h('option', { value: String(seconds) }, name))));
+    return h(
+        'label',
+        { class: 'check muted' },
+        'Charts',
+        h(
+            'select',
+            { value: String(settings.rangeSeconds), on: { change: pick } },
+            RANGES.map(([seconds, name]) => h('option', { value: String(seconds) }, name)),
+        ),
+    );
 }
 
 /** A thin bar that shows a part of a whole. */
 export function meter(part, whole, isBad) {
     const share = whole > 0 ? Math.min(1, Math.max(0, part / whole)) : 0;
-    return h('svg', { class: ['meter', isBad && 'bad'], viewBox: '0 0 100 4', preserveAspectRatio: 'none', 'aria-hidden': 'true' }, h('rect', { width: 100 * share, height: 4 }));
+    return h(
+        'svg',
+        { class: ['meter', isBad && 'bad'], viewBox: '0 0 100 4', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
+        h('rect', { width: 100 * share, height: 4 }),
+    );
 }
 
 /** A search field for the query parameter `name`. */
 export const filterField = (page, label, placeholder = 'Filter by name') =>
-    h('input', { type: 'search', value: page.query.name ?? '', placeholder, 'aria-label': label, 'aria-keyshortcuts': '/', autocomplete: 'off', spellcheck: 'false', on: { input: (event) => updateQuery({ name: event.target.value, page: '' }) } });
+    h('input', {
+        type: 'search',
+        value: page.query.name ?? '',
+        placeholder,
+        'aria-label': label,
+        'aria-keyshortcuts': '/',
+        autocomplete: 'off',
+        spellcheck: 'false',
+        on: { input: (event) => updateQuery({ name: event.target.value, page: '' }) },
+    });
 
 /** Selects the value of a query parameter. `options` are `[value, text]`. */
 export const queryPicker = (label, parameter, current, options) =>
-    h('label', { class: 'check muted nowrap' }, label, h('select', { on: { change: (event) => updateQuery({ [parameter]: event.target.value }) } }, options.map(([option, text]) => h('option', { value: option, key: option, selected: option === current }, text))));
+    h(
+        'label',
+        { class: 'check muted nowrap' },
+        label,
+        h(
+            'select',
+            { on: { change: (event) => updateQuery({ [parameter]: event.target.value }) } },
+            options.map(([option, text]) => h('option', { value: option, key: option, selected: option === current }, text)),
+        ),
+    );
 
 /** Returns the virtual host of a page that shows only one; undefined if the user has none. */
 export const vhostOf = (page) => page.query.vhost ?? defaultVhost();
 
-export const vhostPicker = (page) => shared.vhosts.length > 1 && queryPicker('In virtual host', 'vhost', vhostOf(page), shared.vhosts.map((name) => [name, name]));
+export const vhostPicker = (page) =>
+    shared.vhosts.length > 1 &&
+    queryPicker(
+        'In virtual host',
+        'vhost',
+        vhostOf(page),
+        shared.vhosts.map((name) => [name, name]),
+    );

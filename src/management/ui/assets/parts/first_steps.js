@@ -5,7 +5,8 @@ import { userName } from '../core/session.js';
 import { button, card } from './elements.js';
 import { done, failed } from './toast.js';
 
-export const isUnused = ({ object_totals: objects = {}, message_stats: stats = {} }) => !objects.queues && !objects.connections && !stats.publish;
+export const isUnused = ({ object_totals: objects = {}, message_stats: stats = {} }) =>
+    !objects.queues && !objects.connections && !stats.publish;
 
 export function firstSteps({ listeners = [] }) {
     const example = program(amqpAddress(listeners));
@@ -16,7 +17,11 @@ export function firstSteps({ listeners = [] }) {
         h(
             'div',
             { class: 'body stack' },
-            h('p', {}, 'There are no queues and no connections yet. Clients for RabbitMQ (AMQP 0-9-1) can connect to this broker. This Python program creates a queue and publishes a message:'),
+            h(
+                'p',
+                {},
+                'There are no queues and no connections yet. Clients for RabbitMQ (AMQP 0-9-1) can connect to this broker. This Python program creates a queue and publishes a message:',
+            ),
             h('pre', { class: 'payload', tabindex: 0, role: 'region', 'aria-label': 'Example' }, example),
             h('p', {}, 'The charts appear here as soon as the broker is used.'),
         ),

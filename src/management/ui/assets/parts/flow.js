@@ -12,6 +12,12 @@ export const reasonText = (name) => name[0].toUpperCase() + name.slice(1).replac
 export function flowCard({ name, flow }) {
     if (!flow) return null;
     const left = Object.entries(flow.left ?? {}).map(([reason, number]) => [reasonText(reason), count(number)]);
-    const undeliverable = flow.undeliverable > 0 && h('a', { class: 'tag bad', href: link(['undeliverable'], { name }) }, `${count(flow.undeliverable)} undeliverable`);
-    return card('Where messages went', { beside: undeliverable }, h('div', { class: 'body' }, definitionList([['Entered', count(flow.entered)], ...left])));
+    const undeliverable =
+        flow.undeliverable > 0 &&
+        h('a', { class: 'tag bad', href: link(['undeliverable'], { name }) }, `${count(flow.undeliverable)} undeliverable`);
+    return card(
+        'Where messages went',
+        { beside: undeliverable },
+        h('div', { class: 'body' }, definitionList([['Entered', count(flow.entered)], ...left])),
+    );
 }

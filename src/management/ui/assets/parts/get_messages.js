@@ -18,7 +18,10 @@ const BODY_BYTES_MAX = 100000;
 
 export function getMessages(page, { vhost, name }) {
     const state = { messages: null, isBusy: false };
-    const help = (mode) => (mode.endsWith('true') ? 'The messages are requeued and marked as redelivered.' : 'The messages are removed from the queue.');
+    const help = (mode) =>
+        mode.endsWith('true')
+            ? 'The messages are requeued and marked as redelivered.'
+            : 'The messages are removed from the queue.';
     const form = makeForm(
         [
             { name: 'count', label: 'Messages', type: 'number', value: '10', required: true },
@@ -33,7 +36,12 @@ export function getMessages(page, { vhost, name }) {
         state.isBusy = true;
         page.redraw();
         try {
-            state.messages = await post(`${path('queues', vhost, name)}/get`, { count: Number(form.values.count), ackmode: form.values.mode, encoding: 'auto', truncate: BODY_BYTES_MAX });
+            state.messages = await post(`${path('queues', vhost, name)}/get`, {
+                count: Number(form.values.count),
+                ackmode: form.values.mode,
+                encoding: 'auto',
+                truncate: BODY_BYTES_MAX,
+            });
             announce(plural(state.messages.length, 'message'));
         } catch (error) {
             failed('Get messages', error);
@@ -47,9 +55,29 @@ export function getMessages(page, { vhost, name }) {
         card(
             'Get messages',
             { beside: h('span', { class: 'hint' }, 'Like a consumer') },
-            h('div', { class: 'body' }, h('form', { class: 'form line', on: { submit: fetchMessages }, novalidate: true }, form.view(), h('div', { class: 'send' }, h('button', { class: 'button', type: 'submit', disabled: state.isBusy }, 'Get messages')))),
+            h(
+                'div',
+                { class: 'body' },
+                h(
+                    'form',
+                    { class: 'form line', on: { submit: fetchMessages }, novalidate: true },
+                    form.view(),
+                    h(
+                        'div',
+                        { class: 'send' },
+                        h('button', { class: 'button', type: 'submit', disabled: state.isBusy }, 'Get messages'),
+                    ),
+                ),
+            ),
         ),
-        state.messages && card(plural(state.messages.length, 'message'), { id: 'received' }, state.messages.length === 0 ? h('div', { class: 'empty' }, 'The queue has no ready messages') : state.messages.map((message, at) => messageView(message, at))),
+        state.messages &&
+            card(
+                plural(state.messages.length, 'message'),
+                { id: 'received' },
+                state.messages.length === 0
+                    ? h('div', { class: 'empty' }, 'The queue has no ready messages')
+                    : state.messages.map((message, at) => messageView(message, at)),
+            ),
     ];
 
     return { view };

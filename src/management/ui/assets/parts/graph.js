@@ -30,11 +30,13 @@ export function layOut(name, bindings) {
     for (let column = 1; frontier.length > 0 && column < 5; column += 1) {
         const next = [];
         for (const binding of bindings.filter((one) => frontier.includes(one.source))) {
-            if (put(binding.destination_type, binding.destination, column) && binding.destination_type === 'exchange') next.push(binding.destination);
+            if (put(binding.destination_type, binding.destination, column) && binding.destination_type === 'exchange')
+                next.push(binding.destination);
         }
         frontier = next;
     }
-    for (const binding of bindings) if (binding.destination_type === 'exchange' && binding.destination === name) put('exchange', binding.source, -1);
+    for (const binding of bindings)
+        if (binding.destination_type === 'exchange' && binding.destination === name) put('exchange', binding.source, -1);
     return { columns: columnsOf(columnOf, objects), edges: edgesOf(columnOf, bindings) };
 }
 
@@ -44,7 +46,9 @@ function columnsOf(columnOf, objects) {
         if (!columns.has(column)) columns.set(column, []);
         columns.get(column).push({ id, ...objects.get(id) });
     }
-    const sorted = [...columns].sort(([a], [b]) => a - b).map(([, list]) => list.sort((a, b) => a.kind.localeCompare(b.kind) || a.name.localeCompare(b.name)));
+    const sorted = [...columns]
+        .sort(([a], [b]) => a - b)
+        .map(([, list]) => list.sort((a, b) => a.kind.localeCompare(b.kind) || a.name.localeCompare(b.name)));
     return sorted.map((list) => ({ shown: list.slice(0, COLUMN_MAX), hidden: Math.max(0, list.length - COLUMN_MAX) }));
 }
 
@@ -65,7 +69,8 @@ export function labelOf({ routing_key: key, arguments: given = {} }) {
     return texts.length > 0 ? texts.join(' ') : key;
 }
 
-export const shortened = (text, max) => (text.length <= max ? text : `${text.slice(0, Math.ceil(max / 2) - 1)}…${text.slice(-Math.floor(max / 2))}`);
+export const shortened = (text, max) =>
+    text.length <= max ? text : `${text.slice(0, Math.ceil(max / 2) - 1)}…${text.slice(-Math.floor(max / 2))}`;
 
 export function graph({ vhost, name, title, bindings }) {
     const { columns, edges } = layOut(name, bindings);
@@ -83,14 +88,25 @@ export function graph({ vhost, name, title, bindings }) {
                 positions.set(object.id, { x, y: y + HEIGHT / 2 });
                 return node(object, x, y, vhost, object.kind === 'exchange' && object.name === name, title);
             }),
-            column.hidden > 0 && h('text', { class: 'sub', x: x + 8, y: top + (rowCount - 1) * (HEIGHT + GAP_Y) + 18 }, `${column.hidden} more in the tables`),
+            column.hidden > 0 &&
+                h(
+                    'text',
+                    { class: 'sub', x: x + 8, y: top + (rowCount - 1) * (HEIGHT + GAP_Y) + 18 },
+                    `${column.hidden} more in the tables`,
+                ),
         ];
     });
     const visibleEdges = edges.filter((edge) => positions.has(edge.from) && positions.has(edge.to));
     return h(
         'div',
         { class: 'graph', role: 'region', 'aria-label': 'Binding diagram; the tables contain the same information', tabindex: 0 },
-        h('svg', { width, height, viewBox: `0 0 ${width} ${height}`, role: 'group', 'aria-label': `Bindings around ${title}` }, visibleEdges.map((edge) => curve(positions.get(edge.from), positions.get(edge.to))), nodes, visibleEdges.map((edge) => label(edge, positions.get(edge.from), positions.get(edge.to)))),
+        h(
+            'svg',
+            { width, height, viewBox: `0 0 ${width} ${height}`, role: 'group', 'aria-label': `Bindings around ${title}` },
+            visibleEdges.map((edge) => curve(positions.get(edge.from), positions.get(edge.to))),
+            nodes,
+            visibleEdges.map((edge) => label(edge, positions.get(edge.to))),
+        ),
     );
 }
 
@@ -99,7 +115,12 @@ function node(object, x, y, vhost, isHere, title) {
     const shown = isExchange && object.name === '' ? '(default exchange)' : isHere ? title : object.name;
     return h(
         'a',
-        { href: link([isExchange ? 'exchanges' : 'queues', vhost, object.name || 'amq.default']), 'aria-label': `${object.kind} ${shown}`, class: ['node', object.kind, isHere && 'here'], key: object.id },
+        {
+            href: link([isExchange ? 'exchanges' : 'queues', vhost, object.name || 'amq.default']),
+            'aria-label': `${object.kind} ${shown}`,
+            class: ['node', object.kind, isHere && 'here'],
+            key: object.id,
+        },
         h('title', {}, `${object.kind} ${shown}`),
         h('rect', { x, y, width: WIDTH, height: HEIGHT, rx: isExchange ? HEIGHT / 2 : 5 }),
         h('text', { x: x + WIDTH / 2, y: y + HEIGHT / 2 + 4, 'text-anchor': 'middle' }, shortened(shown, 22)),
@@ -110,10 +131,19 @@ function curve(from, to) {
     const [x1, x2] = [from.x + WIDTH, to.x - 6];
     // Edges to an earlier column or to the same object are drawn around the outside.
     const bend = x2 > x1 ? (x2 - x1) / 2 : 60;
-    return [h('path', { class: 'edge', d: `M${x1},${from.y}C${x1 + bend},${from.y} ${x2 - bend},${to.y} ${x2},${to.y}` }), h('path', { class: 'tip-end', d: `M${x2 + 6},${to.y}l-8,-4v8z` })];
+    return [
+        h('path', { class: 'edge', d: `M${x1},${from.y}C${x1 + bend},${from.y} ${x2 - bend},${to.y} ${x2},${to.y}` }),
+        h('path', { class: 'tip-end', d: `M${x2 + 6},${to.y}l-8,-4v8z` }),
+    ];
 }
 
-function label({ keys }, from, to) {
-    const text = keys[0] === '' && keys.length === 1 ? '' : `${shortened(keys[0] || '(no key)', keys.length > 1 ? 18 : 24)}${keys.length > 1 ? ` +${keys.length - 1}` : ''}`;
-    return text !== '' && h('text', { class: 'key', x: to.x - 14, y: to.y - 5, 'text-anchor': 'end' }, text, h('title', {}, keys.join('\n')));
+function label({ keys }, to) {
+    const text =
+        keys[0] === '' && keys.length === 1
+            ? ''
+            : `${shortened(keys[0] || '(no key)', keys.length > 1 ? 18 : 24)}${keys.length > 1 ? ` +${keys.length - 1}` : ''}`;
+    return (
+        text !== '' &&
+        h('text', { class: 'key', x: to.x - 14, y: to.y - 5, 'text-anchor': 'end' }, text, h('title', {}, keys.join('\n')))
+    );
 }

@@ -16,22 +16,53 @@ const INTERVALS = [
     [60000, '1 min'],
 ];
 
-const THEMES = { auto: ['half', 'light', 'Colours: system setting'], light: ['sun', 'dark', 'Colours: light'], dark: ['moon', 'auto', 'Colours: dark'] };
+const THEMES = {
+    auto: ['half', 'light', 'Colours: system setting'],
+    light: ['sun', 'dark', 'Colours: light'],
+    dark: ['moon', 'auto', 'Colours: dark'],
+};
 
 export function header({ shell, act, user }) {
     return h(
         'header',
         { class: 'head' },
-        h('button', { class: 'button plain icon menu-button', type: 'button', 'aria-label': 'Menu', 'aria-expanded': String(shell.isMenuOpen), 'aria-controls': 'menu', on: { click: act.toggleMenu } }, icon('menu')),
+        h(
+            'button',
+            {
+                class: 'button plain icon menu-button',
+                type: 'button',
+                'aria-label': 'Menu',
+                'aria-expanded': String(shell.isMenuOpen),
+                'aria-controls': 'menu',
+                on: { click: act.toggleMenu },
+            },
+            icon('menu'),
+        ),
         h('a', { class: 'brand', href: link([]), 'aria-label': 'Warren, overview' }, logo(), h('span', {}, 'Warren')),
         h('span', { class: 'cluster-name', title: 'Cluster name' }, shared.overview?.cluster_name ?? ''),
         h('span', { class: 'space' }),
-        h('button', { class: 'button search-button', type: 'button', 'aria-label': 'Search everything', 'aria-keyshortcuts': 'Control+K Meta+K', on: { click: openSearch } }, icon('search'), h('span', { class: 'less' }, 'Search'), h('kbd', { class: 'less' }, 'Ctrl K')),
+        h(
+            'button',
+            {
+                class: 'button search-button',
+                type: 'button',
+                'aria-label': 'Search everything',
+                'aria-keyshortcuts': 'Control+K Meta+K',
+                on: { click: openSearch },
+            },
+            icon('search'),
+            h('span', { class: 'less' }, 'Search'),
+            h('kbd', { class: 'less' }, 'Ctrl K'),
+        ),
         vhosts(act),
         refreshControl(shell, act),
         themeSwitch(act),
         h('span', { class: 'user', title: 'Logged in as' }, user),
-        h('button', { class: 'button plain icon', type: 'button', 'aria-label': 'Log out', title: 'Log out', on: { click: act.leave } }, icon('out')),
+        h(
+            'button',
+            { class: 'button plain icon', type: 'button', 'aria-label': 'Log out', title: 'Log out', on: { click: act.leave } },
+            icon('out'),
+        ),
     );
 }
 
@@ -42,7 +73,12 @@ function vhosts(act) {
         'label',
         {},
         h('span', { class: 'word' }, 'Virtual host'),
-        h('select', { value: settings.vhost, 'aria-label': 'Virtual host', on: { change: (event) => act.vhost(event.target.value) } }, h('option', { value: '' }, 'All'), names.map((name) => h('option', { value: name, key: name }, name))),
+        h(
+            'select',
+            { value: settings.vhost, 'aria-label': 'Virtual host', on: { change: (event) => act.vhost(event.target.value) } },
+            h('option', { value: '' }, 'All'),
+            names.map((name) => h('option', { value: name, key: name }, name)),
+        ),
     );
 }
 
@@ -54,15 +90,53 @@ function refreshControl(shell, act) {
         h('span', { class: ['state', state], 'aria-hidden': 'true' }),
         h(
             'select',
-            { value: String(settings.intervalMs), 'aria-label': 'Refresh every', title: 'Refresh every', on: { change: (event) => act.interval(Number(event.target.value)) } },
+            {
+                value: String(settings.intervalMs),
+                'aria-label': 'Refresh every',
+                title: 'Refresh every',
+                on: { change: (event) => act.interval(Number(event.target.value)) },
+            },
             INTERVALS.map(([ms, text]) => h('option', { value: String(ms), key: ms }, text)),
         ),
-        h('button', { class: 'button plain icon', type: 'button', id: 'pause', 'aria-pressed': String(settings.isPaused), 'aria-label': 'Pause automatic refresh', title: settings.isPaused ? 'Resume automatic refresh' : 'Pause automatic refresh', on: { click: act.pause } }, icon(settings.isPaused ? 'play' : 'pause')),
-        h('button', { class: 'button plain icon', type: 'button', 'aria-label': 'Refresh now', title: 'Refresh now', on: { click: act.refresh } }, icon('reload')),
+        h(
+            'button',
+            {
+                class: 'button plain icon',
+                type: 'button',
+                id: 'pause',
+                'aria-pressed': String(settings.isPaused),
+                'aria-label': 'Pause automatic refresh',
+                title: settings.isPaused ? 'Resume automatic refresh' : 'Pause automatic refresh',
+                on: { click: act.pause },
+            },
+            icon(settings.isPaused ? 'play' : 'pause'),
+        ),
+        h(
+            'button',
+            {
+                class: 'button plain icon',
+                type: 'button',
+                'aria-label': 'Refresh now',
+                title: 'Refresh now',
+                on: { click: act.refresh },
+            },
+            icon('reload'),
+        ),
     );
 }
 
 function themeSwitch(act) {
     const [picture, next, label] = THEMES[settings.theme] ?? THEMES.auto;
-    return h('button', { class: 'button plain icon', type: 'button', id: 'theme', 'aria-label': label, title: label, on: { click: () => act.theme(next) } }, icon(picture));
+    return h(
+        'button',
+        {
+            class: 'button plain icon',
+            type: 'button',
+            id: 'theme',
+            'aria-label': label,
+            title: label,
+            on: { click: () => act.theme(next) },
+        },
+        icon(picture),
+    );
 }

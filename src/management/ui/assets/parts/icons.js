@@ -11,7 +11,8 @@ const PATHS = {
     undeliverable: 'M12 4l9 16H3zM12 10v5M12 17v1',
     connections: 'M9 3v5M15 3v5M6 8h12v3a6 6 0 0 1-12 0zM12 17v4',
     channels: 'M3 7c4 0 4 3 9 3s5-3 9-3M3 12c4 0 4 3 9 3s5-3 9-3M3 17c4 0 4 3 9 3s5-3 9-3',
-    cluster: 'M12 3a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM5 16a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM19 16a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM11 8l-4.5 8M13 8l4.5 8M7.5 18.5h9',
+    cluster:
+        'M12 3a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM5 16a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM19 16a2.5 2.5 0 1 0 0 5 2.5 2.5 0 0 0 0-5zM11 8l-4.5 8M13 8l4.5 8M7.5 18.5h9',
     users: 'M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM4 20c1-4 4-5.5 8-5.5s7 1.5 8 5.5',
     vhosts: 'M4 5h7v6H4zM13 5h7v6h-7zM4 13h7v6H4zM13 13h7v6h-7z',
     policies: 'M6 3h9l4 4v14H6zM14 3v5h5M9 12h7M9 16h7',
@@ -39,7 +40,21 @@ const PATHS = {
 };
 
 export const icon = (name, size = 16) =>
-    h('svg', { width: size, height: size, viewBox: '0 0 24 24', fill: 'none', stroke: 'currentColor', 'stroke-width': 1.8, 'stroke-linecap': 'round', 'stroke-linejoin': 'round', 'aria-hidden': 'true' }, h('path', { d: PATHS[name] }));
+    h(
+        'svg',
+        {
+            width: size,
+            height: size,
+            viewBox: '0 0 24 24',
+            fill: 'none',
+            stroke: 'currentColor',
+            'stroke-width': 1.8,
+            'stroke-linecap': 'round',
+            'stroke-linejoin': 'round',
+            'aria-hidden': 'true',
+        },
+        h('path', { d: PATHS[name] }),
+    );
 
 /** The product logo. */
 export const logo = (properties) =>
@@ -47,7 +62,10 @@ export const logo = (properties) =>
         'svg',
         { viewBox: '0 0 32 32', 'aria-hidden': 'true', ...properties },
         h('rect', { width: 32, height: 32, rx: 8, fill: '#0f766e' }),
-        h('path', { d: 'M11 15C8.6 11 8.4 5.5 10.6 4.8c2.3-.7 4.2 4 4.4 8.7M21 15c2.4-4 2.6-9.5.4-10.2-2.3-.7-4.2 4-4.4 8.7', fill: '#99e6d8' }),
+        h('path', {
+            d: 'M11 15C8.6 11 8.4 5.5 10.6 4.8c2.3-.7 4.2 4 4.4 8.7M21 15c2.4-4 2.6-9.5.4-10.2-2.3-.7-4.2 4-4.4 8.7',
+            fill: '#99e6d8',
+        }),
         h('path', { d: 'M6.5 27c0-8 4-13.5 9.5-13.5S25.5 19 25.5 27z', fill: '#fff' }),
         h('path', { d: 'M13 27v-3a3 3 0 0 1 6 0v3z', fill: '#0f766e' }),
     );

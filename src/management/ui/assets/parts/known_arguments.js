@@ -15,7 +15,12 @@ const QUEUE = [
     number('max-length', 'Maximum number of messages', '100000'),
     number('max-length-bytes', 'Maximum total size of message bodies in bytes', '1073741824'),
     choice('overflow', ['drop-head', 'reject-publish', 'reject-publish-dlx'], 'Behaviour when the maximum length is reached'),
-    nameOf('exchanges', 'dead-letter-exchange', 'Exchange for messages that are rejected, expired or beyond the maximum length', 'dead-letters'),
+    nameOf(
+        'exchanges',
+        'dead-letter-exchange',
+        'Exchange for messages that are rejected, expired or beyond the maximum length',
+        'dead-letters',
+    ),
     nameOf('queues', 'dead-letter-routing-key', 'Routing key for dead-lettered messages; default: their original key'),
     number('delivery-limit', 'Number of redeliveries before a message is dropped or dead-lettered', '20'),
     number('consumer-timeout', 'Time limit for acknowledgements, in milliseconds', '1800000'),
@@ -29,7 +34,11 @@ const QUEUE = [
     text('tenant-header', 'Header that identifies the tenant; tenants take turns', 'customer'),
     choice('tenant-property', KEY_PROPERTIES, 'Property that identifies the tenant instead of a header'),
     number('tenant-max-unacked', 'Unacknowledged messages per tenant; 0 means no limit', '5'),
-    choice('producer-sequences', ['deduplicate', 'detect-gaps', 'increasing'], 'Drop repeated sequence numbers; detect-gaps also reports missing ones, increasing is for row IDs'),
+    choice(
+        'producer-sequences',
+        ['deduplicate', 'detect-gaps', 'increasing'],
+        'Drop repeated sequence numbers; detect-gaps also reports missing ones, increasing is for row IDs',
+    ),
     number('max-producers', 'Number of remembered producers, 1 to 1,000,000', '100000'),
 ];
 
@@ -43,7 +52,11 @@ const TRANSACTIONS = [
 ];
 
 const ONLY_DECLARED = [
-    choice('queue-type', ['classic', 'quorum', 'stream'], 'quorum: replicated to several nodes; classic: on one node; stream: keeps consumed messages'),
+    choice(
+        'queue-type',
+        ['classic', 'quorum', 'stream'],
+        'quorum: replicated to several nodes; classic: on one node; stream: keeps consumed messages',
+    ),
     number('max-priority', 'Highest message priority, 1 to 255', '10'),
     flag('single-active-consumer', 'Only one consumer at a time receives messages'),
     flag('message-deduplication', 'Drop messages with an ID that was already published'),
@@ -58,7 +71,15 @@ const prefixed = (list) => list.map((one) => ({ ...one, name: `x-${one.name}` })
 
 export const QUEUE_ARGUMENTS = prefixed([...QUEUE, ...ONLY_DECLARED]);
 
-const ALSO_FOR_STREAMS = new Set(['consumer-timeout', 'message-deduplication', 'deduplication-header', 'cache-size', 'cache-ttl', 'producer-sequences', 'max-producers']);
+const ALSO_FOR_STREAMS = new Set([
+    'consumer-timeout',
+    'message-deduplication',
+    'deduplication-header',
+    'cache-size',
+    'cache-ttl',
+    'producer-sequences',
+    'max-producers',
+]);
 
 export const STREAM_ARGUMENTS = prefixed([
     MAX_AGE,
@@ -69,7 +90,11 @@ export const STREAM_ARGUMENTS = prefixed([
 
 export const EXCHANGE_ARGUMENTS = [
     nameOf('exchanges', 'alternate-exchange', 'Exchange for messages that match no binding'),
-    choice('x-delayed-type', ['direct', 'topic', 'fanout', 'headers'], 'Exchange type used after the delay (for x-delayed-message)'),
+    choice(
+        'x-delayed-type',
+        ['direct', 'topic', 'fanout', 'headers'],
+        'Exchange type used after the delay (for x-delayed-message)',
+    ),
     text('hash-header', 'Header that is hashed instead of the routing key (for hash exchanges)'),
     text('hash-property', 'Property that is hashed instead of the routing key (for hash exchanges)', 'message_id'),
     number('x-recent-history-length', 'Number of remembered messages (for x-recent-history)', '20'),
@@ -80,7 +105,13 @@ export const EXCHANGE_ARGUMENTS = [
     ...prefixed(TRANSACTIONS),
 ];
 
-export const BINDING_ARGUMENTS = [choice('x-match', ['all', 'any', 'all-with-x', 'any-with-x'], 'For headers exchanges: whether all headers or any of them must match')];
+export const BINDING_ARGUMENTS = [
+    choice(
+        'x-match',
+        ['all', 'any', 'all-with-x', 'any-with-x'],
+        'For headers exchanges: whether all headers or any of them must match',
+    ),
+];
 
 export const POLICY_KEYS = [
     ...QUEUE,
@@ -93,6 +124,19 @@ export const POLICY_KEYS = [
     number('target-group-size', 'Number of replicas of a quorum queue', '3'),
 ];
 
-const OPERATOR = new Set(['message-ttl', 'expires', 'max-length', 'max-length-bytes', 'overflow', 'delivery-limit', 'delayed-retry-type', 'delayed-retry-min', 'delayed-retry-max', 'target-group-size', 'ha-mode', 'ha-params']);
+const OPERATOR = new Set([
+    'message-ttl',
+    'expires',
+    'max-length',
+    'max-length-bytes',
+    'overflow',
+    'delivery-limit',
+    'delayed-retry-type',
+    'delayed-retry-min',
+    'delayed-retry-max',
+    'target-group-size',
+    'ha-mode',
+    'ha-params',
+]);
 
 export const OPERATOR_POLICY_KEYS = POLICY_KEYS.filter((key) => OPERATOR.has(key.name));

@@ -23,15 +23,34 @@ export function limitTable({ kind, name, limits, changed }) {
             keyOf: (limit) => limit,
             columns: [
                 { label: 'Limit', isHead: true, cell: (limit) => NAMES[limit] },
-                { label: 'Value', cell: (limit) => (values[limit] === undefined ? h('span', { class: 'muted' }, 'no limit') : values[limit] < 0 ? 'no limit' : count(values[limit])) },
+                {
+                    label: 'Value',
+                    cell: (limit) =>
+                        values[limit] === undefined
+                            ? h('span', { class: 'muted' }, 'no limit')
+                            : values[limit] < 0
+                              ? 'no limit'
+                              : count(values[limit]),
+                },
                 {
                     label: 'Action',
                     cell: (limit) =>
                         h(
                             'span',
                             { class: 'row' },
-                            button('Set', () => set(kind, name, limit, values[limit], changed), { kind: 'small', 'aria-label': `Set ${NAMES[limit]}` }),
-                            values[limit] !== undefined && button('Clear', () => attempt('Clear limit', () => remove(path(kind, name, limit)), 'Limit cleared').then(changed), { kind: 'small danger', 'aria-label': `Clear ${NAMES[limit]}` }),
+                            button('Set', () => set(kind, name, limit, values[limit], changed), {
+                                kind: 'small',
+                                'aria-label': `Set ${NAMES[limit]}`,
+                            }),
+                            values[limit] !== undefined &&
+                                button(
+                                    'Clear',
+                                    () =>
+                                        attempt('Clear limit', () => remove(path(kind, name, limit)), 'Limit cleared').then(
+                                            changed,
+                                        ),
+                                    { kind: 'small danger', 'aria-label': `Clear ${NAMES[limit]}` },
+                                ),
                         ),
                 },
             ],
@@ -42,7 +61,16 @@ export function limitTable({ kind, name, limits, changed }) {
 async function set(kind, name, limit, current, changed) {
     const ok = await openDialog({
         title: `${NAMES[limit]} of ${name}`,
-        fields: [{ name: 'value', label: NAMES[limit], type: 'number', required: true, value: current === undefined ? '' : String(current), help: '0 allows none; a negative number means no limit' }],
+        fields: [
+            {
+                name: 'value',
+                label: NAMES[limit],
+                type: 'number',
+                required: true,
+                value: current === undefined ? '' : String(current),
+                help: '0 allows none; a negative number means no limit',
+            },
+        ],
         submit: 'Set',
         onSubmit: (values) => put(path(kind, name, limit), { value: Number(values.value) }),
     });

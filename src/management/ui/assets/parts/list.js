@@ -22,17 +22,33 @@ export function pagedList(options) {
 
     const listQuery = () => {
         const { query } = page;
-        return { page: Math.max(1, Number(query.page) || 1), name: query.name ?? '', isRegex: query.regex === '1', by: query.sort ?? options.sort, isReverse: (query.desc ?? (options.isReverse ? '1' : '')) === '1' };
+        return {
+            page: Math.max(1, Number(query.page) || 1),
+            name: query.name ?? '',
+            isRegex: query.regex === '1',
+            by: query.sort ?? options.sort,
+            isReverse: (query.desc ?? (options.isReverse ? '1' : '')) === '1',
+        };
     };
 
     async function load(signal) {
         const query = listQuery();
-        const parameters = { page: query.page, page_size: settings.pageSize, name: query.name, use_regex: Boolean(query.isRegex), sort: query.by, sort_reverse: Boolean(query.isReverse), pagination: true, ...options.parameters?.() };
+        const parameters = {
+            page: query.page,
+            page_size: settings.pageSize,
+            name: query.name,
+            use_regex: Boolean(query.isRegex),
+            sort: query.by,
+            sort_reverse: Boolean(query.isReverse),
+            pagination: true,
+            ...options.parameters?.(),
+        };
         try {
             state.found = await get(options.endpoint(), parameters, { signal });
         } catch (error) {
             // The last page may no longer exist.
-            if (query.page > 1 && (error.status === 400 || error.status === 404) && /page/i.test(error.message)) return updateQuery({ page: '' });
+            if (query.page > 1 && (error.status === 400 || error.status === 404) && /page/i.test(error.message))
+                return updateQuery({ page: '' });
             throw error;
         }
         const present = new Set(rows().map(options.keyOf));
@@ -94,8 +110,26 @@ export function pagedList(options) {
         return h(
             'div',
             { class: 'bar', role: 'search', 'aria-label': `Filter ${options.unit[1]}` },
-            h('input', { type: 'search', value: query.name, placeholder: query.isRegex ? 'Regular expression' : 'Filter by name', 'aria-label': `Filter ${options.unit[1]} by name`, 'aria-keyshortcuts': '/', autocomplete: 'off', spellcheck: 'false', on: { input: onType } }),
-            h('label', { class: 'check' }, h('input', { type: 'checkbox', checked: query.isRegex, on: { change: (event) => filter({ regex: event.target.checked ? '1' : '' }) } }), 'Regex'),
+            h('input', {
+                type: 'search',
+                value: query.name,
+                placeholder: query.isRegex ? 'Regular expression' : 'Filter by name',
+                'aria-label': `Filter ${options.unit[1]} by name`,
+                'aria-keyshortcuts': '/',
+                autocomplete: 'off',
+                spellcheck: 'false',
+                on: { input: onType },
+            }),
+            h(
+                'label',
+                { class: 'check' },
+                h('input', {
+                    type: 'checkbox',
+                    checked: query.isRegex,
+                    on: { change: (event) => filter({ regex: event.target.checked ? '1' : '' }) },
+                }),
+                'Regex',
+            ),
             options.filters?.(),
             h('span', { class: 'end muted', role: 'status' }, summary(query)),
         );
@@ -112,7 +146,12 @@ export function pagedList(options) {
 
     function pickedBar() {
         const chosen = pickedRows();
-        return h('div', { class: 'bar picked', role: 'group', 'aria-label': 'Actions for the selection' }, h('strong', {}, `${chosen.length} selected`), options.picking.actions(chosen, () => state.picked.clear()));
+        return h(
+            'div',
+            { class: 'bar picked', role: 'group', 'aria-label': 'Actions for the selection' },
+            h('strong', {}, `${chosen.length} selected`),
+            options.picking.actions(chosen, () => state.picked.clear()),
+        );
     }
 
     function foot(query) {
@@ -120,7 +159,16 @@ export function pagedList(options) {
         return h(
             'nav',
             { class: 'bar foot', 'aria-label': 'Pages of the list' },
-            h('label', { class: 'check muted' }, 'Rows ', h('select', { value: String(settings.pageSize), on: { change: (event) => resize(Number(event.target.value)) } }, SIZES.map((size) => h('option', { value: String(size) }, size)))),
+            h(
+                'label',
+                { class: 'check muted' },
+                'Rows ',
+                h(
+                    'select',
+                    { value: String(settings.pageSize), on: { change: (event) => resize(Number(event.target.value)) } },
+                    SIZES.map((size) => h('option', { value: String(size) }, size)),
+                ),
+            ),
             pager(query.page, state.found.page_count ?? 1, turn),
         );
     }

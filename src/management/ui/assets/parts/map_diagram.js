@@ -39,7 +39,11 @@ function nodeView(cell, vhost, isMarked) {
     const detail = !object ? 'does not exist' : kind === 'queue' ? plural(object.messages, 'message') : object.type;
     return h(
         object ? 'a' : 'g',
-        { href: object && link([`${kind}s`, vhost, name || 'amq.default']), class: ['node', kind, isMarked && 'here', !object && 'missing'], key: id },
+        {
+            href: object && link([`${kind}s`, vhost, name || 'amq.default']),
+            class: ['node', kind, isMarked && 'here', !object && 'missing'],
+            key: id,
+        },
         h('title', {}, `${kind} ${nameOf(cell.node)}: ${detail}`),
         h('rect', { x, y: y - HEIGHT / 2, width: WIDTH, height: HEIGHT, rx: kind === 'queue' ? 5 : HEIGHT / 2 }),
         h('text', { x: x + WIDTH / 2, y: y - 3 }, shortened(nameOf(cell.node), 19)),
@@ -54,12 +58,16 @@ function edgeView(route) {
     const offset = offsetOf(route);
     const y = (cell) => yOf(cell) + offset;
     const start = `M${xOf(cells[0]) + WIDTH},${y(cells[0])}`;
-    const curve = (cell, at) => `C${xOf(cell) - GAP_X / 2},${y(cells[at])} ${xOf(cell) - GAP_X / 2},${y(cell)} ${xOf(cell) - 8},${y(cell)}h${cell.node ? 8 : 8 + WIDTH}`;
+    const curve = (cell, at) =>
+        `C${xOf(cell) - GAP_X / 2},${y(cells[at])} ${xOf(cell) - GAP_X / 2},${y(cell)} ${xOf(cell) - 8},${y(cell)}h${cell.node ? 8 : 8 + WIDTH}`;
     return h(
         'g',
         { class: ['route', edge.kind], role: 'img' },
         h('title', {}, `${EDGE_NAMES[edge.kind]}: ${nameOf(edge.from)} to ${nameOf(edge.to)}`),
-        h('path', { class: 'edge', d: start + (edge.from === edge.to ? `c36,0 36,${-2 * offset} 0,${-2 * offset}` : cells.slice(1).map(curve).join('')) }),
+        h('path', {
+            class: 'edge',
+            d: start + (edge.from === edge.to ? `c36,0 36,${-2 * offset} 0,${-2 * offset}` : cells.slice(1).map(curve).join('')),
+        }),
         h('path', { class: 'tip-end', d: offset ? `${start}l8,-4v8z` : `M${xOf(cells.at(-1))},${y(cells.at(-1))}l-8,-4v8z` }),
     );
 }
@@ -72,5 +80,10 @@ function keyView(route) {
     const isShared = last.left.length > 1 || before === last;
     const x = xOf(before) + WIDTH + (isShared ? GAP_X / 2 : GAP_X - 8);
     const y = (isShared ? (yOf(before) + yOf(last)) / 2 : yOf(last)) + (offsetOf(route) ? BACKWARD_OFFSET + 13 : -6);
-    return h('text', { class: 'key', x, y, 'text-anchor': !isShared && 'end' }, keys.length > 1 ? `${shortened(keys[0], 13)} +${keys.length - 1}` : shortened(keys[0], 17), h('title', {}, keys.join('\n')));
+    return h(
+        'text',
+        { class: 'key', x, y, 'text-anchor': !isShared && 'end' },
+        keys.length > 1 ? `${shortened(keys[0], 13)} +${keys.length - 1}` : shortened(keys[0], 17),
+        h('title', {}, keys.join('\n')),
+    );
 }

@@ -9,23 +9,78 @@ const FIRST_POLL_MS = 50;
 const POLL_MS_MAX = 1000;
 
 const TEXTS = {
-    delete: { title: 'Delete messages', submit: 'Delete', text: 'Unacknowledged messages stay.', ifDelayed: 'They are never delivered.', ifUndeliverable: 'They are never delivered.' },
-    move: { title: 'Move messages', submit: 'Move', text: 'They are published to another queue or exchange, and removed from this queue once they are stored there.', ifDelayed: 'They are published to a queue or exchange now, without the rest of their delay.' },
+    delete: {
+        title: 'Delete messages',
+        submit: 'Delete',
+        text: 'Unacknowledged messages stay.',
+        ifDelayed: 'They are never delivered.',
+        ifUndeliverable: 'They are never delivered.',
+    },
+    move: {
+        title: 'Move messages',
+        submit: 'Move',
+        text: 'They are published to another queue or exchange, and removed from this queue once they are stored there.',
+        ifDelayed: 'They are published to a queue or exchange now, without the rest of their delay.',
+    },
     copy: { title: 'Copy messages', submit: 'Copy', text: 'They are published again, and also stay here.' },
-    release: { title: 'Release messages', submit: 'Release', text: 'Those that wait for a retry become ready now.', ifDelayed: 'Their delay ends now, and the exchange routes them.' },
-    retry: { title: 'Retry messages', submit: 'Retry', text: 'They take the way that has failed again, and stay here if it still fails.' },
-    redrive: { title: 'Redrive messages', submit: 'Redrive', text: 'Dead-lettered messages return to the queue or exchange they came from. Other messages stay.' },
+    release: {
+        title: 'Release messages',
+        submit: 'Release',
+        text: 'Those that wait for a retry become ready now.',
+        ifDelayed: 'Their delay ends now, and the exchange routes them.',
+    },
+    retry: {
+        title: 'Retry messages',
+        submit: 'Retry',
+        text: 'They take the way that has failed again, and stay here if it still fails.',
+    },
+    redrive: {
+        title: 'Redrive messages',
+        submit: 'Redrive',
+        text: 'Dead-lettered messages return to the queue or exchange they came from. Other messages stay.',
+    },
 };
 
 const hasDestination = (kind) => (values) => values.to === kind;
 
 const DESTINATION_FIELDS = [
-    { name: 'to', label: 'To', type: 'select', options: [['queue', 'A queue'], ['exchange', 'An exchange']] },
+    {
+        name: 'to',
+        label: 'To',
+        type: 'select',
+        options: [
+            ['queue', 'A queue'],
+            ['exchange', 'An exchange'],
+        ],
+    },
     { name: 'queue', label: 'Queue', type: 'text', required: true, suggest: () => 'queues', when: hasDestination('queue') },
-    { name: 'exchange', label: 'Exchange', type: 'text', required: true, suggest: () => 'exchanges', when: hasDestination('exchange') },
-    { name: 'key', label: 'Routing key', type: 'text', help: 'Default: the original routing key of each message', when: hasDestination('exchange') },
+    {
+        name: 'exchange',
+        label: 'Exchange',
+        type: 'text',
+        required: true,
+        suggest: () => 'exchanges',
+        when: hasDestination('exchange'),
+    },
+    {
+        name: 'key',
+        label: 'Routing key',
+        type: 'text',
+        help: 'Default: the original routing key of each message',
+        when: hasDestination('exchange'),
+    },
 ];
-const REDRIVE_FIELDS = [{ name: 'to', label: 'To', type: 'select', options: [['queue', 'Original queue'], ['exchange', 'Original exchange']] }];
+const REDRIVE_FIELDS = [
+    {
+        name: 'to',
+        label: 'To',
+        type: 'select',
+        options: [
+            ['queue', 'Original queue'],
+            ['exchange', 'Original exchange'],
+        ],
+    },
+];
 
 const COMMON = [
     { name: 'dryRun', label: 'Dry run', type: 'checkbox', help: 'Only counts the matching messages' },
@@ -37,7 +92,12 @@ const COMMON = [
 export function startJob({ vhost, name, endpoint, isDelayed, isUndeliverable, action, ids, filter }) {
     const texts = TEXTS[action];
     const all = isDelayed ? 'All delayed messages' : action === 'release' ? 'All messages' : 'All ready messages';
-    const selection = ids.length > 0 ? `${plural(ids.length, 'selected message')}.` : Object.keys(filter).length > 0 ? 'All matching messages.' : `${all} of ${name}.`;
+    const selection =
+        ids.length > 0
+            ? `${plural(ids.length, 'selected message')}.`
+            : Object.keys(filter).length > 0
+              ? 'All matching messages.'
+              : `${all} of ${name}.`;
     const destinationFields = { move: DESTINATION_FIELDS, copy: DESTINATION_FIELDS, redrive: REDRIVE_FIELDS }[action] ?? [];
     return openDialog({
         title: texts.title,
@@ -60,7 +120,8 @@ export async function reportJob(started) {
     }
     clearTimeout(notice);
     if (!job || job.state === 'cancelled') return;
-    if (job.state === 'failed' || job.failed > 0) failed(`Job ${job.id}`, [jobResult(job), job.reason].filter(Boolean).join(': '));
+    if (job.state === 'failed' || job.failed > 0)
+        failed(`Job ${job.id}`, [jobResult(job), job.reason].filter(Boolean).join(': '));
     else done(jobResult(job));
 }
 
@@ -75,7 +136,9 @@ function destinationText(destination) {
 /** Describes the work of a job so far, such as "50 messages moved to mail". */
 export function jobResult(job) {
     const subject = job.dry_run ? `${plural(job.matched, 'message')} would be` : plural(job.done, 'message');
-    const action = job.destination ? `${job.action === 'copy' ? 'copied' : 'moved'} to ${destinationText(job.destination)}` : ({ release: 'released', retry: 'retried' }[job.action] ?? 'deleted');
+    const action = job.destination
+        ? `${job.action === 'copy' ? 'copied' : 'moved'} to ${destinationText(job.destination)}`
+        : ({ release: 'released', retry: 'retried' }[job.action] ?? 'deleted');
     return `${subject} ${action}${job.failed > 0 ? `, ${count(job.failed)} failed` : ''}`;
 }
 

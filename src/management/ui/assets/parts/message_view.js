@@ -17,7 +17,9 @@ export function messageView(message, at, extra, action) {
             {},
             extra,
             h('strong', {}, `#${message.id ?? at + 1}`),
-            message.state && message.state !== 'ready' && (message.state === 'in_doubt' ? tag('in doubt', 'bad') : tag(message.state, 'warn')),
+            message.state &&
+                message.state !== 'ready' &&
+                (message.state === 'in_doubt' ? tag('in doubt', 'bad') : tag(message.state, 'warn')),
             h('span', {}, h('span', { class: 'muted' }, 'exchange '), message.exchange || '(default exchange)'),
             h('span', {}, h('span', { class: 'muted' }, 'routing key '), h('code', {}, message.routing_key)),
             message.redelivered && tag('redelivered', 'warn', 'Delivered before'),
@@ -38,10 +40,23 @@ export function messageView(message, at, extra, action) {
 
 function pairs(title, object) {
     const entries = Object.entries(object);
-    return entries.length > 0 && h('div', { class: 'row' }, h('span', { class: 'hint' }, title), h('span', { class: 'tags' }, entries.map(([name, content]) => tag(`${name}: ${shown(name, content)}`))));
+    return (
+        entries.length > 0 &&
+        h(
+            'div',
+            { class: 'row' },
+            h('span', { class: 'hint' }, title),
+            h(
+                'span',
+                { class: 'tags' },
+                entries.map(([name, content]) => tag(`${name}: ${shown(name, content)}`)),
+            ),
+        )
+    );
 }
 
-const shown = (name, content) => (name === 'timestamp' && Number.isInteger(content) ? `${content} (${date(content * 1000)})` : value(content));
+const shown = (name, content) =>
+    name === 'timestamp' && Number.isInteger(content) ? `${content} (${date(content * 1000)})` : value(content);
 
 function bodyText({ payload, payload_encoding: encoding }) {
     if (encoding === 'base64') return hex(payload);

@@ -23,7 +23,15 @@ const FIELDS = [
     { name: 'routing_key', label: 'Routing key', type: 'text', help: '* matches any text' },
     { name: 'exchange', label: 'Exchange', type: 'text' },
     { name: 'headers', label: 'Headers', type: 'pairs', add: 'Add a header', help: '* matches any text in values' },
-    { name: 'properties', label: 'Properties', type: 'pairs', add: 'Add a property', known: ['message_id', 'correlation_id', 'content_type', 'type', 'app_id', 'user_id', 'reply_to', 'priority'].map((name) => ({ name, type: 'text' })) },
+    {
+        name: 'properties',
+        label: 'Properties',
+        type: 'pairs',
+        add: 'Add a property',
+        known: ['message_id', 'correlation_id', 'content_type', 'type', 'app_id', 'user_id', 'reply_to', 'priority'].map(
+            (name) => ({ name, type: 'text' }),
+        ),
+    },
 ];
 
 const notNegative = (text) => (text.startsWith('-') ? 'Enter 0 or more' : '');
@@ -35,20 +43,36 @@ const STREAM_FIELDS = [
     { name: 'before_ms', label: 'Arrived before', type: 'time' },
 ];
 
-const hasRetries = (queue) => (queue.arguments?.['x-delayed-retry-type'] ?? queue.effective_policy_definition?.['delayed-retry-type'] ?? 'disabled') !== 'disabled';
+const hasRetries = (queue) =>
+    (queue.arguments?.['x-delayed-retry-type'] ?? queue.effective_policy_definition?.['delayed-retry-type'] ?? 'disabled') !==
+    'disabled';
 
 /** Returns the jobs that are possible, with their labels. */
 function jobsOf(queue) {
     if (!queue) return { release: 'Release', move: 'Move', copy: 'Copy', delete: 'Delete' };
     if (isStream(queue)) return { copy: 'Copy' };
-    return { move: 'Move', copy: 'Copy', redrive: 'Redrive', ...(hasRetries(queue) && { release: 'Release retries' }), delete: 'Delete' };
+    return {
+        move: 'Move',
+        copy: 'Copy',
+        redrive: 'Redrive',
+        ...(hasRetries(queue) && { release: 'Release retries' }),
+        delete: 'Delete',
+    };
 }
 
 /** `queue()` returns the queue as it was last loaded. Without it, `name` is a delayed exchange. */
 export function messages(page, { vhost, name, queue }) {
     const isDelayed = !queue;
     const endpoint = isDelayed ? path('exchanges', vhost, name, 'delayed') : path('queues', vhost, name, 'messages');
-    const state = { found: null, from: undefined, isBusy: false, isFilterOpen: false, canBrowse: true, picked: new Set(), jobs: [] };
+    const state = {
+        found: null,
+        from: undefined,
+        isBusy: false,
+        isFilterOpen: false,
+        canBrowse: true,
+        picked: new Set(),
+        jobs: [],
+    };
     const special = [
         { name: 'delayId', label: 'Delay ID', type: 'text', when: () => isDelayed },
         { name: 'tenant', label: 'Tenant', type: 'text', when: () => queue?.().tenants },
@@ -61,12 +85,23 @@ export function messages(page, { vhost, name, queue }) {
     function filter() {
         const { text, routing_key, exchange, tenant, delayId, headers, properties } = form.values;
         // This runs with each redraw, so a list may be incomplete.
-        const wanted = { text, routing_key, exchange, tenant, headers: { ...toTexts(headers), ...(delayId && { 'x-delay-id': delayId }) }, properties: toTexts(properties) };
+        const wanted = {
+            text,
+            routing_key,
+            exchange,
+            tenant,
+            headers: { ...toTexts(headers), ...(delayId && { 'x-delay-id': delayId }) },
+            properties: toTexts(properties),
+        };
         for (const field of STREAM_FIELDS) {
             const given = form.values[field.name];
             if (given) wanted[field.name] = field.type === 'time' ? Date.parse(given) : Number(given);
         }
-        return Object.fromEntries(Object.entries(wanted).filter(([, value]) => (typeof value === 'object' ? Object.keys(value).length > 0 : value !== '')));
+        return Object.fromEntries(
+            Object.entries(wanted).filter(([, value]) =>
+                typeof value === 'object' ? Object.keys(value).length > 0 : value !== '',
+            ),
+        );
     }
 
     async function browse(from) {
@@ -76,7 +111,10 @@ export function messages(page, { vhost, name, queue }) {
         const wanted = { count: Number(form.values.count), from, truncate: BODY_BYTES_MAX };
         const currentFilter = filter();
         try {
-            state.found = Object.keys(currentFilter).length > 0 ? await post(`${endpoint}/search`, { ...wanted, filter: currentFilter }) : await get(endpoint, wanted);
+            state.found =
+                Object.keys(currentFilter).length > 0
+                    ? await post(`${endpoint}/search`, { ...wanted, filter: currentFilter })
+                    : await get(endpoint, wanted);
             state.from = from;
             state.picked.clear();
             announce(plural(state.found.messages.length, 'message'));
@@ -96,7 +134,9 @@ export function messages(page, { vhost, name, queue }) {
         }
         try {
             const jobs = await get('jobs', undefined, { signal });
-            state.jobs = jobs.filter((job) => job.vhost === vhost && (isDelayed ? job.delayed_exchange : job.queue) === name).slice(0, 5);
+            state.jobs = jobs
+                .filter((job) => job.vhost === vhost && (isDelayed ? job.delayed_exchange : job.queue) === name)
+                .slice(0, 5);
         } catch (error) {
             // Other brokers have no jobs, and not all users may see them.
             if (error.name === 'AbortError') throw error;
@@ -124,7 +164,8 @@ export function messages(page, { vhost, name, queue }) {
             text: 'This applies to all messages with this delay ID.',
             fields: [{ name: 'seconds', label: 'Seconds from now', type: 'number', required: true, check: notNegative }],
             submit: 'Reschedule',
-            onSubmit: ({ seconds }) => patch(`${endpoint}/${path(id)}`, { delay_ms: seconds * 1000 }).then(() => done(`Rescheduled ${id}`)),
+            onSubmit: ({ seconds }) =>
+                patch(`${endpoint}/${path(id)}`, { delay_ms: seconds * 1000 }).then(() => done(`Rescheduled ${id}`)),
         });
         if (isDone) await browse(state.from);
     }
@@ -144,19 +185,55 @@ export function messages(page, { vhost, name, queue }) {
     };
 
     const jobBar = () => {
-        const selection = state.picked.size > 0 ? `${plural(state.picked.size, 'message')} selected` : Object.keys(filter()).length > 0 ? 'All matching messages' : `All ${isDelayed ? 'delayed' : 'ready'} messages`;
-        const jobButton = ([action, label]) => button(label, () => runJob(action), { kind: action === 'delete' ? 'small danger' : 'small' });
-        return h('div', { class: 'bar picked', role: 'group', 'aria-label': 'Message jobs' }, h('strong', {}, selection), Object.entries(jobsOf(queue?.())).map(jobButton));
+        const selection =
+            state.picked.size > 0
+                ? `${plural(state.picked.size, 'message')} selected`
+                : Object.keys(filter()).length > 0
+                  ? 'All matching messages'
+                  : `All ${isDelayed ? 'delayed' : 'ready'} messages`;
+        const jobButton = ([action, label]) =>
+            button(label, () => runJob(action), { kind: action === 'delete' ? 'small danger' : 'small' });
+        return h(
+            'div',
+            { class: 'bar picked', role: 'group', 'aria-label': 'Message jobs' },
+            h('strong', {}, selection),
+            Object.entries(jobsOf(queue?.())).map(jobButton),
+        );
     };
 
     const browseCard = () =>
         card(
             'Browse messages',
-            { id: 'browse', beside: h('span', { class: 'hint' }, 'Does not change the messages'), actions: !isDelayed && button('Publish a message', send, { kind: 'small' }) },
+            {
+                id: 'browse',
+                beside: h('span', { class: 'hint' }, 'Does not change the messages'),
+                actions: !isDelayed && button('Publish a message', send, { kind: 'small' }),
+            },
             h(
                 'form',
-                { class: 'body form', on: { submit: (event) => (event.preventDefault(), browse(undefined)) }, novalidate: true },
-                h('div', { class: 'row' }, h('button', { class: 'button primary', type: 'submit', disabled: state.isBusy }, Object.keys(filter()).length > 0 ? 'Search' : 'Show messages'), button(state.isFilterOpen ? 'Hide filter' : 'Filter', openFilter, { 'aria-expanded': String(state.isFilterOpen), 'aria-controls': 'message-filter' })),
+                {
+                    class: 'body form',
+                    on: {
+                        submit: (event) => {
+                            event.preventDefault();
+                            browse(undefined);
+                        },
+                    },
+                    novalidate: true,
+                },
+                h(
+                    'div',
+                    { class: 'row' },
+                    h(
+                        'button',
+                        { class: 'button primary', type: 'submit', disabled: state.isBusy },
+                        Object.keys(filter()).length > 0 ? 'Search' : 'Show messages',
+                    ),
+                    button(state.isFilterOpen ? 'Hide filter' : 'Filter', openFilter, {
+                        'aria-expanded': String(state.isFilterOpen),
+                        'aria-controls': 'message-filter',
+                    }),
+                ),
                 h('div', { id: 'message-filter', class: 'fields', hidden: !state.isFilterOpen }, form.view()),
             ),
             state.found && [jobBar(), resultView(state, { toggle, browse, actionOf })],
@@ -169,7 +246,12 @@ export function messages(page, { vhost, name, queue }) {
 
     const view = () => [
         state.canBrowse ? browseCard() : !isDelayed && h('div', { class: 'row' }, button('Publish a message', send)),
-        state.jobs.length > 0 && card(`Jobs of this ${isDelayed ? 'exchange' : 'queue'}`, { id: 'jobs' }, jobTable(state.jobs, { isOfQueue: true, changed: page.reload })),
+        state.jobs.length > 0 &&
+            card(
+                `Jobs of this ${isDelayed ? 'exchange' : 'queue'}`,
+                { id: 'jobs' },
+                jobTable(state.jobs, { isOfQueue: true, changed: page.reload }),
+            ),
         !isDelayed && !isStream(queue()) && getCard.view(),
     ];
 
@@ -178,10 +260,34 @@ export function messages(page, { vhost, name, queue }) {
 
 function resultView(state, { toggle, browse, actionOf }) {
     const { messages: list, scanned, next, timed_out: isTimedOut } = state.found;
-    const note = [`${plural(list.length, 'message')} shown, ${count(scanned)} scanned`, isTimedOut && 'time limit reached'].filter(Boolean).join('; ');
-    const pick = (message) => h('input', { type: 'checkbox', checked: state.picked.has(message.id), 'aria-label': `Select message ${message.id}`, on: { change: () => toggle(message.id) } });
+    const note = [`${plural(list.length, 'message')} shown, ${count(scanned)} scanned`, isTimedOut && 'time limit reached']
+        .filter(Boolean)
+        .join('; ');
+    const pick = (message) =>
+        h('input', {
+            type: 'checkbox',
+            checked: state.picked.has(message.id),
+            'aria-label': `Select message ${message.id}`,
+            on: { change: () => toggle(message.id) },
+        });
     return [
-        list.length === 0 ? h('div', { class: 'empty', key: 'none' }, 'No messages') : h('div', { key: 'list' }, list.map((message, at) => messageView(message, at, pick(message), actionOf(message)))),
-        h('div', { class: 'bar foot' }, h('span', { class: 'muted', role: 'status' }, note), h('span', { class: 'end' }, state.from !== undefined && button('Back to start', () => browse(undefined), { kind: 'small' }), next !== null && next !== undefined && button('Next', () => browse(next), { kind: 'small' }))),
+        list.length === 0
+            ? h('div', { class: 'empty', key: 'none' }, 'No messages')
+            : h(
+                  'div',
+                  { key: 'list' },
+                  list.map((message, at) => messageView(message, at, pick(message), actionOf(message))),
+              ),
+        h(
+            'div',
+            { class: 'bar foot' },
+            h('span', { class: 'muted', role: 'status' }, note),
+            h(
+                'span',
+                { class: 'end' },
+                state.from !== undefined && button('Back to start', () => browse(undefined), { kind: 'small' }),
+                next !== null && next !== undefined && button('Next', () => browse(next), { kind: 'small' }),
+            ),
+        ),
     ];
 }

@@ -24,7 +24,12 @@ export function permissionTable({ permissions, user, vhost, users, changed }) {
             rows: permissions,
             keyOf: (row) => row[other],
             columns: [
-                { label: user ? 'Virtual host' : 'User', isHead: true, class: 'clip', cell: (row) => h('a', { href: link([user ? 'vhosts' : 'users', row[other]]) }, row[other]) },
+                {
+                    label: user ? 'Virtual host' : 'User',
+                    isHead: true,
+                    class: 'clip',
+                    cell: (row) => h('a', { href: link([user ? 'vhosts' : 'users', row[other]]) }, row[other]),
+                },
                 code('Configure', 'configure'),
                 code('Write', 'write'),
                 code('Read', 'read'),
@@ -34,8 +39,14 @@ export function permissionTable({ permissions, user, vhost, users, changed }) {
                         h(
                             'span',
                             { class: 'row' },
-                            button('Change', () => grant({ user: row.user, vhost: row.vhost, row, changed }), { kind: 'small', 'aria-label': `Change the permissions of ${row.user} in ${row.vhost}` }),
-                            button('Clear', () => clear(row, changed), { kind: 'small danger', 'aria-label': `Clear the permissions of ${row.user} in ${row.vhost}` }),
+                            button('Change', () => grant({ user: row.user, vhost: row.vhost, row, changed }), {
+                                kind: 'small',
+                                'aria-label': `Change the permissions of ${row.user} in ${row.vhost}`,
+                            }),
+                            button('Clear', () => clear(row, changed), {
+                                kind: 'small danger',
+                                'aria-label': `Clear the permissions of ${row.user} in ${row.vhost}`,
+                            }),
                         ),
                 },
             ],
@@ -48,15 +59,32 @@ async function grant({ user, vhost, users, row, changed }) {
     const fields = [
         !vhost && { name: 'vhost', label: 'Virtual host', type: 'select', options: shared.vhosts },
         !user && { name: 'user', label: 'User', type: users ? 'select' : 'text', options: users, required: true },
-        { name: 'configure', label: 'Configure', type: 'text', value: row?.configure ?? '.*', help: `Declare and delete. ${PATTERN_HELP}` },
+        {
+            name: 'configure',
+            label: 'Configure',
+            type: 'text',
+            value: row?.configure ?? '.*',
+            help: `Declare and delete. ${PATTERN_HELP}`,
+        },
         { name: 'write', label: 'Write', type: 'text', value: row?.write ?? '.*', help: 'Publish to exchanges, and bind queues' },
-        { name: 'read', label: 'Read', type: 'text', value: row?.read ?? '.*', help: 'Consume from queues, and bind to exchanges' },
+        {
+            name: 'read',
+            label: 'Read',
+            type: 'text',
+            value: row?.read ?? '.*',
+            help: 'Consume from queues, and bind to exchanges',
+        },
     ];
     const ok = await openDialog({
         title: user ? `Permissions of ${user}${vhost ? ` in ${vhost}` : ''}` : `Permissions in ${vhost}`,
         fields: fields.filter(Boolean),
         submit: 'Set',
-        onSubmit: (values) => put(path('permissions', vhost ?? values.vhost, user ?? values.user), { configure: values.configure, write: values.write, read: values.read }),
+        onSubmit: (values) =>
+            put(path('permissions', vhost ?? values.vhost, user ?? values.user), {
+                configure: values.configure,
+                write: values.write,
+                read: values.read,
+            }),
     });
     if (!ok) return;
     done('Permissions set');
@@ -64,7 +92,15 @@ async function grant({ user, vhost, users, row, changed }) {
 }
 
 async function clear(row, changed) {
-    if (!(await confirm(`Clear the permissions of ${row.user} in ${row.vhost}?`, 'The user can no longer access the virtual host.', 'Clear', () => remove(path('permissions', row.vhost, row.user))))) return;
+    if (
+        !(await confirm(
+            `Clear the permissions of ${row.user} in ${row.vhost}?`,
+            'The user can no longer access the virtual host.',
+            'Clear',
+            () => remove(path('permissions', row.vhost, row.user)),
+        ))
+    )
+        return;
     done('Permissions cleared');
     changed();
 }
@@ -83,7 +119,14 @@ export function topicPermissionTable({ permissions, user, vhost, users, changed 
                 { label: 'Exchange', cell: (row) => row.exchange || '(default exchange)' },
                 code('Write', 'write'),
                 code('Read', 'read'),
-                { label: 'Action', cell: (row) => button('Clear', () => clearTopic(row, changed), { kind: 'small danger', 'aria-label': `Clear the topic permissions of ${row.user} on ${row.exchange}` }) },
+                {
+                    label: 'Action',
+                    cell: (row) =>
+                        button('Clear', () => clearTopic(row, changed), {
+                            kind: 'small danger',
+                            'aria-label': `Clear the topic permissions of ${row.user} on ${row.exchange}`,
+                        }),
+                },
             ],
             empty: 'No topic permissions, all routing keys are allowed',
         }),
@@ -102,7 +145,12 @@ async function grantTopic({ user, vhost, users, changed }) {
         title: `Topic permissions ${user ? `of ${user}` : `in ${vhost}`}`,
         fields: fields.filter(Boolean),
         submit: 'Set',
-        onSubmit: (values) => put(path('topic-permissions', vhost ?? values.vhost, user ?? values.user), { exchange: values.exchange, write: values.write, read: values.read }),
+        onSubmit: (values) =>
+            put(path('topic-permissions', vhost ?? values.vhost, user ?? values.user), {
+                exchange: values.exchange,
+                write: values.write,
+                read: values.read,
+            }),
     });
     if (!ok) return;
     done('Topic permissions set');
@@ -110,7 +158,15 @@ async function grantTopic({ user, vhost, users, changed }) {
 }
 
 async function clearTopic(row, changed) {
-    if (!(await confirm(`Clear the topic permissions of ${row.user} on ${row.exchange}?`, 'The user can then use all routing keys with this exchange.', 'Clear', () => remove(path('topic-permissions', row.vhost, row.user, row.exchange))))) return;
+    if (
+        !(await confirm(
+            `Clear the topic permissions of ${row.user} on ${row.exchange}?`,
+            'The user can then use all routing keys with this exchange.',
+            'Clear',
+            () => remove(path('topic-permissions', row.vhost, row.user, row.exchange)),
+        ))
+    )
+        return;
     done('Topic permissions cleared');
     changed();
 }

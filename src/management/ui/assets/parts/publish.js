@@ -28,8 +28,22 @@ export const publish = ({ vhost, exchange, key = '', title }) =>
         fields: [
             { name: 'key', label: 'Routing key', type: 'text', value: key, vhost, suggest: () => exchange === '' && 'queues' },
             { name: 'payload', label: 'Body', type: 'area', rows: 6 },
-            { name: 'encoding', label: 'Body encoding', type: 'select', options: [['string', 'Text'], ['base64', 'Base64']] },
-            { name: 'persistent', label: 'Persistent', type: 'checkbox', value: true, help: 'Survives a restart in a durable queue' },
+            {
+                name: 'encoding',
+                label: 'Body encoding',
+                type: 'select',
+                options: [
+                    ['string', 'Text'],
+                    ['base64', 'Base64'],
+                ],
+            },
+            {
+                name: 'persistent',
+                label: 'Persistent',
+                type: 'checkbox',
+                value: true,
+                help: 'Survives a restart in a durable queue',
+            },
             { name: 'properties', label: 'Properties', type: 'pairs', known: PROPERTIES, add: 'Add a property' },
             { name: 'headers', label: 'Headers', type: 'pairs', add: 'Add a header' },
         ],

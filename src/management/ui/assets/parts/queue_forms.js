@@ -9,9 +9,20 @@ import { toObject } from './form.js';
 import { QUEUE_ARGUMENTS, STREAM_ARGUMENTS } from './known_arguments.js';
 import { done, failed } from './toast.js';
 
-export const vhostField = () => ({ name: 'vhost', label: 'Virtual host', type: 'select', options: shared.vhosts, value: defaultVhost() });
+export const vhostField = () => ({
+    name: 'vhost',
+    label: 'Virtual host',
+    type: 'select',
+    options: shared.vhosts,
+    value: defaultVhost(),
+});
 
-const TYPE_HELP = { classic: 'Messages are stored on one node', quorum: 'Messages are replicated to several nodes', stream: 'Messages are replicated and stay after they are consumed. Limit them with x-max-age or x-max-length-bytes.', default: 'Default queue type of the virtual host' };
+const TYPE_HELP = {
+    classic: 'Messages are stored on one node',
+    quorum: 'Messages are replicated to several nodes',
+    stream: 'Messages are replicated and stay after they are consumed. Limit them with x-max-age or x-max-length-bytes.',
+    default: 'Default queue type of the virtual host',
+};
 
 const isReplicated = ({ type }) => type === 'quorum' || type === 'stream';
 
@@ -24,38 +35,94 @@ export const declareQueue = () =>
         fields: [
             vhostField(),
             { name: 'name', label: 'Name', type: 'text', required: true },
-            { name: 'type', label: 'Type', type: 'select', options: [['default', 'Default'], ['classic', 'Classic'], ['quorum', 'Quorum'], ['stream', 'Stream']], value: 'default', help: (type) => TYPE_HELP[type] },
-            { name: 'durable', label: 'Durable', type: 'checkbox', value: true, help: 'The queue and its persistent messages survive a restart', when: (values) => !isReplicated(values) },
-            { name: 'autoDelete', label: 'Auto-delete', type: 'checkbox', help: 'Deleted with its last consumer', when: (values) => !isReplicated(values) },
-            { name: 'arguments', label: 'Arguments', type: 'pairs', known: ({ type }) => (type === 'stream' ? STREAM_ARGUMENTS : QUEUE_ARGUMENTS), help: 'Type x- for suggestions. Policies can set most arguments for many queues, and change them later.' },
+            {
+                name: 'type',
+                label: 'Type',
+                type: 'select',
+                options: [
+                    ['default', 'Default'],
+                    ['classic', 'Classic'],
+                    ['quorum', 'Quorum'],
+                    ['stream', 'Stream'],
+                ],
+                value: 'default',
+                help: (type) => TYPE_HELP[type],
+            },
+            {
+                name: 'durable',
+                label: 'Durable',
+                type: 'checkbox',
+                value: true,
+                help: 'The queue and its persistent messages survive a restart',
+                when: (values) => !isReplicated(values),
+            },
+            {
+                name: 'autoDelete',
+                label: 'Auto-delete',
+                type: 'checkbox',
+                help: 'Deleted with its last consumer',
+                when: (values) => !isReplicated(values),
+            },
+            {
+                name: 'arguments',
+                label: 'Arguments',
+                type: 'pairs',
+                known: ({ type }) => (type === 'stream' ? STREAM_ARGUMENTS : QUEUE_ARGUMENTS),
+                help: 'Type x- for suggestions. Policies can set most arguments for many queues, and change them later.',
+            },
         ],
         async onSubmit(values) {
             const queueArguments = toObject(values.arguments);
             if (values.type !== 'default') queueArguments['x-queue-type'] = values.type;
-            await put(path('queues', values.vhost, values.name), { durable: isReplicated(values) || values.durable, auto_delete: !isReplicated(values) && values.autoDelete, arguments: queueArguments });
+            await put(path('queues', values.vhost, values.name), {
+                durable: isReplicated(values) || values.durable,
+                auto_delete: !isReplicated(values) && values.autoDelete,
+                arguments: queueArguments,
+            });
             done(`Queue ${values.name} declared`);
             return { vhost: values.vhost, name: values.name };
         },
     });
 
 const names = (queues) => (queues.length === 1 ? `queue ${queues[0].name}` : plural(queues.length, 'queue'));
-const listOf = (queues) => queues.length > 1 && h('ul', { class: 'hint' }, queues.slice(0, 10).map((queue) => h('li', {}, queue.name)), queues.length > 10 && h('li', {}, `and ${count(queues.length - 10)} more`));
+const listOf = (queues) =>
+    queues.length > 1 &&
+    h(
+        'ul',
+        { class: 'hint' },
+        queues.slice(0, 10).map((queue) => h('li', {}, queue.name)),
+        queues.length > 10 && h('li', {}, `and ${count(queues.length - 10)} more`),
+    );
 const sumOf = (queues, field) => queues.reduce((sum, queue) => sum + (queue[field] ?? 0), 0);
 
 /** Purges queues after a confirmation; returns whether it was done. */
 export function purgeQueues(queues) {
-    const text = [h('p', {}, `This deletes ${plural(sumOf(queues, 'messages_ready'), 'ready message')}. Unacknowledged messages stay.`), listOf(queues)];
-    return confirm(`Purge ${names(queues)}?`, text, 'Purge', () => each(queues, (queue) => remove(path('queues', queue.vhost, queue.name, 'contents'))).then(() => done(`Purged ${names(queues)}`)));
+    const text = [
+        h('p', {}, `This deletes ${plural(sumOf(queues, 'messages_ready'), 'ready message')}. Unacknowledged messages stay.`),
+        listOf(queues),
+    ];
+    return confirm(`Purge ${names(queues)}?`, text, 'Purge', () =>
+        each(queues, (queue) => remove(path('queues', queue.vhost, queue.name, 'contents'))).then(() =>
+            done(`Purged ${names(queues)}`),
+        ),
+    );
 }
 
 /** Deletes queues after a confirmation; returns whether it was done. */
 export function deleteQueues(queues) {
     const consumers = sumOf(queues, 'consumers');
     const text = [
-        h('p', {}, `This deletes ${plural(sumOf(queues, 'messages'), 'message')}`, consumers > 0 ? ` and cancels ${plural(consumers, 'consumer')}.` : '.'),
+        h(
+            'p',
+            {},
+            `This deletes ${plural(sumOf(queues, 'messages'), 'message')}`,
+            consumers > 0 ? ` and cancels ${plural(consumers, 'consumer')}.` : '.',
+        ),
         listOf(queues),
     ];
-    return confirm(`Delete ${names(queues)}?`, text, 'Delete', () => each(queues, (queue) => remove(path('queues', queue.vhost, queue.name))).then(() => done(`Deleted ${names(queues)}`)));
+    return confirm(`Delete ${names(queues)}?`, text, 'Delete', () =>
+        each(queues, (queue) => remove(path('queues', queue.vhost, queue.name))).then(() => done(`Deleted ${names(queues)}`)),
+    );
 }
 
 const CONCURRENCY = 6;

@@ -32,7 +32,11 @@ export function queueTags(queue) {
         queue.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
         queue.auto_delete && tag('AD', '', 'Auto-delete: deleted with its last consumer'),
         queue.exclusive && tag('Excl', '', 'Exclusive to one connection'),
-        Object.keys(queue.arguments ?? {}).map((name) => TAGS[name.replace(/^x-/, '')] && tag(TAGS[name.replace(/^x-/, '')], '', `${name}: ${JSON.stringify(queue.arguments[name])}`)),
+        Object.keys(queue.arguments ?? {}).map(
+            (name) =>
+                TAGS[name.replace(/^x-/, '')] &&
+                tag(TAGS[name.replace(/^x-/, '')], '', `${name}: ${JSON.stringify(queue.arguments[name])}`),
+        ),
         queue.policy && tag(queue.policy, 'accent', 'Policy'),
         queue.operator_policy && tag(queue.operator_policy, 'warn', 'Operator policy'),
     );

@@ -2,7 +2,7 @@
 
 import { h } from '../core/view.js';
 import { path, put, remove } from '../core/api.js';
-import { bytes, count, date, duration, rate } from '../core/format.js';
+import { bytes, date, duration, rate } from '../core/format.js';
 import { confirm, openDialog } from './dialog.js';
 import { button, card, definitionList, tag } from './elements.js';
 import { countColumn } from './table.js';
@@ -23,15 +23,24 @@ export function forecast(stream) {
     if (!messageRate || !stream.messages || !stream.stream_bytes) return 'No messages arrive at the moment';
     const byteRate = (messageRate * stream.stream_bytes) / stream.messages;
     const age = limitOf(stream, 'max-age');
-    const seconds = Math.min(age ? parseInt(age, 10) * UNITS_S[age.at(-1)] : Infinity, (limitOf(stream, 'max-length-bytes') ?? Infinity) / byteRate);
-    const outcome = seconds === Infinity ? `grows by ${bytes(byteRate * DAY_S)} a day until the disk is full` : `will keep ${duration(seconds * 1000)} of messages in ${bytes(seconds * byteRate)}`;
+    const seconds = Math.min(
+        age ? parseInt(age, 10) * UNITS_S[age.at(-1)] : Infinity,
+        (limitOf(stream, 'max-length-bytes') ?? Infinity) / byteRate,
+    );
+    const outcome =
+        seconds === Infinity
+            ? `grows by ${bytes(byteRate * DAY_S)} a day until the disk is full`
+            : `will keep ${duration(seconds * 1000)} of messages in ${bytes(seconds * byteRate)}`;
     return `At ${rate(messageRate)} it ${outcome}`;
 }
 
 export function retentionCard(stream) {
     const size = limitOf(stream, 'max-length-bytes');
     const facts = definitionList([
-        ['Offsets', stream.committed_offset >= stream.first_offset ? `${stream.first_offset} to ${stream.committed_offset}` : 'none'],
+        [
+            'Offsets',
+            stream.committed_offset >= stream.first_offset ? `${stream.first_offset} to ${stream.committed_offset}` : 'none',
+        ],
         stream.first_timestamp && ['Messages since', date(stream.first_timestamp)],
         ['Maximum age', limitOf(stream, 'max-age') ?? 'no limit'],
         ['Maximum size', size === undefined ? 'no limit' : bytes(size)],
@@ -48,20 +57,67 @@ export function offsetList(page, stream) {
             text: 'The consumer with this name continues there when it starts.',
             fields: [
                 { name: 'name', label: 'Consumer name', type: 'text', required: true, value: name, when: () => !name },
-                { name: 'offset', label: 'Offset', type: 'text', required: true, help: 'first, last, next, an offset, -100 for the last 100 messages, or an age such as 1h or 7D' },
+                {
+                    name: 'offset',
+                    label: 'Offset',
+                    type: 'text',
+                    required: true,
+                    help: 'first, last, next, an offset, -100 for the last 100 messages, or an age such as 1h or 7D',
+                },
             ],
             submit: 'Set',
-            onSubmit: (values) => put(endpoint(values.name), { offset: values.offset.trim() }).then(() => done(`Offset of ${values.name} set`)),
+            onSubmit: (values) =>
+                put(endpoint(values.name), { offset: values.offset.trim() }).then(() => done(`Offset of ${values.name} set`)),
         }).then(page.reload);
-    const drop = (name) => confirm(`Delete the offset of ${name}?`, 'The consumer then starts at its argument x-stream-offset, or with the next new message.', 'Delete', () => remove(endpoint(name))).then(page.reload);
-    const actions = ({ name }) => h('div', { class: 'row wraps' }, button('Set', () => set(name), { kind: 'small', 'aria-label': `Set the offset of ${name}` }), button('Delete', () => drop(name), { kind: 'small danger', 'aria-label': `Delete the offset of ${name}` }));
+    const drop = (name) =>
+        confirm(
+            `Delete the offset of ${name}?`,
+            'The consumer then starts at its argument x-stream-offset, or with the next new message.',
+            'Delete',
+            () => remove(endpoint(name)),
+        ).then(page.reload);
+    const actions = ({ name }) =>
+        h(
+            'div',
+            { class: 'row wraps' },
+            button('Set', () => set(name), { kind: 'small', 'aria-label': `Set the offset of ${name}` }),
+            button('Delete', () => drop(name), { kind: 'small danger', 'aria-label': `Delete the offset of ${name}` }),
+        );
     const columns = [
-        { label: 'Name', sort: 'name', isHead: true, class: 'clip narrow', cell: (row) => [row.name, ' ', row.offset < stream().first_offset && tag('misses messages', 'bad', 'Retention has deleted messages that it has not acknowledged')] },
+        {
+            label: 'Name',
+            sort: 'name',
+            isHead: true,
+            class: 'clip narrow',
+            cell: (row) => [
+                row.name,
+                ' ',
+                row.offset < stream().first_offset &&
+                    tag('misses messages', 'bad', 'Retention has deleted messages that it has not acknowledged'),
+            ],
+        },
         { label: 'Offset', sort: 'offset', number: true, cell: (row) => row.offset },
         countColumn('Lag', 'lag'),
-        { label: 'Behind by', sort: 'lag_seconds', number: true, rank: 'least', cell: (row) => (row.lag > 0 ? duration(row.lag_seconds * 1000) : '–') },
+        {
+            label: 'Behind by',
+            sort: 'lag_seconds',
+            number: true,
+            rank: 'least',
+            cell: (row) => (row.lag > 0 ? duration(row.lag_seconds * 1000) : '–'),
+        },
         { label: 'Consumer tag', rank: 'less', class: 'clip', cell: (row) => row.consumer ?? '–' },
-        { label: 'Actions', cell: (row) => (row.consumer ? tag('in use', 'good', 'Stop the consumer to change its offset') : actions(row)) },
+        {
+            label: 'Actions',
+            cell: (row) => (row.consumer ? tag('in use', 'good', 'Stop the consumer to change its offset') : actions(row)),
+        },
     ];
-    return wholeList({ page, caption: 'Offsets of named consumers', unit: ['offset', 'offsets'], columns, keyOf: (row) => row.name, sort: 'name', beside: button('Add an offset', () => set(), { kind: 'small' }) });
+    return wholeList({
+        page,
+        caption: 'Offsets of named consumers',
+        unit: ['offset', 'offsets'],
+        columns,
+        keyOf: (row) => row.name,
+        sort: 'name',
+        beside: button('Add an offset', () => set(), { kind: 'small' }),
+    });
 }

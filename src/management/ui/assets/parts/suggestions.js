@@ -16,7 +16,11 @@ function make(first) {
 
     async function load({ kind, vhost, text }, request) {
         const { items } = await get(path(kind, vhost), { page: 1, page_size: NAMES_MAX, name: text, columns: 'name' });
-        if (request === latest) render(node, items.map(({ name }) => name !== '' && h('option', { value: name, key: name })));
+        if (request === latest)
+            render(
+                node,
+                items.map(({ name }) => name !== '' && h('option', { value: name, key: name })),
+            );
     }
 
     function update(properties) {

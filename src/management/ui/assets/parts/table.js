@@ -18,8 +18,21 @@ export function table({ caption, columns, rows, keyOf, sorted, onSort, picked, e
             'table',
             {},
             h('caption', { class: 'quiet' }, caption),
-            h('thead', {}, h('tr', {}, picked && pickAll(picked, keys), columns.map((column) => head(column, sorted, onSort)))),
-            h('tbody', {}, rows.map((row, at) => line(row, keys[at], columns, picked))),
+            h(
+                'thead',
+                {},
+                h(
+                    'tr',
+                    {},
+                    picked && pickAll(picked, keys),
+                    columns.map((column) => head(column, sorted, onSort)),
+                ),
+            ),
+            h(
+                'tbody',
+                {},
+                rows.map((row, at) => line(row, keys[at], columns, picked)),
+            ),
         ),
     );
 }
@@ -34,33 +47,70 @@ function head(column, sorted, onSort) {
         'th',
         { scope: 'col', class: classes(column), 'aria-sort': direction, title: column.help, key: column.label },
         sorts
-            ? h('button', { class: 'sort', type: 'button', on: { click: () => onSort(column.sort, isSorted ? !sorted.isReverse : Boolean(column.number)) } }, column.label, h('span', { class: 'arrow' }, isSorted && icon(sorted.isReverse ? 'down' : 'up', 10)))
+            ? h(
+                  'button',
+                  {
+                      class: 'sort',
+                      type: 'button',
+                      on: { click: () => onSort(column.sort, isSorted ? !sorted.isReverse : Boolean(column.number)) },
+                  },
+                  column.label,
+                  h('span', { class: 'arrow' }, isSorted && icon(sorted.isReverse ? 'down' : 'up', 10)),
+              )
             : column.label,
     );
 }
 
 function pickAll(picked, keys) {
     const pickedCount = keys.filter((key) => picked.keys.has(key)).length;
-    return h('th', { class: 'pick', scope: 'col', key: 'pick' }, h('input', { type: 'checkbox', 'aria-label': 'Select all on this page', checked: pickedCount === keys.length, indeterminate: pickedCount > 0 && pickedCount < keys.length, on: { change: () => picked.toggleAll(keys) } }));
+    return h(
+        'th',
+        { class: 'pick', scope: 'col', key: 'pick' },
+        h('input', {
+            type: 'checkbox',
+            'aria-label': 'Select all on this page',
+            checked: pickedCount === keys.length,
+            indeterminate: pickedCount > 0 && pickedCount < keys.length,
+            on: { change: () => picked.toggleAll(keys) },
+        }),
+    );
 }
 
 function line(row, key, columns, picked) {
     return h(
         'tr',
         { key },
-        picked && h('td', { class: 'pick' }, h('input', { type: 'checkbox', 'aria-label': `Select ${picked.label(row)}`, checked: picked.keys.has(key), on: { change: () => picked.toggle(key) } })),
-        columns.map((column) => h(column.isHead ? 'th' : 'td', { scope: column.isHead && 'row', class: classes(column) }, column.cell(row))),
+        picked &&
+            h(
+                'td',
+                { class: 'pick' },
+                h('input', {
+                    type: 'checkbox',
+                    'aria-label': `Select ${picked.label(row)}`,
+                    checked: picked.keys.has(key),
+                    on: { change: () => picked.toggle(key) },
+                }),
+            ),
+        columns.map((column) =>
+            h(column.isHead ? 'th' : 'td', { scope: column.isHead && 'row', class: classes(column) }, column.cell(row)),
+        ),
     );
 }
 
 /** Formats a number; zeros are less prominent. */
 export const figure = (value, format) => (value === 0 ? h('span', { class: 'zero' }, format(value)) : format(value));
 
-export const countColumn = (label, field, rank) => ({ label, sort: field, number: true, rank, cell: (row) => figure(row[field], count) });
+export const countColumn = (label, field, rank) => ({
+    label,
+    sort: field,
+    number: true,
+    rank,
+    cell: (row) => figure(row[field], count),
+});
 
 /** Sorts rows in the browser, for lists without pages. */
-export function sortRows(rows, { by, isReverse }, valueOf) {
-    const of = valueOf ?? ((row) => by.split('.').reduce((at, part) => at?.[part], row));
+export function sortRows(rows, { by, isReverse }, sortValue) {
+    const of = sortValue ?? ((row) => by.split('.').reduce((at, part) => at?.[part], row));
     const order = (a, b) => {
         const [x, y] = [of(a), of(b)];
         if (x === y) return 0;

@@ -23,8 +23,33 @@ export function tabs(page, list, label) {
         h(
             'div',
             { class: 'tabs', role: 'tablist', 'aria-label': label, on: { keydown: onKey } },
-            present.map(([name, text]) => h('button', { type: 'button', role: 'tab', id: `tab-${name}`, key: name, 'aria-selected': String(name === current[0]), 'aria-controls': 'tab-content', tabindex: name === current[0] ? 0 : -1, on: { click: () => choose(name) } }, text)),
+            present.map(([name, text]) =>
+                h(
+                    'button',
+                    {
+                        type: 'button',
+                        role: 'tab',
+                        id: `tab-${name}`,
+                        key: name,
+                        'aria-selected': String(name === current[0]),
+                        'aria-controls': 'tab-content',
+                        tabindex: name === current[0] ? 0 : -1,
+                        on: { click: () => choose(name) },
+                    },
+                    text,
+                ),
+            ),
         ),
-        h('div', { role: 'tabpanel', id: 'tab-content', 'aria-labelledby': `tab-${current[0]}`, class: 'stack', key: `panel-${current[0]}` }, current[2]()),
+        h(
+            'div',
+            {
+                role: 'tabpanel',
+                id: 'tab-content',
+                'aria-labelledby': `tab-${current[0]}`,
+                class: 'stack',
+                key: `panel-${current[0]}`,
+            },
+            current[2](),
+        ),
     ];
 }

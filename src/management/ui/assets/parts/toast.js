@@ -15,7 +15,7 @@ export function done(text) {
 /** Shows a failed action and the reason: `failed('Declare queue orders', error)`. */
 export function failed(action, error) {
     if (error?.name === 'AbortError') return;
-    const reason = error?.status ? `${error.message} (${error.status}, ${error.request})` : error?.message ?? String(error);
+    const reason = error?.status ? `${error.message} (${error.status}, ${error.request})` : (error?.message ?? String(error));
     show(`${action} failed`, reason, 'alert');
 }
 
@@ -26,7 +26,16 @@ function show(text, reason, role) {
             'div',
             { class: ['toast', role === 'alert' && 'bad'], role },
             h('strong', {}, text),
-            h('button', { class: 'button plain small icon', type: 'button', 'aria-label': 'Close this message', on: { click: () => node.remove() } }, icon('close', 14)),
+            h(
+                'button',
+                {
+                    class: 'button plain small icon',
+                    type: 'button',
+                    'aria-label': 'Close this message',
+                    on: { click: () => node.remove() },
+                },
+                icon('close', 14),
+            ),
             reason && h('div', { class: 'reason' }, reason),
         ),
     );

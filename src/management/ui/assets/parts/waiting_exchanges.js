@@ -16,21 +16,48 @@ export function waitingExchanges(page, { title, help, tab, accepts, weight, colu
     let isPartial = false;
     const names = [
         { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (exchange) => exchange.vhost },
-        { label: 'Exchange', sort: 'name', isHead: true, class: 'clip narrow', cell: ({ vhost, name }) => h('a', { href: link(['exchanges', vhost, name], { tab }) }, name) },
+        {
+            label: 'Exchange',
+            sort: 'name',
+            isHead: true,
+            class: 'clip narrow',
+            cell: ({ vhost, name }) => h('a', { href: link(['exchanges', vhost, name], { tab }) }, name),
+        },
     ];
-    const list = wholeList({ page, caption: title, unit: ['exchange', 'exchanges'], columns: [...names, ...columns], keyOf: ({ vhost, name }) => JSON.stringify([vhost, name]), sort: '' });
+    const list = wholeList({
+        page,
+        caption: title,
+        unit: ['exchange', 'exchanges'],
+        columns: [...names, ...columns],
+        keyOf: ({ vhost, name }) => JSON.stringify([vhost, name]),
+        sort: '',
+    });
 
     async function load(signal) {
-        const all = await get(settings.vhost ? path('exchanges', settings.vhost) : 'exchanges', { columns: 'vhost,name,type,transactional' }, { signal });
+        const all = await get(
+            settings.vhost ? path('exchanges', settings.vhost) : 'exchanges',
+            { columns: 'vhost,name,type,transactional' },
+            { signal },
+        );
         const accepted = all.filter((exchange) => exchange.name !== '' && accepts(exchange));
         const matching = accepted.filter(({ name }) => name.toLowerCase().includes((page.query.name ?? '').toLowerCase()));
         // An exchange that was just deleted, or that the user cannot access, is listed without numbers.
-        await Promise.allSettled(matching.slice(0, COUNTED_MAX).map(async (exchange) => Object.assign(exchange, await get(path('exchanges', exchange.vhost, exchange.name), undefined, { signal }))));
+        await Promise.allSettled(
+            matching
+                .slice(0, COUNTED_MAX)
+                .map(async (exchange) =>
+                    Object.assign(exchange, await get(path('exchanges', exchange.vhost, exchange.name), undefined, { signal })),
+                ),
+        );
         isPartial = matching.length > COUNTED_MAX;
         rows = accepted.sort((one, other) => (weight(other) ?? -1) - (weight(one) ?? -1));
     }
 
-    const view = () => [heading(title), isPartial && notice('partial', `Only ${COUNTED_MAX} exchanges are counted. Filter by name for the others.`), h('div', { class: 'stack' }, h('p', { class: 'hint' }, help), list.view(rows))];
+    const view = () => [
+        heading(title),
+        isPartial && notice('partial', `Only ${COUNTED_MAX} exchanges are counted. Filter by name for the others.`),
+        h('div', { class: 'stack' }, h('p', { class: 'hint' }, help), list.view(rows)),
+    ];
 
     return { title, load, view };
 }
