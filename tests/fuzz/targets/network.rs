@@ -111,6 +111,7 @@ pub(super) fn envelopes(input: &[u8]) {
 
 /// Handshakes, frames and log entries of other nodes.
 pub(super) fn peer(input: &[u8]) {
-    decode_peer_bytes(&Bytes::copy_from_slice(input));
+    // A handshake asks its machine for the newest cluster version.
+    super::stored::in_folder(|_| decode_peer_bytes(&Bytes::copy_from_slice(input)));
     let _ = warren::replication::has_entries(input);
 }

@@ -18,7 +18,7 @@ const RECORD_HEADER_BYTES: usize = 24;
 const NOW_MS: u64 = 1_000_000;
 
 /// Calls `test` with an empty folder on a simulated disk.
-fn in_folder(test: impl FnOnce(&Path)) {
+pub(super) fn in_folder(test: impl FnOnce(&Path)) {
     let conditions = Conditions {
         latency_ms_max: 0,
         sync_ms_max: 0,
