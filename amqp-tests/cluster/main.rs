@@ -60,6 +60,7 @@ mod streams;
 #[path = "../support/mod.rs"]
 #[expect(dead_code, unused_imports, reason = "the tests of a single node use the rest")]
 mod support;
+mod transactions;
 mod upgrades;
 mod waiting_messages;
 

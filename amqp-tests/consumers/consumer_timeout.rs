@@ -136,6 +136,31 @@ fn a_late_acknowledgement_is_ignored_once() {
 }
 
 #[test]
+fn a_commit_with_a_late_acknowledgement_is_refused() {
+    let conn = Conn::open();
+    let (slow, fast) = (conn.channel(1), conn.channel(2));
+    let (jobs, results) = (queue_with_timeout(slow, 60_000), fast.temp_queue());
+    fast.put(&jobs, "job");
+    slow.tx_select().ok();
+    slow.consume(&jobs, "t").arg("x-consumer-timeout", 200).ok();
+    let late = slow.delivery();
+    assert_eq!(expect_cancel(slow), "t");
+    fast.tx_select().ok();
+    fast.ack(fast.get_soon(&jobs).tag).send();
+    fast.put(&results, "first");
+    fast.tx_commit().ok();
+    slow.ack(late.tag).send();
+    slow.tx_rollback().ok();
+    slow.tx_commit().ok();
+    slow.put(&results, "second");
+    slow.ack(late.tag).send();
+    let text =
+        format!("PRECONDITION_FAILED - cannot commit: a message was returned to queue '{jobs}' in vhost '/'");
+    slow.tx_commit().expect_close(406, (90, 20), &text);
+    assert_eq!((fast.pull_all(&results), fast.counts(&jobs).0), (vec!["first".to_owned()], 0));
+}
+
+#[test]
 fn the_consumers_timeout_overrides_that_of_the_queue() {
     let conn = Conn::open();
     let ch = conn.channel(1);

@@ -1,6 +1,6 @@
 //! Messages between the tasks of a node.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -8,17 +8,16 @@ use tokio::sync::oneshot;
 use super::cluster::inputs::GroupControl;
 use super::cluster::peer::{LinkState, PeerMessage};
 use super::mailbox::Mailbox;
-use super::shared::shutdown_error;
 use crate::broker::batch::Batch;
 use crate::broker::channel::outgoing::PendingConfirms;
-use crate::broker::channel::transaction::QueuePublishes;
-use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
+use crate::broker::channel::unacked::SettledDeliveries;
 use crate::broker::ids::{ConnectionId, NodeId, QueueId};
 use crate::broker::queue::{self, ConsumerId, Delivery, DueMessages};
 use crate::broker::topology::{self, Outcome, QueueEntry};
 use crate::node::admin::statistics::{QueueStats, TotalsByType};
 use crate::node::metadata::replicated_state::{MetadataCommand, MetadataReply};
-use crate::node::queues::requests::{DeleteCondition, PublishSource, QueueRequest, ReplyTo};
+use crate::node::queues::commit::{Commit, CommitRefusal};
+use crate::node::queues::requests::{DeleteCondition, QueueRequest, QueueResponse, ReplyTo};
 use crate::node::queues::transfer::{Origin, Refusal, TransferOutcome};
 use crate::protocol::error::AmqpError;
 
@@ -85,7 +84,7 @@ pub(crate) enum QueueStatsReplyTo {
 /// Inputs of a shard.
 #[derive(Debug)]
 pub(crate) enum ShardInput {
-    /// The only input that also reaches queues on other nodes, alone or in [`Self::Apply`].
+    /// The only input that also reaches queues on other nodes.
     Request(QueueId, QueueRequest, ReplyTo),
     /// All targets of a transfer have responded.
     Transferred(Origin, TransferOutcome),
@@ -121,8 +120,10 @@ pub(crate) enum ShardInput {
 
 impl ShardInput {
     /// Returns the input for messages of a publisher.
+    #[cfg(test)]
     pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
-        Self::Request(queue, QueueRequest::Publish { batch, source: PublishSource::Publisher }, reply_to)
+        let source = super::queues::requests::PublishSource::Publisher;
+        Self::Request(queue, QueueRequest::Publish { batch, source }, reply_to)
     }
 
     pub(crate) fn settle(settled: SettledDeliveries) -> Self {
@@ -177,121 +178,53 @@ pub(crate) enum MetadataInput {
 /// Inputs of the transactions task.
 #[derive(Debug)]
 pub(crate) enum TransactionInput {
-    /// Commits all or nothing. Replies when the commit is durable.
-    Commit(Box<Commit>, oneshot::Sender<Result<(), AmqpError>>),
-    /// A shard's reply for one part of a transaction: transaction, part, result.
-    Reserved(u64, usize, Result<ReservationReply, AmqpError>),
-    /// Other nodes have stored the publishes of this transaction that come before its settlements.
-    Published(u64, Result<(), AmqpError>),
+    /// Commits all or nothing, in queues of this node. The response is sent when the commit is durable.
+    Commit(Box<Commit>, ReplyTo),
+    /// A shard's reply for its part of a transaction: transaction, shard, result.
+    Reserved(u64, u16, Result<ReservationReply, CommitRefusal>),
     /// The log is synced up to this index.
     LogSynced(u64),
     /// Replies with a log index when the shards have received all commits up to it, and all that are logged by now.
     Checkpoint(oneshot::Sender<u64>),
 }
 
-/// The content of a `tx.commit`.
-#[derive(Debug)]
-pub(crate) struct Commit {
-    /// Messages by queue.
-    pub(crate) publishes: Vec<QueuePublishes>,
-    /// Settled deliveries.
-    pub(crate) settled: Vec<SettledDeliveries>,
-}
-
 /// One shard's part of a transaction.
 #[derive(Debug)]
 pub(crate) struct ReservationRequest {
     pub(crate) transaction: u64,
-    pub(crate) part: usize,
-    /// Queue, messages, and total size of their bodies.
-    pub(crate) publishes: Vec<(QueueId, Batch, u64)>,
-    /// Settlements by queue.
-    pub(crate) settlements: Vec<(QueueId, Settlement)>,
+    pub(crate) shard: u16,
+    pub(crate) commit: Commit,
 }
 
-/// The shard's reply.
+/// The shard's reply. It is empty for a commit that is only checked.
 #[derive(Debug, Default)]
 pub(crate) struct ReservationReply {
-    /// Messages and their first sequence numbers, by queue; empty if the queue no longer exists.
-    pub(crate) publishes: Vec<Vec<(u64, Batch)>>,
+    /// The messages with their numbers, except those for queues that no longer exist.
+    pub(crate) batches: Vec<ReservedBatch>,
     /// For each settlement, whether it must be logged.
     pub(crate) logged_settlements: Vec<bool>,
-    /// Whether a queue uses deduplication. Its message IDs are then logged after the commit.
-    pub(crate) logs_dedup_ids: bool,
-}
-
-/// Reports the result of a `tx.commit`, or of some of its parts, when the last reference is dropped.
-#[derive(Debug)]
-pub(crate) struct CommitResponder {
-    receiver: Option<CommitReceiver>,
-    /// Set if a part that is decided elsewhere has failed.
-    error: OnceLock<AmqpError>,
+    /// Targets that drop duplicates. They log their message IDs after the commit's record.
+    pub(crate) deduplicating_targets: Vec<QueueId>,
 }
 
 #[derive(Debug)]
-pub(crate) enum CommitReceiver {
-    Client(oneshot::Sender<Result<(), AmqpError>>),
-    /// The transactions task continues this transaction.
-    Task(Arc<Mailbox<TransactionInput>>, u64),
+pub(crate) struct ReservedBatch {
+    pub(crate) queue: QueueId,
+    /// The number of the first message.
+    pub(crate) first: u64,
+    pub(crate) batch: Batch,
+    /// The queue is durable, and at least one message is persistent.
+    pub(crate) is_logged: bool,
 }
 
-impl CommitResponder {
-    pub(crate) fn new(receiver: CommitReceiver) -> Self {
-        Self { receiver: Some(receiver), error: OnceLock::new() }
-    }
-
-    /// Marks the commit as failed. The client receives the first error.
-    pub(crate) fn fail(&self, error: AmqpError) {
-        self.error.get_or_init(|| error);
-    }
-}
+/// Reports the success of a commit when the last reference is dropped.
+#[derive(Debug)]
+pub(crate) struct CommitResponder(pub(crate) ReplyTo);
 
 impl Drop for CommitResponder {
     fn drop(&mut self) {
-        let result = self.error.take().map_or(Ok(()), Err);
-        match self.receiver.take() {
-            // The client may be gone; the result of the commit does not change.
-            Some(CommitReceiver::Client(reply)) => drop(reply.send(result)),
-            Some(CommitReceiver::Task(task, number)) => {
-                task.push(TransactionInput::Published(number, result));
-            }
-            None => {}
-        }
-    }
-}
-
-/// A part that the commit waits for. Dropping it before [`Self::done`] fails the commit.
-#[derive(Debug)]
-pub(crate) struct CommitPart(Option<Arc<CommitResponder>>);
-
-impl CommitPart {
-    pub(crate) fn new(responder: &Arc<CommitResponder>) -> Self {
-        Self(Some(Arc::clone(responder)))
-    }
-
-    /// Returns whether both parts belong to one commit.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        self.0.as_ref().zip(other.0.as_ref()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
-    }
-
-    /// The part is durable.
-    pub(crate) fn done(mut self) {
-        self.0 = None;
-    }
-
-    /// The part has failed.
-    pub(crate) fn fail(mut self, error: AmqpError) {
-        if let Some(responder) = self.0.take() {
-            responder.fail(error);
-        }
-    }
-}
-
-impl Drop for CommitPart {
-    fn drop(&mut self) {
-        if let Some(responder) = self.0.take() {
-            responder.fail(shutdown_error());
-        }
+        // The client may be gone; the result of the commit does not change.
+        std::mem::take(&mut self.0).respond(QueueResponse::Commit(Ok(())));
     }
 }
 

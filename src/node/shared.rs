@@ -14,7 +14,7 @@ use super::clock::Clock;
 use super::cluster::handle::Cluster;
 use super::errors::stopped_error;
 use super::inputs::{
-    AppliedCommand, ClientInput, ClientLink, Commit, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
+    AppliedCommand, ClientInput, ClientLink, DeleteQueue, MetadataInput, ShardInput, TransactionInput,
 };
 use super::mailbox::Mailbox;
 use crate::broker::batch::Batch;
@@ -40,8 +40,6 @@ pub(crate) const METADATA_SHARD: u16 = 0;
 /// Shard number of the transactions' records in the log.
 pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
 
-/// Maximum duration of a commit while the node stops.
-const SHUTDOWN_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which `queue.delete` and the end of a connection wait for dead letters that make no progress.
 const DEAD_LETTERS_TIMEOUT: Duration = Duration::from_secs(5);
 const DEAD_LETTERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -348,24 +346,6 @@ impl Shared {
             }
         }
         true
-    }
-
-    /// Commits a transaction. It is durable and visible when this returns.
-    ///
-    /// # Errors
-    /// If the transaction failed as a whole; 541 if the node is stopping and the result is unknown.
-    pub(crate) async fn commit(&self, commit: Commit) -> Result<(), AmqpError> {
-        let (reply, answer) = oneshot::channel();
-        self.transactions.push(TransactionInput::Commit(Box::new(commit), reply));
-        let timeout = async {
-            self.stopped().await;
-            tokio::time::sleep(SHUTDOWN_COMMIT_TIMEOUT).await;
-        };
-        tokio::select! {
-            biased;
-            answer = answer => answer.unwrap_or_else(|_| Err(shutdown_error())),
-            () = timeout => Err(shutdown_error()),
-        }
     }
 
     /// Sends a request whose result is not needed.

@@ -436,6 +436,9 @@ impl Connection {
         if !matches!(self.awaited, Some(Purpose::Violation)) {
             model.refused(code, &text, matches!(self.awaited, Some(Purpose::Commit(..))));
         }
+        if let (406, Some(Purpose::Commit(_, ids))) = (code, &self.awaited) {
+            model.commit_refused(ids);
+        }
     }
 
     fn on_method(&mut self, mut fields: Decoder<'_>, model: &mut Model) {

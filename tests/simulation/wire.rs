@@ -145,11 +145,18 @@ pub(crate) fn body(id: MessageId, bytes: usize) -> Vec<u8> {
 /// Returns the properties that must arrive unchanged. The broker may add, change or remove other headers, whose names
 /// begin with `x-`, and removes `expiration` from dead letters.
 pub(crate) fn lasting_props(id: MessageId, message: &Message) -> Props {
-    let headers = table([
+    let mut headers = table([
         ("key", i32::from(message.spec.key).into()),
         ("raw", Value::Bytes(vec![0xff, id as u8])),
         ("tenant", i32::from(message.spec.tenant).into()),
     ]);
+    if let Some(identity) = message.spec.identity {
+        headers.extend(table([
+            ("x-deduplication-header", (&identity.to_string()).into()),
+            ("x-producer-name", "producer".into()),
+            ("x-sequence-number", Value::I64(identity as i64)),
+        ]));
+    }
     Props {
         message_id: Some(id.to_string()),
         delivery_mode: Some(if message.spec.is_transient { 1 } else { 2 }),
@@ -159,17 +166,27 @@ pub(crate) fn lasting_props(id: MessageId, message: &Message) -> Props {
     }
 }
 
+/// Whether the broker adds, changes or removes this header, as its documents describe for dead letters, streams, delays,
+/// half messages, jobs and shovels.
+pub(crate) fn is_header_of_broker(name: &str) -> bool {
+    const PREFIXES: [&str; 9] = [
+        "x-death",
+        "x-first-death-",
+        "x-last-death-",
+        "x-delivery-count",
+        "x-stream-offset",
+        "x-delay",
+        "x-transaction-",
+        "x-moved-from",
+        "x-shovel",
+    ];
+    PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
 pub(crate) fn publish(id: MessageId, message: &Message) -> Vec<u8> {
     let (spec, mut props) = (message.spec, lasting_props(id, message));
     props.expiration = spec.expiration_ms.map(|ms| ms.to_string());
     let (name, headers) = (id.to_string(), props.headers.as_mut().unwrap());
-    if let Some(identity) = spec.identity {
-        headers.extend(table([
-            ("x-deduplication-header", (&identity.to_string()).into()),
-            ("x-producer-name", "producer".into()),
-            ("x-sequence-number", Value::I64(identity as i64)),
-        ]));
-    }
     if spec.to == Target::Exchange(Exchange::Delayed) {
         headers
             .extend(table([("x-delay", Value::I64(spec.delay_ms as i64)), ("x-delay-id", (&name).into())]));

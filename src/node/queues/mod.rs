@@ -2,7 +2,8 @@
 //!
 //! - `requests`: what clients ask of a queue
 //! - `shard`: a few tasks that own all queues
-//! - `transactions`: one task that makes commits atomic
+//! - `commit`: a `tx.commit` as a request, and the order of its parts in a cluster
+//! - `transactions`: one task that makes a commit atomic over the shards of this node
 //! - `spill`: chooses and writes what goes to the cold store
 //! - `transfer`: how messages get from one queue to others
 //! - `full_queues`: queues whose publishers must wait
@@ -17,6 +18,7 @@
 mod broken;
 pub(crate) mod checkpoint;
 pub(crate) mod cold;
+pub(crate) mod commit;
 pub(crate) mod full_queues;
 pub(crate) mod recover;
 pub(crate) mod replay;

@@ -22,7 +22,8 @@ use crate::broker::queue::{
     OperationResult, QueueCounts, SeqRange,
 };
 use crate::broker::topology::ReplayTarget;
-use crate::node::inputs::{ClientInput, ClientLink, CommitPart};
+use crate::node::inputs::{ClientInput, ClientLink};
+use crate::node::queues::commit::{Commit, CommitRefusal};
 use crate::node::queues::transfer::Ticket;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -76,6 +77,8 @@ pub(crate) enum QueueRequest {
     },
     /// The queue is about to be deleted: dead letters whose targets are not available become undeliverable.
     GiveUpDeadLetters,
+    /// The part of a transaction for all queues in the same place as this one.
+    Commit(Box<Commit>),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -93,7 +96,15 @@ impl QueueRequest {
     }
 
     pub(crate) fn message_bytes(&self) -> usize {
-        self.batch().map_or(0, |batch| batch.records.len())
+        match self {
+            Self::Commit(commit) => commit.message_bytes(),
+            request => request.batch().map_or(0, |batch| batch.records.len()),
+        }
+    }
+
+    /// Returns the commit in the request, unless it is only checked.
+    pub(crate) fn effective_commit(&self) -> Option<&Commit> {
+        if let Self::Commit(commit) = self { Some(&**commit).filter(|commit| !commit.is_check) } else { None }
     }
 
     /// Returns the number of positions that the queue accepts or rejects.
@@ -115,7 +126,12 @@ impl QueueRequest {
         self.affects_deliveries()
             || matches!(
                 self,
-                Self::Purge | Self::Delete(_) | Self::Counts | Self::ReplayHistory { .. } | Self::Operator(_)
+                Self::Purge
+                    | Self::Delete(_)
+                    | Self::Counts
+                    | Self::ReplayHistory { .. }
+                    | Self::Commit(_)
+                    | Self::Operator(_)
             )
     }
 
@@ -231,6 +247,7 @@ pub(crate) enum QueueResponse {
     Delete(Result<u64, DeleteError>),
     /// The queue has stopped, and has not executed the request.
     Stopped,
+    Commit(Result<(), CommitRefusal>),
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,
@@ -292,8 +309,6 @@ pub(crate) enum ReplyTo {
     Publisher(Arc<ClientLink>, PendingConfirms),
     /// One for each transferred message whose source waits for the result.
     Tickets(Vec<Option<Arc<Ticket>>>),
-    /// A transaction that waits for another node.
-    Commit(CommitPart),
 }
 
 impl ReplyTo {

@@ -1,7 +1,7 @@
 //! The transactions task makes each commit a single log record, so that a crash leaves all of it or nothing.
 //!
 //! 1. It asks the shards to reserve sequence numbers for the messages ([`ShardInput::Reserve`]). If a queue
-//!    is full, the commit fails: reserved numbers are released and settled deliveries are requeued.
+//!    refuses its part, the commit fails: reserved numbers are released and settled deliveries are requeued.
 //! 2. Messages, with their sequence numbers, and settlements go into one log record. Commits of several
 //!    clients share a sync.
 //! 3. When the record is synced, the shards apply the commit ([`ShardInput::Apply`]), then the client gets
@@ -9,16 +9,13 @@
 //!    deduplication record IDs and drop duplicates only in this step, so their clients wait until this is
 //!    logged as well.
 //!
-//! Queues in Raft groups or on other nodes are not part of the record. They receive their part through the queue
-//! client, and the client's reply waits for them. Each group or node executes its part completely or not at all,
-//! but a failure can leave some parts without the others. So a commit that also settles deliveries first sends
-//! the parts that only publish, after step 1, and continues when they are stored. Otherwise, an acknowledged
-//! message could be lost together with the one that replaces it.
+//! The task knows only the queues of this node that are not replicated. `commit.rs` divides a transaction among the nodes
+//! and groups of a cluster.
 //!
 //! No message of a commit enters a queue or the cold store before the log contains the commit. A commit that
 //! has begun completes even if its client disconnects.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
@@ -26,22 +23,16 @@ use warren_machine::sometimes;
 
 use super::shard::{record, take_up_to};
 use crate::broker::batch::Batch;
-use crate::broker::channel::transaction::QueuePublishes;
-use crate::broker::channel::unacked::{SettledDeliveries, Settlement};
 use crate::broker::ids::QueueId;
 use crate::broker::maps::Map;
 use crate::broker::queue::QueueCommand;
 use crate::node::inputs::{
-    Commit, CommitReceiver, CommitResponder, ReservationReply, ReservationRequest, ShardInput,
-    TransactionInput,
+    CommitResponder, ReservationReply, ReservationRequest, ReservedBatch, ShardInput, TransactionInput,
 };
-use crate::node::queues::requests::ReplyTo;
-use crate::node::resources::disk_budget;
+use crate::node::queues::commit::{Commit, CommitRefusal, CommitSettlement};
+use crate::node::queues::requests::{QueueResponse, ReplyTo};
 use crate::node::shared::{Shared, TRANSACTIONS_SHARD};
-use crate::protocol::error::{AmqpError, precondition_failed};
 use crate::storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
-
-type CommitReply = oneshot::Sender<Result<(), AmqpError>>;
 
 /// State of the transactions task.
 pub(crate) struct Transactions {
@@ -55,29 +46,27 @@ pub(crate) struct Transactions {
     last_number: u64,
     /// Commits that wait for reservations, by number.
     reserving: Map<u64, PendingCommit>,
-    /// Commits that wait until other nodes have stored their publishes, by number.
-    publishing: Map<u64, PendingCommit>,
     /// Commits that wait for the log, by log index.
-    unsynced: VecDeque<(u64, Vec<ShardPart>, CommitReply)>,
+    unsynced: VecDeque<(u64, PendingCommit)>,
     /// Checkpoints that wait for the commits up to a log index.
     checkpoints: VecDeque<(u64, oneshot::Sender<u64>)>,
     appends: Vec<Append>,
 }
 
 struct PendingCommit {
-    parts: Vec<ShardPart>,
+    /// By shard.
+    parts: BTreeMap<u16, ShardPart>,
+    is_check: bool,
     /// Number of shards that have not answered.
     unanswered: usize,
-    error: Option<AmqpError>,
-    reply: CommitReply,
+    refusal: Option<CommitRefusal>,
+    reply_to: ReplyTo,
 }
 
 /// A shard's part of a commit.
 #[derive(Default)]
 struct ShardPart {
-    shard: usize,
-    publishes: Vec<QueuePublishes>,
-    settled: Vec<SettledDeliveries>,
+    commit: Commit,
     /// The shard's answer.
     reserved: ReservationReply,
 }
@@ -92,7 +81,6 @@ impl Transactions {
             applied: index,
             last_number: 0,
             reserving: Map::default(),
-            publishing: Map::default(),
             unsynced: VecDeque::new(),
             checkpoints: VecDeque::new(),
             appends: Vec::new(),
@@ -116,237 +104,132 @@ impl Transactions {
 
     fn handle(&mut self, input: TransactionInput) {
         match input {
-            TransactionInput::Commit(commit, reply) => self.begin(*commit, reply),
-            TransactionInput::Reserved(number, position, reply) => self.on_reserved(number, position, reply),
-            TransactionInput::Published(number, result) => {
-                if let Some(PendingCommit { parts, reply, .. }) = self.publishing.remove(&number) {
-                    match result {
-                        Ok(()) => self.log_commit(parts, reply),
-                        Err(error) => self.reject(parts, error, reply),
-                    }
-                }
-            }
+            TransactionInput::Commit(commit, reply_to) => self.begin(*commit, reply_to),
+            TransactionInput::Reserved(number, shard, reply) => self.on_reserved(number, shard, reply),
             TransactionInput::LogSynced(index) => self.on_synced(index),
             TransactionInput::Checkpoint(reply) => self.checkpoints.push_back((self.index, reply)),
         }
         take_up_to(&mut self.checkpoints, self.applied).for_each(|reply| _ = reply.send(self.applied));
     }
 
-    /// Asks the shards to reserve sequence numbers.
-    fn begin(&mut self, commit: Commit, reply: CommitReply) {
+    /// Asks the shards to check their parts and to reserve sequence numbers.
+    fn begin(&mut self, commit: Commit, reply_to: ReplyTo) {
         self.last_number += 1;
-        let copied =
-            |it: &QueuePublishes| disk_budget::batch_bytes(&self.shared, it.target, &it.batch.records);
-        let copied_bytes = commit.publishes.iter().map(copied).sum();
-        let parts = split_by_shard(commit);
-        if let Err(error) =
-            self.shared.resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())
-        {
-            return self.reject(parts, error, reply);
+        let (Commit { publishes, settlements, is_check }, layout) = (commit, self.shared.layout);
+        let mut parts = BTreeMap::<u16, ShardPart>::new();
+        for publish in publishes {
+            parts.entry(layout.local_shard(publish.queue)).or_default().commit.publishes.push(publish);
         }
-        disk_budget::spend(&self.shared, copied_bytes);
-        let is_local = |part: &ShardPart| part.shard < self.shared.local_shards().len();
-        let unanswered = parts.iter().filter(|part| is_local(part)).count();
-        for (position, part) in parts.iter().enumerate().filter(|(_, part)| is_local(part)) {
-            let publishes = part
-                .publishes
-                .iter()
-                .map(|publishes| (publishes.target.id, publishes.batch.clone(), publishes.body_bytes));
-            let request = ReservationRequest {
-                transaction: self.last_number,
-                part: position,
-                publishes: publishes.collect(),
-                settlements: part
-                    .settled
-                    .iter()
-                    .map(|settled| (settled.source.target.id, settled.settlement))
-                    .collect(),
-            };
-            self.shared.shards[part.shard].push(ShardInput::Reserve(Box::new(request)));
+        for settled in settlements {
+            parts.entry(layout.local_shard(settled.queue)).or_default().commit.settlements.push(settled);
         }
-        let pending = PendingCommit { parts, unanswered, error: None, reply };
-        if unanswered == 0 {
-            return self.decide(self.last_number, pending);
+        for (shard, part) in &parts {
+            let commit = Commit { is_check, ..part.commit.clone() };
+            let request = ReservationRequest { transaction: self.last_number, shard: *shard, commit };
+            self.shared.shards[usize::from(*shard)].push(ShardInput::Reserve(Box::new(request)));
+        }
+        let pending = PendingCommit { unanswered: parts.len(), parts, is_check, refusal: None, reply_to };
+        if pending.unanswered == 0 {
+            return self.decide(pending);
         }
         self.reserving.insert(self.last_number, pending);
     }
 
-    fn on_reserved(&mut self, number: u64, position: usize, reply: Result<ReservationReply, AmqpError>) {
+    fn on_reserved(&mut self, number: u64, shard: u16, reply: Result<ReservationReply, CommitRefusal>) {
         let Some(commit) = self.reserving.get_mut(&number) else { return };
         match reply {
-            Ok(reserved) => {
-                if let Some(part) = commit.parts.get_mut(position) {
-                    part.reserved = reserved;
-                }
-            }
-            Err(error) => commit.error = Some(error),
+            Ok(reserved) => commit.parts.entry(shard).or_default().reserved = reserved,
+            Err(refusal) => commit.refusal = Some(refusal),
         }
         commit.unanswered -= 1;
         if commit.unanswered == 0
             && let Some(commit) = self.reserving.remove(&number)
         {
-            self.decide(number, commit);
+            self.decide(commit);
         }
     }
 
-    /// All shards have answered.
-    fn decide(&mut self, number: u64, mut commit: PendingCommit) {
-        if let Some(error) = commit.error {
-            return self.reject(commit.parts, error, commit.reply);
-        }
-        let first = self.take_first_parts(&mut commit.parts);
-        if first.is_empty() {
-            return self.log_commit(commit.parts, commit.reply);
-        }
-        self.publishing.insert(number, commit);
-        let task = CommitReceiver::Task(Arc::clone(&self.shared.transactions), number);
-        let responder = Arc::new(CommitResponder::new(task));
-        first.into_iter().for_each(|part| self.apply_part(part, &responder));
-    }
-
-    /// Removes the parts for other nodes that must be stored before anything is settled.
-    fn take_first_parts(&self, parts: &mut Vec<ShardPart>) -> Vec<ShardPart> {
-        if parts.iter().all(|part| part.settled.is_empty()) {
-            return Vec::new();
-        }
-        let local_shards = self.shared.local_shards().len();
-        parts.extract_if(.., |part| part.shard >= local_shards && part.settled.is_empty()).collect()
-    }
-
-    /// Logs the durable changes of this node's queues.
-    fn log_commit(&mut self, parts: Vec<ShardPart>, reply: CommitReply) {
+    /// Logs the durable changes of a commit for which all shards have answered, or refuses it.
+    fn decide(&mut self, mut commit: PendingCommit) {
         // A queue may have stopped since its reservation. Its checkpoint (`broken.rs`) knows no reservations, so a restart
         // would ignore a later record with these numbers.
-        let mut targets = parts.iter().flat_map(|part| &part.publishes).map(|publishes| publishes.target);
-        let is_local = |shard: u16| usize::from(shard) < self.shared.local_shards().len();
-        if targets
-            .any(|target| is_local(target.shard) && self.shared.admin.stopped.queue(target.id).is_some())
-        {
-            return self.reject(parts, precondition_failed("cannot commit: a queue has stopped"), reply);
+        let mut targets = commit.parts.values().flat_map(|part| &part.commit.publishes).map(|it| it.queue);
+        let stopped = targets.find(|id| self.shared.admin.stopped.queue(*id).is_some());
+        let refusal = commit.refusal.take().or_else(|| stopped.map(CommitRefusal::Stopped));
+        if commit.is_check {
+            commit.reply_to.respond(QueueResponse::Commit(refusal.map_or(Ok(()), Err)));
+            return;
         }
-        let (publishes, settled) = durable_part(&parts);
+        if let Some(refusal) = refusal {
+            return self.refuse(commit, refusal);
+        }
+        let (publishes, settled) = durable_part(&commit);
         if publishes.is_empty() && settled.is_empty() {
-            return self.apply(parts, reply);
+            return self.apply(commit);
         }
         let (head, body) = record::transaction(&publishes, &settled);
         if head.len() + body.len() > PAYLOAD_BYTES_MAX {
-            let text = format!("a transaction of {} bytes is too large", head.len() + body.len());
-            let error = precondition_failed(text);
-            return self.reject(parts, error, reply);
+            return self.refuse(commit, CommitRefusal::TooLarge(head.len() + body.len()));
         }
         self.index += 1;
         let (shard, index) = (TRANSACTIONS_SHARD, self.index);
         self.appends.push(Append { shard, index, kind: record::TRANSACTION, head, body });
-        self.unsynced.push_back((index, parts, reply));
+        self.unsynced.push_back((index, commit));
     }
 
     /// The log is synced up to this index, so the commits up to it are final.
     fn on_synced(&mut self, index: u64) {
-        while self.unsynced.front().is_some_and(|(log_index, ..)| *log_index <= index)
-            && let Some((index, parts, reply)) = self.unsynced.pop_front()
+        while self.unsynced.front().is_some_and(|(log_index, _)| *log_index <= index)
+            && let Some((index, commit)) = self.unsynced.pop_front()
         {
             sometimes!("a commit is synced but not applied");
-            self.apply(parts, reply);
+            self.apply(commit);
             debug_assert!(index > self.applied, "commits are applied in the order of the log, and once");
             self.applied = index;
         }
     }
 
-    /// Sends the commit to the shards. The client gets its reply when all parts
-    /// are done.
-    fn apply(&self, parts: Vec<ShardPart>, reply: CommitReply) {
-        let responder = Arc::new(CommitResponder::new(CommitReceiver::Client(reply)));
-        parts.into_iter().for_each(|part| self.apply_part(part, &responder));
-    }
-
-    /// Sends a part to its shard. For a queue that another task or node leads, the leader assigns the sequence numbers.
-    fn apply_part(&self, part: ShardPart, responder: &Arc<CommitResponder>) {
-        let is_local = part.shard < self.shared.local_shards().len();
-        let bytes = part.publishes.iter().map(|publishes| publishes.batch.records.len()).sum();
-        // A consumer retries a message by acknowledging it and publishing it again. If the queue still had the original
-        // when it checks the copy, it would drop the copy as a duplicate and then remove the original.
-        let frees_ids = |settled: &SettledDeliveries| {
-            let is_checked = |publishes: &QueuePublishes| {
-                publishes.target.drops_duplicates && publishes.target.id == settled.source.target.id
+    /// Sends the commit to the shards. The client gets its reply when those that log message IDs have synced them.
+    fn apply(&self, commit: PendingCommit) {
+        let responder = Arc::new(CommitResponder(commit.reply_to));
+        for (shard, ShardPart { mut commit, reserved }) in commit.parts {
+            let bytes = commit.message_bytes();
+            let early = commit.take_early_settlements(&reserved.deduplicating_targets);
+            let fill = |ReservedBatch { queue, first, batch, .. }| {
+                ShardInput::Command(queue, QueueCommand::FillReservation(first, batch))
             };
-            matches!(settled.settlement, Settlement::Ack | Settlement::Reject)
-                && part.publishes.iter().any(is_checked)
-        };
-        let (early, late): (Vec<_>, Vec<_>) = part.settled.into_iter().partition(frees_ids);
-        let enqueues: Vec<_> = if is_local {
-            let ids = part.publishes.iter().map(|publishes| publishes.target.id);
-            let enqueue = ids.zip(part.reserved.publishes).flat_map(|(id, batches)| {
-                batches.into_iter().map(move |(first, batch)| {
-                    ShardInput::Command(id, QueueCommand::FillReservation(first, batch))
-                })
-            });
-            enqueue.collect()
-        } else {
-            let enqueue = |publishes: QueuePublishes| {
-                ShardInput::publish(publishes.target.id, publishes.batch, ReplyTo::None)
-            };
-            part.publishes.into_iter().map(enqueue).collect()
-        };
-        let (early, late) =
-            (early.into_iter().map(ShardInput::settle), late.into_iter().map(ShardInput::settle));
-        let inputs = early.chain(enqueues).chain(late).collect();
-        let responder = (!is_local || part.reserved.logs_dedup_ids).then(|| Arc::clone(responder));
-        self.shared.shards[part.shard].push_counted(ShardInput::Apply(inputs, responder), bytes);
-    }
-
-    /// Rejects the commit, which closes the channel. Requeues the deliveries that it would have settled.
-    fn reject(&self, parts: Vec<ShardPart>, error: AmqpError, reply: CommitReply) {
-        for part in parts {
-            let ids = part.publishes.iter().map(|publishes| publishes.target.id);
-            let released = ids.zip(&part.reserved.publishes).flat_map(|(id, batches)| {
-                batches
-                    .iter()
-                    .map(move |(first, _)| ShardInput::Command(id, QueueCommand::ReleaseReservation(*first)))
-            });
-            let mut inputs: Vec<_> = released.collect();
-            let requeue = |settled| SettledDeliveries { settlement: Settlement::Fail, ..settled };
-            inputs.extend(part.settled.into_iter().map(requeue).map(ShardInput::settle));
-            self.shared.shards[part.shard].push(ShardInput::Apply(inputs, None));
+            let [early, late] = [early, commit.settlements]
+                .map(|settlements| settlements.into_iter().filter_map(CommitSettlement::into_request));
+            let inputs = early.chain(reserved.batches.into_iter().map(fill)).chain(late).collect();
+            let responder = (!reserved.deduplicating_targets.is_empty()).then(|| Arc::clone(&responder));
+            self.shared.shards[usize::from(shard)].push_counted(ShardInput::Apply(inputs, responder), bytes);
         }
-        // The client may be gone.
-        let _ = reply.send(Err(error));
     }
-}
 
-/// Splits a commit by shard and keeps the order.
-fn split_by_shard(commit: Commit) -> Vec<ShardPart> {
-    let mut parts: Vec<ShardPart> = Vec::new();
-    for publishes in commit.publishes {
-        part_for_shard(&mut parts, publishes.target.shard).publishes.push(publishes);
+    /// Releases the reserved numbers, and requeues the deliveries that the commit would have settled.
+    fn refuse(&self, commit: PendingCommit, refusal: CommitRefusal) {
+        for (shard, part) in commit.parts {
+            let release = |reserved: &ReservedBatch| {
+                ShardInput::Command(reserved.queue, QueueCommand::ReleaseReservation(reserved.first))
+            };
+            let inputs = part.reserved.batches.iter().map(release).chain(part.commit.requeues()).collect();
+            self.shared.shards[usize::from(shard)].push(ShardInput::Apply(inputs, None));
+        }
+        commit.reply_to.respond(QueueResponse::Commit(Err(refusal)));
     }
-    for settled in commit.settled {
-        part_for_shard(&mut parts, settled.source.target.shard).settled.push(settled);
-    }
-    parts
-}
-
-fn part_for_shard(parts: &mut Vec<ShardPart>, shard: u16) -> &mut ShardPart {
-    let shard = usize::from(shard);
-    let at = parts.iter().position(|part| part.shard == shard).unwrap_or_else(|| {
-        parts.push(ShardPart { shard, ..ShardPart::default() });
-        parts.len() - 1
-    });
-    &mut parts[at]
 }
 
 type DurablePart<'a> = (Vec<(QueueId, u64, &'a Batch)>, Vec<(QueueId, &'a [(u64, u64)])>);
 
 /// Returns the messages and settlements that must survive a restart.
-fn durable_part(parts: &[ShardPart]) -> DurablePart<'_> {
+fn durable_part(commit: &PendingCommit) -> DurablePart<'_> {
     let (mut publishes, mut settled) = (Vec::new(), Vec::new());
-    for part in parts {
-        for (entry, batches) in part.publishes.iter().zip(&part.reserved.publishes) {
-            let durable = batches.iter().filter(|(_, batch)| entry.target.durable && batch.persistent > 0);
-            publishes.extend(durable.map(|(first, batch)| (entry.target.id, *first, batch)));
-        }
+    for ShardPart { commit, reserved } in commit.parts.values() {
+        let logged = reserved.batches.iter().filter(|reserved| reserved.is_logged);
+        publishes.extend(logged.map(|reserved| (reserved.queue, reserved.first, &reserved.batch)));
         let logged =
-            part.settled.iter().zip(&part.reserved.logged_settlements).filter(|(_, is_final)| **is_final);
-        settled.extend(logged.map(|(entry, _)| (entry.source.target.id, entry.ranges.as_slice())));
+            commit.settlements.iter().zip(&reserved.logged_settlements).filter(|(_, is_final)| **is_final);
+        settled.extend(logged.map(|(settlement, _)| (settlement.queue, settlement.ranges.as_slice())));
     }
     (publishes, settled)
 }

@@ -116,9 +116,14 @@ impl Generator {
         names.extend(self.swarm.choose(&[&CLIENT_REQUESTS[..], &ADMIN_REQUESTS].concat()));
         // A migration has its own time in between.
         for name in names.into_iter().filter(|name| *name != cause && *name != "migration") {
+            if cause == "migration" && !self.swarm.is_on(name) {
+                continue;
+            }
             self.last_queue = queue;
             ops.extend(self.request(name));
-            ops.push(if self.random.one_in(2) { Op::AwaitAnswers } else { self.round_trips(3) });
+            // A migration is slow enough for answers, without which the model knows little about the order of requests.
+            let awaits = self.random.one_in(2) || cause == "migration" && self.random.one_in(2);
+            ops.push(if awaits { Op::AwaitAnswers } else { self.round_trips(3) });
         }
         ops
     }
@@ -170,7 +175,8 @@ impl Generator {
             }
             "consumers leave" => self.consumer_leaves(),
             "catch up" => {
-                let (client, _, mut ops) = self.take_backlog();
+                let (client, queue, mut ops) = self.take_backlog();
+                ops.extend(self.result_of_worker(client, queue));
                 let ack = Op::Settle { client, skip: 0, count: usize::MAX, how: Settlement::Ack };
                 ops.extend([ack, Op::EndTransaction { client, commits: true }, self.wait()]);
                 ops
@@ -187,7 +193,12 @@ impl Generator {
             // It takes a second, in which others make their requests.
             "migration" if !self.random.one_in(4) => {
                 let change = self.admin_ops(name);
-                [change, vec![Op::AwaitAnswers], self.meanwhile(name)].concat()
+                let ops = [change, vec![Op::AwaitAnswers], self.meanwhile(name)].concat();
+                // Only the first policy migrates a queue, and any later purge would excuse what was lost during it.
+                if self.random.one_in(2) {
+                    self.swarm.exhaust("purge");
+                }
+                ops
             }
             _ if ADMIN_REQUESTS.contains(&name) => self.admin_ops(name),
             _ => Vec::from_iter(self.client_op(name)),
@@ -282,9 +293,17 @@ impl Generator {
         (client, queue, ops)
     }
 
+    /// A consumer with transactions publishes to the next queue in the same commit that settles its jobs.
+    fn result_of_worker(&self, client: ClientId, jobs: QueueId) -> Option<Op> {
+        let last = self.last_publish.filter(|_| self.setup.clients[client].is_transactional)?;
+        let to = Target::Queue((jobs + 1) % self.setup.queues.len());
+        Some(Op::Publish(Publish { client, to, count: 1, identity: None, ..last }))
+    }
+
     /// A consumer takes a backlog, settles all that it has, and leaves without waiting for the effect.
     fn consumer_leaves(&mut self) -> Vec<Op> {
         let (client, queue, mut ops) = self.take_backlog();
+        ops.extend(self.result_of_worker(client, queue));
         let how =
             self.random.pick(&[Settlement::Ack, Settlement::Reject, Settlement::Reject, Settlement::Reject]);
         let last = match self.random.below(4) {

@@ -165,8 +165,13 @@ impl Swarm {
         let left = self.budgets.entry(name).or_insert_with(|| self.random.pick(&[1, 1, 3, u32::MAX]));
         *left = left.saturating_sub(1);
         if *left == 0 {
-            self.switches.insert(name, false);
+            self.exhaust(name);
         }
+    }
+
+    /// Turns a request off for the rest of the seed.
+    pub(super) fn exhaust(&mut self, name: &'static str) {
+        self.switches.insert(name, false);
     }
 
     /// Chooses one of the switches that are on, by their weights.

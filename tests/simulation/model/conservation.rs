@@ -228,7 +228,7 @@ impl Model {
         }
     }
 
-    /// The undeliverable messages are moved to a queue in order to be read, where a short `expiration` still applies.
+    /// docs/internals/testing.md: "It reads undeliverable messages by moving them to a queue, where an `expiration` still applies"
     fn is_found_undeliverable(&self, id: MessageId) -> bool {
         let message = &self.messages[id];
         message.copies.contains_key(&Place::Undeliverable)

@@ -136,6 +136,7 @@ impl Model {
 
     /// Whether the broker may have requeued the message and given it to another consumer while this delivery was in
     /// flight, because its connection is ending, or its node has stopped for a while or has lost its link to the leader.
+    /// docs/reference/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
     fn may_be_overtaken(&self, delivery: &Delivery) -> bool {
         let is_late_first = |copy: &super::Copy| {
             !copy.was_unmarked
@@ -153,7 +154,10 @@ impl Model {
         require(delivery.body == wire::body(delivery.id, message.spec.body_bytes), || {
             "the body has changed".to_owned()
         })?;
-        props.headers.iter_mut().for_each(|headers| headers.retain(|(name, _)| !name.starts_with("x-")));
+        props
+            .headers
+            .iter_mut()
+            .for_each(|headers| headers.retain(|(name, _)| !wire::is_header_of_broker(name)));
         props.headers.iter_mut().for_each(|headers| headers.sort_by(|a, b| a.0.cmp(&b.0)));
         let expiration = message.spec.expiration_ms.map(|ms| ms.to_string());
         require(props.expiration.take() == expiration || delivery.props.has_header("x-death"), || {

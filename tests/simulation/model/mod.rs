@@ -252,7 +252,7 @@ impl Model {
         }
     }
 
-    /// A node has logged a warning or an error. It may report a loss or damage only if a disk has had a fault.
+    /// docs/internals/testing.md: "a stalled disk, and a `STATE` file that is missing after a crash of a new log, may be logged"
     pub(crate) fn logged(&mut self, line: &str, has_bad_disk: bool) {
         let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
         // docs/reference/clusters.md: "that arrive in between are deleted with it"
@@ -335,9 +335,12 @@ impl Model {
     }
 
     fn may_refuse_with(&self, code: u16, is_commit: bool) -> bool {
+        // docs/reference/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
+        let may_return = self.setup.nodes > 1 && self.severity > Severity::None;
         (0..self.setup.queues.len()).any(|queue| match code {
             404 => !self.history.is_certain(Fact::Exists(queue), 0, Time::MAX),
-            _ => code == 406 && is_commit && self.may_refuse(queue),
+            406 => is_commit && (may_return || self.may_refuse(queue) || self.is_migrated(queue)),
+            _ => false,
         })
     }
 

@@ -1,6 +1,6 @@
 //! A commit takes effect as a whole, also if its answer is lost.
 
-use super::{MessageId, Model, Place, Time};
+use super::{Message, MessageId, Model, Place, Time, Withdrawal};
 use crate::scenario::{QueueId, QueueType};
 
 pub(crate) type CommitId = usize;
@@ -19,12 +19,10 @@ impl Model {
     /// docs/reference/clusters.md: "So if a node fails, messages can be there twice, but are not lost."
     pub(super) fn check_committed_acks(&mut self) {
         let is_broken = |commit: &Commit| {
-            let is_seen = |message: &super::Message| {
-                message.transaction == commit.first
-                    && message.transaction.is_some()
-                    && !message.copies.is_empty()
-            };
-            let has_effect = commit.is_answered || self.messages.iter().any(is_seen);
+            let is_seen =
+                |message: &Message| message.transaction == commit.first && !message.copies.is_empty();
+            let has_effect =
+                commit.is_answered || commit.first.is_some() && self.messages.iter().any(is_seen);
             self.checked_acks(commit).find(|(_, is_back)| has_effect && *is_back && self.setup.nodes == 1)
         };
         let back = self.commits.iter().find_map(is_broken);
@@ -33,15 +31,20 @@ impl Model {
         });
     }
 
+    /// A commit that one node has refused stores nothing. In a cluster, some places may have stored their parts.
+    pub(crate) fn commit_refused(&mut self, ids: &[MessageId]) {
+        for id in ids.iter().filter(|_| self.setup.nodes == 1) {
+            self.messages[*id].withdrawal = Withdrawal::Confirmed;
+        }
+    }
+
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
-    ///
-    /// docs/reference/clusters.md: "transaction that acknowledges messages from queues on several nodes."
+    /// In a cluster, a message with several deliveries may have been acknowledged by another worker instead.
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, bool)> + 'm {
-        let has_one_source = commit.acks.iter().all(|(_, place)| *place == commit.acks[0].1);
-        let is_atomic = (self.setup.nodes == 1 || has_one_source) && !self.setup.limits.is_sync_relaxed;
-        commit.acks.iter().filter(move |_| is_atomic).filter_map(|(id, place)| {
+        commit.acks.iter().filter(|_| !self.setup.limits.is_sync_relaxed).filter_map(|(id, place)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
             let is_certain = self.setup.queues[queue].kind != QueueType::Stream
+                && (self.setup.nodes == 1 || message.copies[place].deliveries == 1)
                 && message.is_routed_at_once()
                 && !self.may_get_moved_messages(queue)
                 && self.stays_until_acknowledged(*id, queue);
@@ -56,22 +59,12 @@ impl Model {
     /// docs/reference/clusters.md: "A transaction over replicated queues is atomic in each queue, not over all of them."
     pub(super) fn is_transaction_visible(&self, id: MessageId, queue: QueueId) -> bool {
         let message = &self.messages[id];
-        let is_plain = |message: &super::Message| {
-            !message.is_half() && message.delay_ms() == 0 && !message.spec.is_transient
-        };
-        // docs/reference/ways-into-a-queue.md: "`tx.commit` fails with 406"
-        let may_be_refused = message.transaction.is_some()
-            && (0..self.messages.len())
-                .filter(|other| self.messages[*other].transaction == message.transaction)
-                .any(|other| self.first_queues(other).into_iter().any(|queue| self.may_refuse(queue)));
-        if message.transaction.is_none()
-            || !is_plain(message)
-            || may_be_refused
-            || self.setup.limits.is_sync_relaxed
-        {
+        let is_plain =
+            |message: &Message| !message.is_half() && message.delay_ms() == 0 && !message.spec.is_transient;
+        if message.transaction.is_none() || !is_plain(message) || self.setup.limits.is_sync_relaxed {
             return false;
         }
-        let is_seen = |other: &super::Message| match self.setup.nodes {
+        let is_seen = |other: &Message| match self.setup.nodes {
             1 => !other.copies.is_empty(),
             _ => other.copies.contains_key(&Place::Queue(queue)) && !self.may_get_moved_messages(queue),
         };

@@ -97,12 +97,16 @@ impl MailboxLayout {
     #[must_use]
     pub fn mailbox_of(&self, home: Home, id: QueueId) -> u16 {
         match home {
-            Home::Node(node) if node == self.node => {
-                u16::try_from(id.0 % u64::from(self.shards.max(1))).unwrap_or(0)
-            }
+            Home::Node(node) if node == self.node => self.local_shard(id),
             Home::Group(group) => self.shards + group.saturating_sub(1),
             Home::Node(node) => self.shards + self.groups + node,
         }
+    }
+
+    /// Returns the shard of a queue that is on this node and is not replicated.
+    #[must_use]
+    pub fn local_shard(&self, id: QueueId) -> u16 {
+        u16::try_from(id.0 % u64::from(self.shards.max(1))).unwrap_or(0)
     }
 
     /// Returns the number of mailboxes.

@@ -16,7 +16,7 @@ const REQUEST_OVERHEAD_BYTES: usize = 128;
 const WAITING_BYTES_MAX: usize = 64 * 1024;
 /// Number of recent requests that are searched for others of the same publisher.
 const RECENT_REQUESTS: usize = 8;
-/// Limits for one batch. A single larger request is sent alone, and so are the requests of one commit.
+/// Limits for one batch. A single larger request is sent alone.
 const SEND_BYTES_MAX: usize = 1024 * 1024;
 const SEND_REQUESTS_MAX: usize = 1024;
 
@@ -46,6 +46,7 @@ impl PendingRequest {
             QueueRequest::Deduplicate { .. }
             | QueueRequest::Publish { .. }
             | QueueRequest::Settle { .. }
+            | QueueRequest::Commit(_)
             | QueueRequest::Credit(..) => Urgency::Awaited,
             // The client does nothing else until the reply arrives.
             _ => Urgency::Immediate,
@@ -64,6 +65,7 @@ impl PendingRequest {
     /// they are repeated.
     fn is_recorded(&self) -> bool {
         matches!(self.request, QueueRequest::Publish { .. } | QueueRequest::Settle { .. })
+            || self.request.effective_commit().is_some()
     }
 
     /// Returns whether the client no longer waits for a reply that only the client needs.
@@ -85,15 +87,8 @@ impl PendingRequest {
         if self.request.has_dead_letters() { self.bytes } else { 0 }
     }
 
-    fn is_same_commit(&self, other: &Self) -> bool {
-        match (&self.reply, &other.reply) {
-            (ReplyTo::Commit(one), ReplyTo::Commit(other)) => one.is_same(other),
-            _ => false,
-        }
-    }
-
     pub(super) fn has_publishes(&self) -> bool {
-        self.request.batch().is_some() && !self.request.has_dead_letters()
+        self.request.message_bytes() > 0 && !self.request.has_dead_letters()
     }
 }
 
@@ -231,23 +226,18 @@ impl InFlight {
         self.requests.values_mut()
     }
 
-    /// Returns the next requests to send and the number of the first one. The server executes all requests of a
-    /// batch or none, so a commit is never divided. Otherwise, a failure could leave its publishes without its
-    /// acknowledgements.
+    /// Returns the next requests to send and the number of the first one.
     pub(super) fn next_batch(&mut self) -> (u64, Vec<ForwardedRequest>) {
         let first = self.next_unsent;
         let mut all = self.requests.range(first..).peekable();
-        let (mut bytes, mut requests, mut previous) = (0, Vec::new(), None);
+        let (mut bytes, mut requests) = (0, Vec::new());
         for number in first..self.next_number {
             let pending = all.next_if(|(at, _)| **at == number).map(|(_, pending)| pending);
             bytes += pending.map_or(0, |pending| pending.bytes);
             let is_full = bytes > SEND_BYTES_MAX || requests.len() >= SEND_REQUESTS_MAX;
-            let continues_commit =
-                previous.zip(pending).is_some_and(|(previous, next)| next.is_same_commit(previous));
-            if is_full && !requests.is_empty() && !continues_commit {
+            if is_full && !requests.is_empty() {
                 break;
             }
-            previous = pending;
             let nothing = || ForwardedRequest { queue: QueueId(0), operation: QueueRequest::Noop };
             requests.push(pending.map_or_else(nothing, PendingRequest::to_forwarded));
         }

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use super::QueueClient;
 use super::consumers::{AttachedConsumer, ConsumerState};
 use super::in_flight::{InFlight, PendingRequest};
-use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::Home;
 use crate::config::Minority;
 use crate::node::cluster::queue_requests::QueueHome;
@@ -220,14 +219,12 @@ impl QueueClient {
             self.consumers.remove(spec.id);
         }
         match (request, reply) {
-            (request, ReplyTo::Commit(part)) => {
-                part.fail(self.shared.unavailable_error_for(queue));
-                // Requeue the deliveries that the commit would have settled.
-                if let QueueRequest::Settle { consumer, ranges, .. } = request
-                    && self.is_replicated()
-                {
-                    let request = QueueRequest::Settle { consumer, kind: Settlement::Fail, ranges };
-                    self.in_flight.push(PendingRequest::new(queue, request, ReplyTo::None));
+            (QueueRequest::Commit(commit), reply) => {
+                reply.respond(QueueResponse::Unavailable);
+                // The commit may not have reached the group, which would then keep its deliveries unacknowledged. A
+                // home node has requeued them when the link broke.
+                if self.is_replicated() && !commit.is_check {
+                    commit.requeues().for_each(|request| self.handle_request(request));
                 }
             }
             (QueueRequest::Publish { batch, .. }, mut tickets @ ReplyTo::Tickets(_)) => {
@@ -260,12 +257,11 @@ impl QueueClient {
 
 /// Returns whether a publish can be rejected on its own. Publishes of a commit fail together with it.
 fn can_be_rejected(pending: &PendingRequest) -> bool {
-    pending.has_publishes() && !matches!(pending.reply, ReplyTo::Commit(..))
+    pending.has_publishes() && !matches!(pending.request, QueueRequest::Commit(_))
 }
 
 /// Returns whether a client waits for the reply and can handle its absence. A new binding exists already, so its history
 /// must follow however late.
 fn expects_reply(pending: &PendingRequest) -> bool {
     pending.request.has_response() && !matches!(pending.request, QueueRequest::ReplayHistory { .. })
-        || matches!(pending.reply, ReplyTo::Commit(_))
 }

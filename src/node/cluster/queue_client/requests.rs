@@ -10,29 +10,13 @@ use crate::broker::channel::unacked::Settlement;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerId, SeqRange};
 use crate::node::cluster::queue_client::request_batching::Urgency;
-use crate::node::inputs::{CommitPart, ShardInput, TransactionInput};
+use crate::node::inputs::ShardInput;
 use crate::node::queues::requests::{PublishSource, QueueRequest, ReplyTo};
 
 impl QueueClient {
     pub(super) fn handle_request(&mut self, input: ShardInput) {
         match input {
             ShardInput::Request(queue, request, reply_to) => self.forward(queue, request, reply_to),
-            ShardInput::Apply(inputs, responder) => {
-                for input in inputs {
-                    let ShardInput::Request(queue, request, _) = input else { continue };
-                    self.forward(
-                        queue,
-                        request,
-                        responder.as_ref().map(CommitPart::new).map_or(ReplyTo::None, ReplyTo::Commit),
-                    );
-                }
-            }
-            ShardInput::Reserve(reserve) => {
-                let queue = reserve.publishes.first().map_or(QueueId(0), |(queue, ..)| *queue);
-                let error = Err(self.shared.unavailable_error_for(queue));
-                let reply = TransactionInput::Reserved(reserve.transaction, reserve.part, error);
-                self.shared.transactions.push(reply);
-            }
             ShardInput::ReconfigureBarrier(reply) | ShardInput::Stop(reply) => {
                 // The sender may be gone.
                 let _ = reply.send(());
@@ -63,6 +47,12 @@ impl QueueClient {
             QueueRequest::Operator(_) => return,
             QueueRequest::Settle { consumer, ref ranges, .. } => {
                 self.unacked.discard(queue, consumer, ranges);
+            }
+            QueueRequest::Commit(ref commit) if !commit.is_check => {
+                for settlement in &commit.settlements {
+                    let Some(consumer) = settlement.consumer else { continue };
+                    self.unacked.discard(settlement.queue, consumer, &settlement.ranges);
+                }
             }
             QueueRequest::Credit(consumer, bytes) => {
                 self.consumers.credit(consumer, bytes);

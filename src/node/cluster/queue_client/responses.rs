@@ -3,13 +3,11 @@
 use super::QueueClient;
 use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
-use crate::broker::arguments::describe_object;
 use crate::broker::channel::unacked::Settlement;
-use crate::broker::ids::QueueId;
 use crate::broker::queue::{BASIC_GET_CONSUMER, Delivery, GetReply};
 use crate::node::cluster::queue_requests::{Response, ResponseBatch};
+use crate::node::queues::commit::CommitRefusal;
 use crate::node::queues::requests::{QueueRequest, QueueResponse, ReplyTo};
-use crate::protocol::error::{AmqpError, precondition_failed};
 
 impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.
@@ -82,10 +80,12 @@ impl QueueClient {
             pending.reply.refuse_dead_letters(pending.queue, batch, &pending.rejected);
         }
         self.remove_cancelled_consumer(&pending);
-        match pending.reply {
-            ReplyTo::Commit(part) if pending.rejected.is_empty() => part.done(),
-            ReplyTo::Commit(part) => part.fail(self.queue_full_error(pending.queue)),
-            reply_to => reply_to.report(pending.request.result_count(), &pending.rejected),
+        // A group answers a repeated commit without a reply, because it remembers only whether it has refused it.
+        if pending.request.effective_commit().is_some() && self.is_replicated() {
+            let result = pending.rejected.is_empty().then_some(()).ok_or(CommitRefusal::Forgotten);
+            pending.reply.respond(QueueResponse::Commit(result));
+        } else {
+            pending.reply.report(pending.request.result_count(), &pending.rejected);
         }
     }
 
@@ -94,18 +94,6 @@ impl QueueClient {
         if let QueueRequest::Cancel(consumer) = pending.request {
             self.consumers.remove(consumer);
         }
-    }
-
-    fn queue_full_error(&self, queue: QueueId) -> AmqpError {
-        let topology = self.shared.topology();
-        let queue = topology.queue_by_id(queue);
-        // The leader does not say why it has rejected a message.
-        let has_producers = queue.is_some_and(|queue| queue.settings.features().producers.is_some());
-        let reason =
-            if has_producers { "is full or refuses a producer" } else { "is full and rejects publishes" };
-        let queue =
-            queue.map_or_else(String::new, |queue| describe_object("queue", &queue.name, &queue.vhost));
-        precondition_failed(format!("cannot commit: {queue} {reason}"))
     }
 
     fn handle_reply(&mut self, number: u64, response: QueueResponse) {

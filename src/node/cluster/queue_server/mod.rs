@@ -11,13 +11,13 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::broker::ids::Home;
 use crate::node::cluster::handle::{Cluster, QueueServerInput};
 use crate::node::cluster::peer::{LinkState, PeerMessage};
 use crate::node::cluster::queue_requests::QueueHome;
 use crate::node::cluster::queue_server::remote_sessions::{RemoteSessions, SessionTable};
-use crate::node::inputs::ShardInput;
+use crate::node::inputs::{ShardInput, TransactionInput};
 use crate::node::mailbox::Mailbox;
+use crate::node::queues::requests::QueueRequest;
 use crate::node::shared::Shared;
 use crate::node::timer::Timer;
 
@@ -90,8 +90,8 @@ impl QueueServer {
         inputs.drain(..).for_each(|input| self.handle_input(input));
         self.inputs = inputs;
         let metadata_index = self.cluster.metadata_index();
-        let Self { shared, cluster, sessions, .. } = self;
-        sessions.take_requests(metadata_index, &mut |input| hand_over(shared, cluster, input));
+        let Self { shared, sessions, .. } = self;
+        sessions.take_requests(metadata_index, &mut |input| hand_over(shared, input));
         // Passing a request to the shard is enough, as for local clients.
         sessions.logged(0);
         self.check_backpressure();
@@ -119,10 +119,14 @@ impl QueueServer {
     }
 }
 
-fn hand_over(shared: &Shared, cluster: &Cluster, input: ShardInput) {
-    let ShardInput::Request(queue, request, _) = &input else { return };
-    let shard = cluster.layout.mailbox_of(Home::Node(cluster.own_node()), *queue);
-    let Some(shard) = shared.local_shards().get(usize::from(shard)) else { return };
+fn hand_over(shared: &Shared, input: ShardInput) {
+    let ShardInput::Request(queue, request, reply_to) = input else { return };
+    if let QueueRequest::Commit(commit) = request {
+        return shared.transactions.push(TransactionInput::Commit(commit, reply_to));
+    }
+    let Some(shard) = shared.local_shards().get(usize::from(shared.layout.local_shard(queue))) else {
+        return;
+    };
     let bytes = request.message_bytes();
-    shard.push_counted(input, bytes);
+    shard.push_counted(ShardInput::Request(queue, request, reply_to), bytes);
 }

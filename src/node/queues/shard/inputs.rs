@@ -6,18 +6,14 @@ use std::vec::Drain;
 
 use tokio::sync::oneshot;
 
-use super::{Applied, Shard, Slot, exchange_dedup, queue_options, statistics, undeliverable};
-use crate::broker::arguments::describe_object;
+use super::{Applied, Shard, Slot, commits, exchange_dedup, queue_options, statistics, undeliverable};
 use crate::broker::batch::{self, Batch};
-use crate::broker::channel::unacked::Settlement;
 use crate::broker::deduplication::Id;
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
 use crate::broker::queue::{ConsumerSpec, Operation, OperationResult, Queue, QueueCommand, QueueCounts};
 use crate::broker::topology::QueueEntry;
-use crate::node::errors::stopped_error;
 use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
-use crate::node::inputs::{ReservationReply, ReservationRequest, TransactionInput};
 use crate::node::queues::recover::declared_queue;
 use crate::node::queues::requests::{
     ConsumeError, DeleteCondition, DeleteError, OperatorRequest, PublishSource, QueueRequest, QueueResponse,
@@ -25,7 +21,6 @@ use crate::node::queues::requests::{
 };
 use crate::node::queues::spill::TrackedQueue;
 use crate::node::queues::transfer::{Origin, TransferOutcome};
-use crate::protocol::error::{AmqpError, precondition_failed};
 
 /// Queues reconfigured per round.
 const QUEUES_PER_ROUND: usize = 512;
@@ -103,7 +98,7 @@ impl Shard {
                 self.transfers.undeliverable.add_refused(&self.shared, *refusal, now_ms);
             }
             ShardInput::Command(id, command) => drop(self.apply(id, command, now_ms)),
-            ShardInput::Reserve(reserve) => self.reserve(&reserve, now_ms),
+            ShardInput::Reserve(reserve) => commits::reserve(self, &reserve, now_ms),
             ShardInput::Apply(inputs, responder) => {
                 inputs.into_iter().for_each(|input| self.handle_input(input, now_ms));
                 if let Some(responder) = responder {
@@ -211,6 +206,7 @@ impl Shard {
                 return self.execute_for_operator(id, *request, reply_to, now_ms);
             }
             QueueRequest::GiveUpDeadLetters => return self.give_up_dead_letters(id, now_ms),
+            QueueRequest::Commit(commit) => QueueResponse::Commit(commits::execute(self, *commit, now_ms)),
             QueueRequest::Noop => return,
         };
         reply_to.respond(response);
@@ -317,85 +313,6 @@ impl Shard {
             }
             self.commit_confirms.hold(id, committed, log_index, reply_to);
         }
-    }
-
-    /// Reserves sequence numbers for the messages of a transaction, or rejects all of them.
-    fn reserve(&mut self, request: &ReservationRequest, now_ms: u64) {
-        let reservation = self.reserve_all(&request.publishes, now_ms).map(|publishes| {
-            let logged_settlements =
-                request.settlements.iter().map(|(id, settlement)| self.is_final(*id, *settlement)).collect();
-            let mut targets = request.publishes.iter().filter_map(|(id, ..)| self.slots.get(id));
-            let logs_dedup_ids = targets.any(|slot| slot.queue.drops_duplicates());
-            ReservationReply { publishes, logged_settlements, logs_dedup_ids }
-        });
-        // Settled messages must precede their settlement in the log, or a replay would restore them. A replay also
-        // needs the tables for the new messages.
-        let mut targets = request.publishes.iter().filter_map(|(id, ..)| self.slots.get(id));
-        if !request.settlements.is_empty() || targets.any(|slot| slot.entry.settings.features.is_some()) {
-            self.log.flush_enqueues();
-        }
-        self.stop_panicked_queues();
-        let reply = TransactionInput::Reserved(request.transaction, request.part, reservation);
-        self.shared.transactions.push(reply);
-    }
-
-    /// A deleted queue needs no sequence numbers, because its messages are gone.
-    fn reserve_all(
-        &mut self,
-        publishes: &[(QueueId, Batch, u64)],
-        now_ms: u64,
-    ) -> Result<Vec<Vec<(u64, Batch)>>, AmqpError> {
-        let mut reserved = Vec::with_capacity(publishes.len());
-        for (id, batch, body_bytes) in publishes {
-            // Expired messages must not count towards the queue's limit.
-            self.apply(*id, QueueCommand::Tick, now_ms);
-            let Some(slot) = self.slots.get_mut(id) else {
-                reserved.push(Vec::new());
-                continue;
-            };
-            let is_stopped = slot.is_stopped;
-            let batches = slot.queue.change(|queue| (!is_stopped).then(|| queue.reserve(batch, *body_bytes)));
-            self.memory.queues.update(*id, &mut slot.queue);
-            let batches = batches.flatten().ok_or_else(|| stopped_error(&slot.entry)).and_then(|batches| {
-                batches.map_err(|reason| {
-                    let queue = describe_object("queue", &slot.entry.name, &slot.entry.vhost);
-                    precondition_failed(format!("cannot commit: {queue} {reason}"))
-                })
-            });
-            let features = slot.entry.settings.features();
-            if features.tenants.is_some() || features.producers.is_some() {
-                // Logs the lanes that tenants have just taken, and the producers that were seen, forgotten or
-                // refused. A crash may follow the commit at once.
-                self.apply(*id, QueueCommand::Tick, now_ms);
-            }
-            let batches = batches.inspect_err(|_| self.release_reserved(publishes, &reserved, now_ms))?;
-            reserved.push(batches);
-        }
-        Ok(reserved)
-    }
-
-    fn release_reserved(
-        &mut self,
-        publishes: &[(QueueId, Batch, u64)],
-        reserved: &[Vec<(u64, Batch)>],
-        now_ms: u64,
-    ) {
-        for ((id, ..), batches) in publishes.iter().zip(reserved) {
-            for (first, _) in batches {
-                self.apply(*id, QueueCommand::ReleaseReservation(*first), now_ms);
-            }
-        }
-    }
-
-    /// Whether a settlement removes messages immediately and must therefore be logged.
-    fn is_final(&self, id: QueueId, settlement: Settlement) -> bool {
-        self.slots.get(&id).filter(|slot| slot.entry.durable && !slot.entry.settings.is_stream()).is_some_and(
-            |slot| match settlement {
-                Settlement::Ack | Settlement::Migrate => true,
-                Settlement::Requeue | Settlement::Fail | Settlement::Recall | Settlement::Withdraw => false,
-                Settlement::Reject => slot.entry.settings.dead_letter_exchange.is_none(),
-            },
-        )
     }
 
     /// All targets of a transfer have responded.

@@ -7,6 +7,7 @@
 //! - `transfer_routing`: their new headers and targets
 //! - `pending_transfers`: messages that wait for their transfer
 //! - `undeliverable`: messages whose transfer has failed
+//! - `commits`: checks and executes the shard's part of a `tx.commit`
 //! - `exchange_dedup`: exchanges with deduplication
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `history_replay`: recent messages for new bindings
@@ -18,6 +19,7 @@
 //! - `record`: format of queue records in the log
 //! - `log`: records, and what waits until they are durable
 
+mod commits;
 mod dead_letters;
 mod effects;
 mod exchange_dedup;

@@ -38,6 +38,16 @@ pub struct QueuePublishes {
     pub body_bytes: u64,
 }
 
+impl QueuePublishes {
+    /// Adds later messages for the same queue.
+    pub fn append(&mut self, later: &Self) {
+        let (one, other) = (&self.batch, &later.batch);
+        let records = [&one.records[..], &other.records].concat();
+        self.batch = Batch::new(records, one.count + other.count, one.persistent + other.persistent);
+        self.body_bytes += later.body_bytes;
+    }
+}
+
 /// Publishes of a transaction at its commit.
 #[derive(Debug, Default)]
 pub struct TransactionContent {

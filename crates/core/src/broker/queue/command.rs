@@ -433,6 +433,48 @@ impl Queue {
                     .any(|segment| segment.is_loading && segment.must_be_read()))
     }
 
+    /// Whether a transaction may settle these messages. `is_held` says whether its consumer has them, as far as the
+    /// caller knows.
+    ///
+    /// After a change of the leader or a broken link, two workers can have the same job. If both could commit, the job
+    /// would have two results, so a message must still be unacknowledged. A commit that was in flight during the change
+    /// reaches the new leader before the report of its deliveries. These messages are ready then, and have not been
+    /// given to anyone else while the leader still waits for such reports.
+    #[must_use]
+    pub fn may_settle_in_transaction(&self, ranges: &[SeqRange], is_held: bool) -> bool {
+        let mut seqs = ranges.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
+        if self.options.is_stream() {
+            // Settling removes nothing from a stream.
+            true
+        } else if is_held {
+            seqs.all(|seq| self.states.is_unacked(seq))
+        } else {
+            self.are_deliveries_recovering && seqs.all(|seq| self.states.is_ready(seq))
+        }
+    }
+
+    /// Enqueues messages at their reserved numbers. The caller has logged them.
+    fn fill_reservation(&mut self, first: u64, batch: &Batch, now_ms: u64, effects: &mut Vec<Effect>) {
+        let reservation = self.states.reservations.take(first);
+        debug_assert_eq!(reservation.map(|reservation| reservation.count), Some(batch.count.into()));
+        if reservation.is_none() {
+            return;
+        }
+        self.expire(now_ms, effects);
+        self.states.fill(first, batch, self.has_ready_consumer());
+        let mut duplicates = self.check_stored(first, batch, now_ms, effects);
+        if self.has_features() {
+            duplicates.extend(self.named().repeated_half_messages(first, batch));
+            duplicates.sort_unstable();
+            duplicates.dedup();
+            self.on_arrival(first, batch, now_ms, effects);
+        }
+        self.states.finish_fill(first, batch, &duplicates);
+        // Deliver before expiring messages, because the time to live may be 0.
+        self.serve_consumers(effects);
+        self.states.record_due_times(first, batch);
+    }
+
     /// Makes messages unacknowledged that the previous leader delivered to a consumer.
     fn recover_deliveries(&mut self, consumer: ConsumerId, ranges: &[SeqRange]) {
         if !self.are_deliveries_recovering {

@@ -218,7 +218,7 @@ impl Queue {
 
     /// Records the sequence numbers and IDs of stored messages, whose numbers start with `first`. Returns the numbers
     /// of duplicates. A message that repeats a sequence number does not use up its ID.
-    fn check_stored(
+    pub(super) fn check_stored(
         &mut self,
         first: u64,
         batch: &Batch,
@@ -522,15 +522,20 @@ impl Queue {
         }
     }
 
-    /// Reserves numbers for the messages of a transaction. Returns batches with their first numbers, in the
-    /// order in which they must be filled. The caller of a queue with tenants or producers sends a tick afterwards.
+    /// Checks whether the queue takes all messages of a transaction. The caller of a queue with producers sends a tick
+    /// afterwards.
     ///
     /// # Errors
     ///
     /// Returns why the queue refuses the messages, as a text that follows its name.
-    pub fn reserve(&mut self, batch: &Batch, body_bytes: u64) -> Result<Vec<(u64, Batch)>, String> {
+    pub fn check_transaction(&mut self, batch: &Batch, body_bytes: u64) -> Result<(), String> {
         if self.tables.is_sealed() {
             return Err("has just been replaced by a replicated queue".to_owned());
+        }
+        if self.awaits_ids() && self.tables.unchecked().len() > UNCHECKED_BYTES_MAX {
+            return Err(
+                "takes no more messages until it has the IDs of the queue that it replaces".to_owned()
+            );
         }
         let (ready, bytes) = self.states.usage_with_reservations();
         let (ready, bytes) = (ready.saturating_add(batch.count.into()), bytes.saturating_add(body_bytes));
@@ -543,9 +548,18 @@ impl Queue {
                 return Err("rejects publishes of a tenant that has more than its share".to_owned());
             }
         }
-        if let Some(reason) = self.sequences().refuse_transaction(batch) {
-            return Err(format!("refuses a producer: {reason}"));
-        }
+        let refusal = self.sequences().refuse_transaction(batch);
+        refusal.map_or(Ok(()), |reason| Err(format!("refuses a producer: {reason}")))
+    }
+
+    /// Reserves numbers for the messages of a transaction. Returns batches with their first numbers, in the
+    /// order in which they must be filled. The caller of a queue with tenants or producers sends a tick afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Self::check_transaction`].
+    pub fn reserve(&mut self, batch: &Batch, body_bytes: u64) -> Result<Vec<(u64, Batch)>, String> {
+        self.check_transaction(batch, body_bytes)?;
         let adapted = self.adapt_batch(batch.clone());
         let parts = if self.options.settings().tenants.is_some() {
             Some(self.split_by_tenant(&adapted))
@@ -566,33 +580,5 @@ impl Queue {
         messages.drop_idle_lanes();
         numbered.iter_mut().for_each(|(_, part)| part.publisher = batch.publisher);
         Ok(numbered)
-    }
-
-    /// Enqueues messages at their reserved numbers. The caller has logged them.
-    pub(super) fn fill_reservation(
-        &mut self,
-        first: u64,
-        batch: &Batch,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let reservation = self.states.reservations.take(first);
-        debug_assert_eq!(reservation.map(|reservation| reservation.count), Some(batch.count.into()));
-        if reservation.is_none() {
-            return;
-        }
-        self.expire(now_ms, effects);
-        self.states.fill(first, batch, self.has_ready_consumer());
-        let mut duplicates = self.check_stored(first, batch, now_ms, effects);
-        if self.has_features() {
-            duplicates.extend(self.named().repeated_half_messages(first, batch));
-            duplicates.sort_unstable();
-            duplicates.dedup();
-            self.on_arrival(first, batch, now_ms, effects);
-        }
-        self.states.finish_fill(first, batch, &duplicates);
-        // Deliver before expiring messages, because the time to live may be 0.
-        self.serve_consumers(effects);
-        self.states.record_due_times(first, batch);
     }
 }

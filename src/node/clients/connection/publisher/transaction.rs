@@ -13,7 +13,7 @@ use crate::node::clients::connection::context::{Context, channel_not_open};
 use crate::node::clients::connection::declare::unimplemented;
 use crate::node::clients::connection::settle::resume_consumers;
 use crate::node::clients::replies::ReplyRoute;
-use crate::node::inputs::Commit;
+use crate::node::queues::commit::{CommitRefusal, commit};
 use crate::node::shared::Shared;
 use crate::protocol::error::{AmqpError, precondition_failed};
 
@@ -109,11 +109,13 @@ impl Publisher {
         Ok(())
     }
 
-    /// Commits the transaction. On success, everything is durable and visible; on an error, nothing took
-    /// effect.
+    /// Commits the transaction. On success, everything is durable and visible; [`commit`] describes the errors.
     async fn commit(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {
         if let Some(version) = self.transactions.unverified_versions.get(&number) {
             verify_transaction(context, *version).await?;
+        }
+        if let Some(queue) = context.channel(number)?.unacked.returned_queue() {
+            return Err(CommitRefusal::Returned(queue).into_error(&context.shared));
         }
         let now_ms = context.shared.clock.now_ms();
         let replies = self.end_transaction(context, number)?;
@@ -125,7 +127,7 @@ impl Publisher {
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
         if !targets.is_empty() || !settled.is_empty() {
-            context.shared.commit(Commit { publishes: content.publishes, settled }).await?;
+            commit(&context.shared, content.publishes, settled).await?;
         }
         for (message, _) in content.unroutable.iter().filter_map(|record| batch::read(record)) {
             context.return_unroutable(number, &message);
@@ -187,12 +189,18 @@ fn transaction_too_large(bytes_max: usize) -> AmqpError {
     precondition_failed(text)
 }
 
-/// Transactional publishes are routed when they are published; their queue may have been migrated since.
-fn retarget_publishes(shared: &Shared, publishes: &mut [QueuePublishes]) {
+/// Transactional publishes are routed when they are published; their queue may have been migrated since. Later ones
+/// have then been routed to the successor, which must get all of them as one batch.
+fn retarget_publishes(shared: &Shared, publishes: &mut Vec<QueuePublishes>) {
     let topology = shared.topology();
-    for publishes in publishes {
-        if let Some(successor) = topology.successor_of(publishes.target.id) {
-            publishes.target = successor.target();
+    for at in 0..publishes.len() {
+        let Some(successor) = publishes.get(at).and_then(|it| topology.successor_of(it.target.id)) else {
+            continue;
+        };
+        publishes[at].target = successor.target();
+        if let Some(later) = (at + 1..publishes.len()).find(|at| publishes[*at].target.id == successor.id) {
+            let later = publishes.remove(later);
+            publishes[at].append(&later);
         }
     }
 }

@@ -17,12 +17,12 @@ use crate::node::cluster::queue_client::QueueClient;
 use crate::node::cluster::queue_client::request_batching::ROUND_MS_MAX;
 use crate::node::cluster::queue_client::sender::BUSY_RETRY_MS;
 use crate::node::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};
-use crate::node::inputs::{
-    ClientInput, ClientLink, CommitReceiver, CommitResponder, ReservationRequest, ShardInput,
-    TransactionInput,
-};
+use crate::node::inputs::{ClientInput, ClientLink, ShardInput};
 use crate::node::mailbox::Mailbox;
-use crate::node::queues::requests::{DedupRequest, PublishSource, QueueRequest, QueueResponse, ReplyTo};
+use crate::node::queues::commit::{Commit, CommitPublish, CommitRefusal, CommitSettlement};
+use crate::node::queues::requests::{
+    DedupRequest, PendingResponse, PublishSource, QueueRequest, QueueResponse, ReplyTo,
+};
 use crate::node::queues::transfer::{Origin, Ticket};
 use crate::node::shared::Shared;
 
@@ -310,9 +310,6 @@ fn publishers_wait_while_requests_pile_up_or_the_server_is_overloaded() {
 #[test]
 fn unsupported_requests_are_answered() {
     let mut test = TestClient::new(QueueHome::Group(1), "");
-    let reserve =
-        ReservationRequest { transaction: 3, part: 1, publishes: Vec::new(), settlements: Vec::new() };
-    test.request(ShardInput::Reserve(Box::new(reserve)));
     let (reply, mut reconfigured) = oneshot::channel();
     test.request(ShardInput::ReconfigureBarrier(reply));
     let (reply, mut checkpoint) = oneshot::channel();
@@ -320,26 +317,16 @@ fn unsupported_requests_are_answered() {
     test.round(0);
     assert!(matches!(reconfigured.try_recv(), Ok(())));
     assert!(matches!(checkpoint.try_recv(), Err(TryRecvError::Closed)));
-    let mut received = Vec::new();
-    test.shared.transactions.take(&mut received);
-    assert!(matches!(received.as_slice(), [TransactionInput::Reserved(3, 1, Err(_))]));
 }
 
-fn commit(test: &TestClient) -> oneshot::Receiver<Result<(), crate::protocol::error::AmqpError>> {
-    let (reply, answer) = oneshot::channel();
-    let commands = vec![
-        ShardInput::publish(QUEUE, batch(0..2, true), ReplyTo::None),
-        ShardInput::Request(
-            QUEUE,
-            QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(5, 1)] },
-            ReplyTo::None,
-        ),
-    ];
-    test.request(ShardInput::Apply(
-        commands,
-        Some(Arc::new(CommitResponder::new(CommitReceiver::Client(reply)))),
-    ));
-    answer
+fn commit(test: &TestClient) -> PendingResponse {
+    let publishes = vec![CommitPublish { queue: QUEUE, batch: batch(0..2, true), body_bytes: 0 }];
+    let settlement =
+        CommitSettlement { queue: QUEUE, consumer: Some(8), kind: Settlement::Ack, ranges: vec![(5, 1)] };
+    let commit = Commit { publishes, settlements: vec![settlement], is_check: false };
+    let (reply_to, response) = ReplyTo::requester();
+    test.request(ShardInput::Request(QUEUE, QueueRequest::Commit(Box::new(commit)), reply_to));
+    response
 }
 
 /// The clock stands still and the leader never answers, so only requests that wait for nothing are sent.
@@ -357,11 +344,10 @@ fn no_awaited_request_waits_for_a_round_of_acknowledgements() {
         test.round(ROUND_MS_MAX);
         let acks = test.sent_batches(2).pop().unwrap();
         assert!(acks.requests.len() == 1 && !acks.is_awaited);
-        let ((reply_to, _response), (reply, _answer)) = (ReplyTo::requester(), oneshot::channel());
-        let responder = Some(Arc::new(CommitResponder::new(CommitReceiver::Client(reply))));
+        let (reply_to, _response) = ReplyTo::requester();
         match kind {
             "publish" => test.publish(0..1),
-            "commit" => test.request(ShardInput::Apply(vec![ack()], responder)),
+            "commit" => drop(commit(&test)),
             "get" => test.request(ShardInput::Request(QUEUE, QueueRequest::Get { no_ack: false }, reply_to)),
             "declare" => test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, reply_to)),
             _ => test.request(ShardInput::Request(QUEUE, QueueRequest::Purge, reply_to)),
@@ -374,30 +360,24 @@ fn no_awaited_request_waits_for_a_round_of_acknowledgements() {
 }
 
 #[test]
-fn a_commit_waits_until_all_parts_are_durable() {
-    let mut test = TestClient::new(QueueHome::Group(1), "");
-    test.announce_leader(2, 1);
-    let mut answer = commit(&test);
-    test.round(0);
-    let sent = test.sent_batches(2).remove(0);
-    test.answer(&sent, vec![Response::Done(2, 2)]);
-    test.round(0);
-    assert!(matches!(answer.try_recv(), Err(TryRecvError::Empty)));
-    test.answer(&sent, vec![Response::Done(1, 1)]);
-    test.round(0);
-    assert!(matches!(answer.try_recv(), Ok(Ok(()))));
-}
-
-#[test]
-fn a_commit_fails_if_a_part_is_rejected() {
-    let mut test = TestClient::new(QueueHome::Group(1), "");
-    test.announce_leader(2, 1);
-    let mut answer = commit(&test);
-    test.round(0);
-    let sent = test.sent_batches(2).remove(0);
-    test.answer(&sent, vec![Response::Rejected(1, vec![(1, 1)]), Response::Done(1, 2)]);
-    test.round(0);
-    assert!(matches!(answer.try_recv(), Ok(Err(_))));
+fn a_commit_is_repeated_under_its_number_and_gets_the_result_that_the_group_remembers() {
+    let refused = (vec![Response::Rejected(1, vec![(0, 1)])], Err(CommitRefusal::Forgotten));
+    for (mut responses, expected) in [(Vec::new(), Ok(())), refused] {
+        let mut test = TestClient::new(QueueHome::Group(1), "");
+        test.announce_leader(2, 1);
+        let mut answer = commit(&test);
+        test.round(0);
+        test.sent_batches(2);
+        test.announce_leader(2, 2);
+        test.round(ROUND_MS_MAX);
+        let sent = test.sent_batches(2).remove(0);
+        assert!(sent.first_number == 1 && sent.requests[0].operation.effective_commit().is_some());
+        assert!(answer.get().is_none());
+        responses.push(Response::Done(1, 1));
+        test.answer(&sent, responses);
+        test.round(0);
+        assert!(matches!(answer.get(), Some(QueueResponse::Commit(result)) if result == expected));
+    }
 }
 
 #[test]
@@ -406,13 +386,13 @@ fn a_commit_fails_without_a_majority_and_its_deliveries_are_requeued() {
     let mut answer = commit(&test);
     test.round(0);
     test.round(400);
-    assert!(matches!(answer.try_recv(), Ok(Err(_))));
+    assert!(matches!(answer.get(), Some(QueueResponse::Unavailable)));
     test.announce_leader(2, 1);
     test.round(0);
     let sent = test.sent_batches(2).remove(0);
     let settled = sent.requests.iter().filter_map(|request| match &request.operation {
         QueueRequest::Settle { kind, ranges, .. } => Some((*kind, ranges.clone())),
-        QueueRequest::Publish { .. } => panic!("unexpected publish"),
+        QueueRequest::Commit(_) => panic!("a failed commit is not sent"),
         _ => None,
     });
     assert_eq!(settled.collect::<Vec<_>>(), [(Settlement::Fail, vec![(5, 1)])]);
@@ -474,29 +454,6 @@ fn deliveries_in_flight_to_a_closed_client_are_requeued() {
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(received.is_empty());
-}
-
-#[test]
-fn a_commit_is_sent_in_one_batch() {
-    let mut test = TestClient::new(QueueHome::Group(1), "");
-    test.announce_leader(2, 1);
-    test.publish(0..1);
-    // More than the limit for one batch.
-    let acks = (0..3000).map(|seq| {
-        ShardInput::Request(
-            QUEUE,
-            QueueRequest::Settle { consumer: 8, kind: Settlement::Ack, ranges: vec![(seq, 1)] },
-            ReplyTo::None,
-        )
-    });
-    let publishes = [ShardInput::publish(QUEUE, batch(1..2, true), ReplyTo::None)];
-    let (reply, _answer) = oneshot::channel();
-    let responder = Some(Arc::new(CommitResponder::new(CommitReceiver::Client(reply))));
-    test.request(ShardInput::Apply(publishes.into_iter().chain(acks).collect(), responder));
-    test.publish(2..3);
-    test.round(0);
-    let requests: Vec<_> = test.sent_batches(2).iter().map(|batch| batch.requests.len()).collect();
-    assert_eq!(requests, [3002, 1]);
 }
 
 #[test]

@@ -99,9 +99,12 @@ pub(crate) fn estimated_bytes(message: &PeerMessage) -> usize {
 
 fn request_bytes(request: &ForwardedRequest) -> usize {
     let bytes = match &request.operation {
-        QueueRequest::Publish { batch, .. } | QueueRequest::Deduplicate { batch, .. } => batch.records.len(),
         QueueRequest::Settle { ranges, .. } => ranges.len() * 16,
-        _ => 0,
+        QueueRequest::Commit(commit) => {
+            let ranges: usize = commit.settlements.iter().map(|settlement| settlement.ranges.len()).sum();
+            commit.message_bytes() + ranges * 16
+        }
+        request => request.message_bytes(),
     };
     bytes + OVERHEAD_BYTES
 }

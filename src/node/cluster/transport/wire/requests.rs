@@ -4,6 +4,7 @@ use super::reader::FrameReader;
 use super::writer::FrameBuffer;
 use crate::broker::batch::Batch;
 use crate::broker::codec::DecodeError;
+use crate::broker::queue::SeqRange;
 use crate::node::cluster::queue_requests::ForwardedRequest;
 use crate::node::queues::requests::QueueRequest;
 
@@ -11,11 +12,17 @@ pub(super) fn encode_requests(out: &mut FrameBuffer, requests: &[ForwardedReques
     out.count(requests.len());
     for request in requests {
         out.value(request);
-        if let Some(batch) = request.operation.batch() {
-            out.value(&batch.publisher);
-            out.bytes(&batch.records);
+        if let QueueRequest::Commit(commit) = &request.operation {
+            commit.publishes.iter().for_each(|publish| encode_batch(out, &publish.batch));
+        } else if let Some(batch) = request.operation.batch() {
+            encode_batch(out, batch);
         }
     }
+}
+
+fn encode_batch(out: &mut FrameBuffer, batch: &Batch) {
+    out.value(&batch.publisher);
+    out.bytes(&batch.records);
 }
 
 pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<ForwardedRequest>, DecodeError> {
@@ -26,13 +33,23 @@ pub(super) fn decode_requests(from: &mut FrameReader<'_>) -> Result<Vec<Forwarde
                 *batch = decode_batch(from)?;
             }
             QueueRequest::Settle { ranges, .. } | QueueRequest::RecoverDeliveries { ranges, .. } => {
-                let is_valid = ranges.iter().all(|(first, count)| first.checked_add(*count).is_some());
-                is_valid.then_some(()).ok_or(DecodeError::Malformed)?;
+                check_ranges(ranges)?;
+            }
+            QueueRequest::Commit(commit) => {
+                for publish in &mut commit.publishes {
+                    publish.batch = decode_batch(from)?;
+                }
+                commit.settlements.iter().try_for_each(|settlement| check_ranges(&settlement.ranges))?;
             }
             _ => {}
         }
         Ok(request)
     })
+}
+
+fn check_ranges(ranges: &[SeqRange]) -> Result<(), DecodeError> {
+    let is_valid = ranges.iter().all(|(first, count)| first.checked_add(*count).is_some());
+    is_valid.then_some(()).ok_or(DecodeError::Malformed)
 }
 
 /// Validates and counts the records again, because queues rely on them.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::Union;
+use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
 use crate::broker::arguments::{StreamConsumer, StreamStart};
@@ -18,6 +19,7 @@ use crate::node::cluster::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
 use crate::node::cluster::queue_requests::{
     ForwardedRequest, QueueHome, RequestBatch, Response, ResponseBatch,
 };
+use crate::node::queues::commit::{Commit, CommitPublish, CommitRefusal, CommitSettlement};
 use crate::node::queues::requests::Leadership;
 use crate::node::queues::requests::{
     ConsumeError, DedupRequest, DeleteCondition, DeleteError, PublishSource, QueueRequest, QueueResponse,
@@ -145,8 +147,18 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
             QueueRequest::Deduplicate { batch: batch(&[1]), check: Box::new(check) }
         });
     let history = vec![ReplayTarget::Queue(QueueId(3)), ReplayTarget::Exchange("x".to_owned())];
+    let commit = (vec(vec(0..6000usize, 0..3), 0..3), any::<(Option<u64>, bool)>()).prop_map(
+        |(batches, (consumer, is_check))| {
+            let (queue, kind) = (QueueId(3), Settlement::Ack);
+            let publish = |bodies: Vec<usize>| CommitPublish { queue, batch: batch(&bodies), body_bytes: 9 };
+            let publishes = batches.into_iter().map(publish).collect();
+            let settlements = vec![CommitSettlement { queue, consumer, kind, ranges: vec![(5, 2)] }];
+            QueueRequest::Commit(Box::new(Commit { publishes, settlements, is_check }))
+        },
+    );
     prop_oneof![
         consumers(),
+        commit,
         deduplicate,
         (prop::sample::select(history), any::<bool>())
             .prop_map(|(target, is_repeated)| QueueRequest::ReplayHistory { target, is_repeated }),
@@ -181,6 +193,8 @@ fn replies() -> impl Strategy<Value = QueueResponse> {
         QueueResponse::Consume(Err(ConsumeError::Exclusive)),
         QueueResponse::Consume(Err(ConsumeError::TooManyNames)),
         QueueResponse::Done,
+        QueueResponse::Commit(Ok(())),
+        QueueResponse::Commit(Err(CommitRefusal::Target(QueueId(3), "is full".to_owned()))),
         QueueResponse::Get(None),
         QueueResponse::Get(Some(GetReply::Empty)),
         QueueResponse::Delete(Err(DeleteError::InUse)),
@@ -305,6 +319,10 @@ fn messages() -> impl Strategy<Value = PeerMessage> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig {
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
+        ..ProptestConfig::default()
+    })]
     #[test]
     fn encoded_messages_decode_to_the_same_value(messages in vec(messages(), 0..6), step in 1..5000usize) {
         prop_assert_eq!(format!("{:?}", sent(&messages, step)), format!("{messages:?}"));

@@ -126,7 +126,7 @@ impl Unacked {
     fn drop_unused_sources(&mut self) {
         let sources = std::mem::take(&mut self.sources);
         let mut new_indexes = vec![None; sources.len()];
-        let unsettled = self.entries.iter_mut().filter(|entry| !entry.has_flag(SETTLED | TIMED_OUT));
+        let unsettled = self.entries.iter_mut().filter(|entry| !entry.has_flag(SETTLED));
         for entry in unsettled.chain(self.uncommitted.iter_mut().map(|(entry, _)| entry)) {
             let old = entry.source_index();
             let (Some(source), Some(index)) = (sources.get(old), new_indexes.get_mut(old)) else { continue };
@@ -212,7 +212,7 @@ impl Unacked {
     }
 
     /// Requeues all deliveries from a source without counting them towards the delivery limit. Later
-    /// acknowledgements of their tags are accepted and ignored.
+    /// acknowledgements of their tags are accepted and ignored, except [in a transaction](Self::returned_queue).
     pub fn requeue_from(&mut self, source: DeliverySource) {
         let before = self.count;
         let Some(index) = self.sources.iter().position(|other| *other == source) else { return };
@@ -236,7 +236,16 @@ impl Unacked {
     /// Returns the number of deliveries that were settled in the open transaction.
     #[must_use]
     pub fn uncommitted(&self) -> u64 {
-        self.uncommitted.len() as u64
+        self.uncommitted.iter().filter(|(entry, _)| !entry.has_flag(TIMED_OUT)).count() as u64
+    }
+
+    /// Returns the queue of a delivery that the open transaction has settled although [`Self::requeue_from`] had
+    /// returned it. Such a transaction must not be committed: another worker gets the same job, and both would publish
+    /// a result.
+    #[must_use]
+    pub fn returned_queue(&self) -> Option<QueueId> {
+        let (entry, _) = self.uncommitted.iter().find(|(entry, _)| entry.has_flag(TIMED_OUT))?;
+        self.sources.get(entry.source_index()).map(|source| source.target.id)
     }
 
     /// Settles one tag, or with `multiple` all tags up to it; 0 then means all. Returns how many deliveries
@@ -250,8 +259,9 @@ impl Unacked {
         self.settle_as::<true>(tag, multiple, settlement)
     }
 
-    /// Returns the settlements of the transaction for the queues.
+    /// Returns the settlements of the transaction for the queues. The caller has checked [`Self::returned_queue`].
     pub fn commit(&mut self) -> Vec<SettledDeliveries> {
+        debug_assert_eq!(self.returned_queue(), None);
         let uncommitted = std::mem::take(&mut self.uncommitted);
         uncommitted.into_iter().for_each(|(entry, settlement)| self.add_settled(entry, 1, settlement));
         self.take_settled()
@@ -263,9 +273,10 @@ impl Unacked {
             return;
         }
         self.entries.retain(|entry| !entry.has_flag(SETTLED));
-        let restored = self.uncommitted.drain(..);
-        self.count += restored.len() as u64;
-        self.entries.extend(restored.map(|(entry, _)| entry));
+        let held = self.uncommitted();
+        self.count += held;
+        self.timed_out += self.uncommitted.len() as u64 - held;
+        self.entries.extend(self.uncommitted.drain(..).map(|(entry, _)| entry));
         self.entries.make_contiguous().sort_unstable_by_key(|entry| entry.tag);
     }
 
@@ -356,6 +367,9 @@ impl Unacked {
             self.record_settlement::<TX>(entry, settlement);
         } else if !entry.has_flag(SETTLED) {
             self.timed_out -= 1;
+            if TX {
+                self.uncommitted.push((entry, settlement));
+            }
         }
     }
 

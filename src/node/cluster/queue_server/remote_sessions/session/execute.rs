@@ -21,7 +21,13 @@ impl RemoteSession {
         server: ServerStatus,
         send: ToShard<'_>,
     ) {
-        let ForwardedRequest { queue, operation: request } = request;
+        let ForwardedRequest { queue, operation: mut request } = request;
+        if let QueueRequest::Commit(commit) = &mut request {
+            self.consumers.find_holders(commit);
+            if !commit.is_check {
+                self.progress.request_mark();
+            }
+        }
         match request {
             QueueRequest::Settle { consumer, kind, ranges } => {
                 let others = self.consumers.settle(queue, consumer, kind, ranges, send);

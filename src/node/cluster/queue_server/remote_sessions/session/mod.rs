@@ -314,8 +314,19 @@ impl RemoteSession {
     }
 
     /// Appends the progress since the last call.
+    ///
+    /// The refusal of a commit must be in the same entry as its number. The next leader would otherwise find that a
+    /// repeated commit was executed, and report it as a success.
     pub(super) fn mark(&mut self, marks: &mut Vec<u8>) {
         self.drain_mailbox();
+        for ShardRequest { number, request, response, .. } in &mut self.shard_requests {
+            if request.effective_commit().is_some()
+                && !matches!(response.get(), Some(QueueResponse::Commit(Ok(()))))
+            {
+                debug_assert!(response.get().is_some(), "a group answers a commit in the same round");
+                self.progress.set_rejected(*number, vec![(0, 1)]);
+            }
+        }
         if let Some(record) =
             self.progress.take_mark(self.id, self.publishes.rejected(), self.dead_letters.rejected())
         {
