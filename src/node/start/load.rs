@@ -50,11 +50,17 @@ pub(super) fn load(
     }
     let open = |salvage: Option<&mut Salvage>| {
         let Some(salvage) = salvage else { return ColdStore::open(&directory.cold_dir(), cold) };
-        let (store, losses) = ColdStore::salvage(&directory.cold_dir(), cold, part_count, chunk_fits)?;
+        let (store, losses) = ColdStore::salvage(&directory.cold_dir(), cold, part_count, chunk_check(cold))?;
         salvage.add_cold_losses(losses);
         Ok(store)
     };
     Ok(load_from(&source, salvage.then(Salvage::default), open)?)
+}
+
+/// Returns the test for whether a chunk fits its descriptor. A trial has none: if it rebuilds the store, it copies only
+/// the beginning of each chunk, and would then report all of them as lost.
+pub(super) fn chunk_check(options: &ColdOptions) -> fn(&[u8], &[bytes::Bytes]) -> bool {
+    if options.is_trial { |_, _| true } else { chunk_fits }
 }
 
 /// A data directory, and the settings with which it is recovered.

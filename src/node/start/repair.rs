@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 use warren_machine::fs::{self, File};
 
 use super::failure::StartError;
-use super::load::{Source, load_from};
+use super::load::{Source, chunk_check, load_from};
 use crate::broker::ids::{GroupId, Home, METADATA_GROUP, QueueId};
-use crate::broker::queue::{chunk_fits, part_count};
+use crate::broker::queue::part_count;
 use crate::broker::topology::{Row, Topology};
 use crate::node::cluster::formation::membership::Membership;
 use crate::node::cluster::repair::RepairState;
@@ -104,8 +104,9 @@ impl Repair<'_> {
             Topology::restore_consistent(layout, rows.filter(|row| !matches!(row, Row::Cluster { .. })));
         let is_local =
             |id| topology.queue_by_id(QueueId(id)).is_some_and(|queue| queue.home == Home::Node(layout.node));
+        let fits = chunk_check(options);
         let mut chunks =
-            store.drop_unreadable_chunks(part_count, chunk_fits, &|id| self.accepts_loss && is_local(id))?;
+            store.drop_unreadable_chunks(part_count, fits, &|id| self.accepts_loss && is_local(id))?;
         self.unreadable.extend(chunks.iter().map(|(id, ..)| *id));
         chunks.retain(|(id, ..)| self.accepts_loss && is_local(*id));
         salvage.add_cold_losses(ColdLosses { chunks, ..losses });
@@ -154,7 +155,8 @@ impl Repair<'_> {
         }
         if self.accepts_loss && !unreplicated.is_disjoint(&damaged) {
             let is_dropped = |id| group_of(id).is_some_and(|group| unreplicated.contains(&group));
-            let chunks = cold.drop_unreadable_chunks(part_count, chunk_fits, &is_dropped)?;
+            let chunks =
+                cold.drop_unreadable_chunks(part_count, chunk_check(self.source.options), &is_dropped)?;
             for loss in
                 Salvage::losses_of_chunks(topology, chunks.into_iter().filter(|(id, ..)| is_dropped(*id)))
             {
